@@ -9,9 +9,9 @@ from typing import Any
 import hypothesis
 import pytest
 
-from tests.links.mysql_kit import mariadb_database, mysql_database, mysql_databases, mysqls
-from tests.links.postgres_kit import WHERE_THERE_IS_ONE, database, databases, pooled, pooler, postgres
-from tests.links.rabbit_kit import NOT_IN_STABLE, rabbit
+from tests.support.mysql_kit import mariadb_database, mysql_database, mysql_databases, mysqls
+from tests.support.postgres_kit import WHERE_THERE_IS_ONE, database, databases, pooled, pooler, postgres
+from tests.support.rabbit_kit import NOT_IN_STABLE, rabbit
 
 __all__ = [
     "database",
@@ -35,7 +35,7 @@ hypothesis.settings.load_profile("busy machine")
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The longest first, in the random order that they have: else one worker has them at the end, the others none."""
-    items.sort(key=lambda item: "weather" not in item.path.parts and item.get_closest_marker("slow") is None)
+    items.sort(key=lambda item: "faults" not in item.path.parts and item.get_closest_marker("slow") is None)
 
 
 @pytest.hookimpl(wrapper=True)

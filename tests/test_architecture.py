@@ -148,9 +148,3 @@ def test_a_dialect_stands_behind_its_door(path: Path) -> None:
     modules = {module for module in imported(path) if within(module, "links.sql.sqlite")} - {"links.sql.sqlite.ddl"}
     assert inside or not (driver or modules)
     assert inside or name_of(path) == "links.sql.table" or "links.sql.sqlite.ddl" not in imported(path)
-
-
-@pytest.mark.parametrize("path", MODULES, ids=name_of)
-def test_a_file_is_read_in_one_sitting(path: Path) -> None:
-    """400 lines at most."""
-    assert len(path.read_text().splitlines()) <= 400

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from actors import Subscription, open_runtime
 from links.memory import MemoryBroker
 from settlement import Ack, Delivery, Letter, Outcome, Retry
-from tests.weather.schedule import sized
+from tests.faults.schedule import sized
 
 pytestmark = [pytest.mark.memory, pytest.mark.slow]
 

@@ -16,8 +16,8 @@ from links.abc import Source
 from links.memory import MemoryBroker
 from links.sql import insert
 from settlement import Ack, Delivery, Outcome, Retry
-from tests.links.outbox_kit import BOTH, RecordTables, made
-from tests.links.sqlite_kit import until
+from tests.support.outbox_kit import BOTH, RecordTables, made
+from tests.support.sqlite_kit import until
 
 PAGE = (Path(__file__).parent.parent / "docs" / "outbox.md").read_text()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.links.postgres_tables import PostgresTables
+from tests.support.postgres_tables import PostgresTables
 
 ROOT = Path(__file__).parent.parent
 EXAMPLE = ROOT / "examples" / "own_table.py"

@@ -10,7 +10,7 @@ import trio
 
 pytest.importorskip("trio_asyncio", reason="trio-asyncio is not installed")
 
-from tests.links.pubsub_kit import emulator
+from tests.support.pubsub_kit import emulator
 
 ROOT = Path(__file__).parent.parent
 EXAMPLE = ROOT / "examples" / "pubsub_orders.py"

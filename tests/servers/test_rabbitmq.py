@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.links import rabbit_kit
+from tests.support import rabbit_kit
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

@@ -24,7 +24,7 @@ from settlement.ledger import Line
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
-from tests.weather.schedule import sized
+from tests.faults.schedule import sized
 
 some = settings(database=None, max_examples=20)
 many = settings(database=None, max_examples=sized(fast=50, full=150, long=150))

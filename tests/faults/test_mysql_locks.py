@@ -1,0 +1,173 @@
+"""Random weather on the forms of MySQL and MariaDB that hold a connection: row locks and advisory locks, rows, batches.
+
+As tests/faults/test_postgres_locks.py, whose judge is the same (tests/faults/held_world.py), in the weather of
+tests/faults/test_mysql.py: connections are killed amid a message, before its COMMIT and behind it, sockets are
+cut, answers are lost, a deadlock undoes a message or a handler's statement, rows and the table are locked by others.
+Here no trigger can tell a transaction; it is told by its connection. When the last runtime has ended, the server has no
+connection of theirs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+import pymysql
+import pytest
+
+from links.errors import TransactionHeld
+from settlement import Delivery
+from settlement.sql import ClaimForm
+from tests.faults.each_fault import each_of
+from tests.faults.held_world import FORMS, HeldWorld, draw
+from tests.faults.mysql_faults import PINNED, QUIET
+from tests.faults.mysql_world import MysqlWorld, run_worlds
+from tests.faults.pinned_world import Work
+from tests.faults.schedule import chosen, dice_of, sized
+from tests.servers.mysql import Kind
+from tests.support.mysql_kit import Mysqls
+
+pytestmark = [pytest.mark.mysql, pytest.mark.servers]
+
+SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=10, long=150)))
+AGAIN = "SETTLEMENT_SEED={seed} tests/run --only mysql -- tests/faults/test_mysql_locks.py"
+AT_ONCE = 5
+WEATHER = dict.fromkeys(
+    (False, True),
+    (
+        *("lock", "lock", "lock_table", "sever_link", "close_dead"),
+        *("kill", "kill", "kill_all", "kill_waiting", *PINNED, *PINNED),
+    ),
+)
+SPOILS = ("INSERT INTO notes VALUES ('no number', 0, 0)", "SELECT * FROM nowhere", "COMMIT")
+"""What fails, and changes nothing."""
+
+
+class World(MysqlWorld, HeldWorld):
+    """A database whose rows are held by connections."""
+
+    leased = False
+    asker: Any
+    """The cursor of who probes."""
+    writing: set[Work]
+    """Their handlers are amid `links.sql.transaction`, or were cancelled in it."""
+
+    def prepare(self) -> None:
+        """As of a world."""
+        self.writing = set()
+        self.run(f"UPDATE jobs SET lane = id % {self.scenario.lanes}")  # noqa: S608 -- the test's own words
+
+    def audit(self, shape: Mapping[str, bool]) -> list[str]:
+        """As of a world."""
+        return QUIET if self.scenario.quiet else super().audit(shape)
+
+    def claim(self) -> ClaimForm:
+        """As of a world."""
+        return FORMS[self.scenario.form]
+
+    # --- handlers
+
+    def holder_of(self, delivery: Delivery[bytes]) -> int | None:
+        """As of a world: its connection's number."""
+        claimed: Any = delivery._handle  # pyright: ignore[reportPrivateUsage] -- the transport's own
+        connection = claimed.slot.pin._connection
+        return None if connection is None or connection.closed else connection.session.server.number
+
+    def is_excused(self, work: Work) -> bool:
+        """As of a world: a failed statement ends nothing here, but one that is cancelled does, before its handler."""
+        cancelled = work in self.writing and self.holder_of(work.delivery) != work.holder
+        return cancelled or work.holder is None or work.holder in self.faults.broken
+
+    async def write(self, work: Work) -> None:
+        """As of a world."""
+        self.writing.add(work)
+        await super().write(work)
+        self.writing.remove(work)
+
+    async def note(self, connection: Any, work: Work) -> None:
+        """As of a world."""
+        note = [work.call, int(work.delivery.id)]
+        await connection.execute("INSERT INTO notes VALUES (%s, %s, CONNECTION_ID())", note)
+        if self.dice.random() < 0.1:
+            with contextlib.suppress(pymysql.DataError, pymysql.ProgrammingError, TransactionHeld):
+                await connection.execute(self.dice.choice(SPOILS))
+
+    # --- the server is asked
+
+    async def storm(self) -> None:
+        """As of a world; who probes has one connection for it, since a new one is slow."""
+        with self.stranger() as self.asker:
+            await super().storm()
+
+    def free_rows(self, works: list[Work]) -> list[Work]:
+        """As of a world."""
+        ids = [int(work.delivery.id) for work in works] or [0]
+        try:
+            self.asker.execute("SELECT id FROM jobs WHERE id IN %s FOR UPDATE SKIP LOCKED", [ids])
+        except pymysql.OperationalError:  # the table is locked for longer
+            return []
+        free = {key for (key,) in self.asker.fetchall()}
+        return [work for work in works if int(work.delivery.id) in free]
+
+    def keys(self, lanes: Sequence[int]) -> str:
+        """A query for the connections that hold these keys, each; by names that were typed by hand."""
+        asked = ", ".join(f"IS_USED_LOCK('{self.database}.order-{lane}')" for lane in lanes)
+        return f"SELECT {asked or 1}"
+
+    def free_keys(self, works: list[Work]) -> list[Work]:
+        """As of a world."""
+        self.asker.execute(self.keys([work.key for work in works]))
+        held = zip(works, self.asker.fetchone(), strict=False)
+        return [work for work, holder in held if holder != work.holder]
+
+    def held(self) -> Sequence[Any]:
+        """As of a world."""
+        (holders,) = self.run(self.keys(range(self.scenario.lanes)))
+        found: list[Any] = [each for each in holders if each is not None]
+        with self.stranger() as cursor:  # INNODB_TRX is as it was long ago, where many ask
+            try:
+                cursor.execute("LOCK TABLES jobs WRITE")
+            except pymysql.OperationalError as error:
+                found.append(error)
+        return found
+
+    def alone(self) -> Sequence[Any]:
+        """As of a world."""
+        same = "a.what = 'gone' AND a.id = n.id AND a.pid = n.pid"
+        return self.run(
+            f"SELECT number, n.id FROM notes n WHERE NOT EXISTS (SELECT 1 FROM audit a WHERE {same})"  # noqa: S608
+        )
+
+    def claims(self) -> Sequence[tuple[Any, ...]]:
+        """As of a world: a claim is as many statements as it has rows."""
+        after = "SELECT COUNT(*) FROM audit l WHERE l.what = 'claimed' AND l.pid = c.pid AND l.n > c.n"
+        last = f"({after}) < {self.scenario.size}"
+        return self.run(f"SELECT id, attempt, pid, {last} FROM audit c WHERE what = 'claimed' AND pid ORDER BY n")  # noqa: S608
+
+    def settlements(self) -> Sequence[tuple[Any, ...]]:
+        """As of a world."""
+        return self.run(
+            "SELECT id, attempt, pid FROM audit WHERE what = 'gone' "
+            "UNION SELECT id, attempt - 1, pid FROM audit WHERE what = 'claimed'"
+        )
+
+
+@pytest.mark.parametrize("form", ["row_lock", "advisory"])
+@pytest.mark.parametrize("kind", ["mariadb", "mysql"])
+def test_each_fault_happens(kind: Kind, form: str, mysqls: Mysqls) -> None:
+    """Where there are triggers, and where there are none."""
+    drawn = attrs.evolve(draw(dice_of(0), form, WEATHER), messages=40, size=1)
+    scenarios = {int(quiet): attrs.evolve(drawn, quiet=quiet) for quiet in (False, True)}
+    run_worlds(World, scenarios, mysqls.url(kind), AGAIN, each_of(PINNED))
+
+
+@pytest.mark.parametrize(
+    "seeds", [SEEDS[at : at + AT_ONCE] for at in range(0, len(SEEDS), AT_ONCE)], ids=lambda seeds: f"{seeds[0]}"
+)
+@pytest.mark.parametrize("form", ["row_lock", "advisory"])
+@pytest.mark.parametrize("kind", ["mariadb", "mysql"])
+def test_weather(kind: Kind, form: str, seeds: Sequence[int], mysqls: Mysqls) -> None:
+    """Nothing is lost, done twice at once or said twice, whoever else is at the database; some seeds at a time."""
+    run_worlds(World, {seed: draw(dice_of(seed), form, WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)

@@ -1,0 +1,361 @@
+"""Weather on Pub/Sub: streams that end, a service that is away or mute, answers that are lost; what the books say."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, cast
+
+import pytest
+import trio
+
+from actors import Runtime, Subscription, open_runtime
+from links.pubsub import EmbeddedPubSub, PubSubBroker
+from links.pubsub.answers import Failure
+from links.pubsub.connection_life import ConnectionLife
+from links.pubsub.reader import Reader
+from settlement import Ack, Delivery, Outcome, RetryAfter
+from tests.support.faulty_network import faulty_network
+from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, restarting, until
+
+pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
+
+LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
+
+
+async def test_a_service_that_takes_its_time_for_a_connection(address: str) -> None:
+    """As one far away does, or one that has just been started: the first attempt is waited for."""
+    host, port = address.split(":")
+    async with faulty_network(host, int(port)) as network:
+        network.freeze_to_client()
+        async with trio.open_nursery() as nursery:
+
+            async def answers_late() -> None:
+                await until(lambda: network.connections)
+                await trio.sleep(2.0)
+                network.thaw()
+
+            nursery.start_soon(answers_late)
+            async with PubSubBroker(PROJECT, emulator=f"{host}:{network.port}").connect():
+                assert network.connections == 1
+
+
+async def test_streams_that_end_touch_nothing_that_is_in_hand(embedded: EmbeddedPubSub, address: str) -> None:
+    """DESIGN 4: the service ends the stream again and again, while handlers run and messages are held."""
+    life, handling, holding = (2.0, 10.0, 20.0) if LONG else (1.1, 2.5, 4.0)
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    embedded.weather.stream_life = life
+    calls = dict[bytes, list[float]]()
+
+    async def handle(delivery: Delivery[bytes]) -> Outcome:
+        times = calls.setdefault(delivery.body, [])
+        times.append(trio.current_time())
+        if delivery.body.startswith(b"held"):
+            return RetryAfter(holding) if len(times) == 1 else Ack()
+        await trio.sleep(handling)
+        return Ack()
+
+    async with broker.connect():
+        await make(broker, name)
+        source = broker.subscription(name, ack_deadline=10)
+        async with open_runtime(Subscription(source, handle, name="kept", concurrency=20)) as runtime:
+            rounds = 5 if LONG else 2
+            for number in range(rounds):
+                for each in range(5 * number, 5 * number + 5):
+                    await broker.publisher(name).publish(b"run %d" % each)
+                    await broker.publisher(name).publish(b"held %d" % each)
+                    await until(lambda: runtime.ledger("kept").in_hand > 0)
+                await trio.sleep(handling if number < rounds - 1 else 0.0)
+            wanted = rounds * 10
+            await until(lambda: runtime.ledger("kept").acked == wanted, within=3 * holding + 20)
+            ledger, statistics = runtime.ledger("kept"), runtime.statistics()["kept"]
+    assert (ledger.superseded, ledger.unsettled, ledger.unknown) == (0, 0, 0)
+    assert statistics.restarts == 0
+    for body, times in calls.items():
+        assert len(times) == (2 if body.startswith(b"held") else 1), body
+        if body.startswith(b"held"):
+            assert holding <= times[1] - times[0] <= holding + 5.0
+
+
+async def test_a_service_that_starts_again(embedded: EmbeddedPubSub) -> None:
+    """It is away while handlers answer: they are not called again, and what they said is said when it is back."""
+    async with restarting(embedded) as (address, service):
+        broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+        calls, away = 0, trio.Event()
+
+        async def handle(_: Delivery[bytes]) -> None:
+            nonlocal calls
+            calls += 1
+            await away.wait()
+
+        async with broker.connect():
+            await make(broker, name)
+            async with open_runtime(Subscription(broker.subscription(name), handle, name="back", concurrency=9)) as it:
+                for number in range(9):
+                    await broker.publisher(name).publish(b"%d" % number)
+                await until(lambda: calls == 9)
+                await service.away()
+                away.set()
+                await trio.sleep(1.0)
+                assert it.ledger("back").acked == 0
+                service.back()
+                await until(lambda: it.ledger("back").acked == 9)
+                await broker.publisher(name).publish(b"after")
+                await until(lambda: it.ledger("back").acked == 10)
+            assert it.ledger("back").balanced
+        assert embedded.size(full("subscription", name)) == 0
+        assert calls == 10
+
+
+@pytest.mark.parametrize("exact", [False, True], ids=["best effort", "exactly once"])
+async def test_an_answer_that_is_lost(embedded: EmbeddedPubSub, address: str, exact: bool) -> None:
+    """DESIGN 6: the call is made again. Under exactly-once delivery the second one is refused, and nobody knows.
+
+    That answer names 200 ids, which is more than gRPC reads without being told to.
+    """
+    broker, name, count = PubSubBroker(PROJECT, emulator=address), new_name(), 200
+    all_here, calls = trio.Event(), 0
+
+    async def handle(delivery: Delivery[bytes]) -> None:
+        nonlocal calls
+        calls += 1
+        await all_here.wait()
+        assert delivery.attempt == 1
+
+    async with broker.connect():
+        await make(broker, name, enable_exactly_once_delivery=exact)
+        queue = Subscription(broker.subscription(name), handle, name="lost", concurrency=count)
+        async with open_runtime(queue) as runtime:
+            async with trio.open_nursery() as nursery:
+                for number in range(count):
+                    nursery.start_soon(broker.publisher(name).publish, b"%d" % number)
+            await until(lambda: calls == count)
+            embedded.weather.fail("Acknowledge", carried_out=True)
+            all_here.set()
+            await until(lambda: runtime.ledger("lost").in_hand == 0)
+            ledger = runtime.ledger("lost")
+    assert (ledger.acked, ledger.unknown) == ((0, count) if exact else (count, 0))
+    assert calls == count
+    assert embedded.size(full("subscription", name)) == 0
+
+
+async def test_one_that_fails_for_now_behind_a_lost_answer_is_said_again(
+    embedded: EmbeddedPubSub, address: str
+) -> None:
+    """Exactly-once delivery: the service says that it was not acknowledged, so it is known."""
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+
+    async def handle(delivery: Delivery[bytes]) -> None:
+        await trio.sleep(0.2)  # behind its receipt
+        embedded.weather.fail("Acknowledge")
+        embedded.weather.transient = 1
+        assert delivery.attempt == 1
+
+    async with broker.connect():
+        await make(broker, name, enable_exactly_once_delivery=True)
+        async with open_runtime(Subscription(broker.subscription(name), handle, name="twice")) as runtime:
+            await broker.publisher(name).publish(b"x")
+            await until(lambda: runtime.ledger("twice").acked == 1)
+    assert embedded.size(full("subscription", name)) == 0
+
+
+async def test_streams_that_end_at_once_are_tried_less_and_less_often(
+    embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And the statistics say so; when streams last again all is well."""
+    streams, stream = 0, ConnectionLife.stream
+
+    def counted(*arguments: Any) -> Any:
+        nonlocal streams
+        streams += 1
+        return stream(*arguments)
+
+    monkeypatch.setattr(ConnectionLife, "stream", counted)
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
+    async with broker.connect():
+        await make(broker, name)
+        async with open_runtime(Subscription(broker.subscription(name), handler, name="short")) as runtime:
+            embedded.weather.stream_life = 0.02
+            embedded.end_streams()
+            await trio.sleep(3.0)
+            assert 2 <= streams <= 10
+            await until(lambda: runtime.statistics()["short"].degraded)
+            embedded.weather.stream_life = None
+            await broker.publisher(name).publish(b"x")
+            await handler.sees(1)
+            assert not runtime.statistics()["short"].degraded
+
+
+async def test_what_fails_for_now_is_said_again(embedded: EmbeddedPubSub, address: str) -> None:
+    """Exactly-once delivery: TRANSIENT failures of single ids; the handler is not called again."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
+    async with broker.connect():
+        await make(broker, name, enable_exactly_once_delivery=True)
+        async with open_runtime(Subscription(broker.subscription(name), handler, name="again", concurrency=4)) as run:
+            await broker.publisher(name).publish(b"0")
+            await handler.sees(1)
+            embedded.weather.transient = 3
+            for number in range(1, 4):
+                await broker.publisher(name).publish(b"%d" % number)
+            await until(lambda: run.ledger("again").acked == 4)
+    assert sorted(handler.bodies) == [b"0", b"1", b"2", b"3"]
+    assert embedded.size(full("subscription", name)) == 0
+
+
+async def test_an_ack_id_that_is_refused(embedded: EmbeddedPubSub, address: str) -> None:
+    """P-4.1, K-121: exactly-once delivery, and somebody else has it by now: *superseded*, one line in the log."""
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    taken = trio.Event()
+
+    async def handle(delivery: Delivery[bytes]) -> None:
+        assert delivery.attempt == 1
+        kept = embedded.service.store.subscription(full("subscription", name))
+        kept.acknowledge([copy.ack_id for copy in kept._copies.values()], time.time())
+        taken.set()
+
+    async with broker.connect():
+        await make(broker, name, enable_exactly_once_delivery=True)
+        async with open_runtime(Subscription(broker.subscription(name), handle, name="gone")) as runtime:
+            await broker.publisher(name).publish(b"x")
+            await taken.wait()
+            await until(lambda: runtime.ledger("gone").superseded == 1)
+
+
+async def test_a_mute_service_does_not_hold_up_the_end(embedded: EmbeddedPubSub, address: str) -> None:
+    """1,000 settlements are pending, the processor is busy, and all is cancelled: out within the bounds, *unknown*."""
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    runtimes = list[Runtime]()
+    answered = 0
+
+    async def handle(delivery: Delivery[bytes]) -> None:
+        nonlocal answered
+        answered += 1
+        await trio.lowlevel.checkpoint()
+        assert delivery.body
+
+    async with broker.connect():
+        await make(broker, name)
+        async with trio.open_nursery() as nursery:
+            for number in range(1000):
+                nursery.start_soon(broker.publisher(name).publish, b"%d" % number)
+        embedded.weather.mute |= {"Acknowledge", "ModifyAckDeadline"}
+        began = used = 0.0
+        with trio.CancelScope() as scope:
+            async with open_runtime(
+                Subscription(broker.subscription(name), handle, name="mute", concurrency=100), grace=1.0, goodbye=1.0
+            ) as runtime:
+                runtimes.append(runtime)
+                await until(lambda: answered == 1000)
+                used = time.process_time()
+                await trio.sleep(1.0)
+                assert time.process_time() - used < 0.5, "a busy loop"
+                until_then = time.monotonic() + 0.3
+                while time.monotonic() < until_then:
+                    pass
+                began = trio.current_time()
+                scope.cancel()
+        took = trio.current_time() - began
+        ledger = runtimes[0].ledger("mute")
+    assert took < 5.0
+    assert ledger.received == 1000
+    assert ledger.unknown + ledger.unsettled == 1000
+    assert ledger.unknown > 0
+    assert ledger.balanced
+
+
+async def test_the_drain_of_a_busy_subscription(
+    embedded: EmbeddedPubSub, address: str, tell: Callable[[str], None]
+) -> None:
+    """20 handlers run and 50 messages wait: the finished are acknowledged, the rest is with somebody else at once."""
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    second, go_on = Handler(), trio.Event()
+
+    async def first(_: Delivery[bytes]) -> None:
+        await go_on.wait()
+
+    async with broker.connect():
+        await make(broker, name)
+        for number in range(70):
+            await broker.publisher(name).publish(b"%d" % number)
+        async with open_runtime(Subscription(broker.subscription(name), first, concurrency=20, name="one")) as one:
+            await until(lambda: one.ledger("one").received == 70)
+            async with open_runtime(Subscription(broker.subscription(name), second, concurrency=20)):
+                one.drain()
+                left = trio.current_time()
+                await second.sees(50, within=10.0)  # while the 20 run, and before the grace is over
+                tell(f"the 50 that waited were with somebody else after {trio.current_time() - left:.2f} s")
+                go_on.set()
+                await one.finished()
+    ledger = one.ledger("one")
+    assert (ledger.acked, ledger.unsettled, ledger.received) == (20, 50, 70)
+    assert len(second.seen) == 50
+    assert embedded.size(full("subscription", name)) == 0
+
+
+async def test_nothing_is_lost_by_a_cancel(embedded: EmbeddedPubSub, address: str) -> None:
+    """The user cancels: out within the goodbye, and what was in hand is nacked in it, long before its lease ends."""
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    handler = Handler(takes=60.0)
+    async with broker.connect():
+        await make(broker, name)
+        for number in range(30):
+            await broker.publisher(name).publish(b"%d" % number)
+        began = 0.0
+        with trio.CancelScope() as scope:
+            async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=5), goodbye=9.0):
+                await handler.sees(5)
+                began = trio.current_time()
+                scope.cancel()
+        assert trio.current_time() - began < 9.5
+        await until(lambda: embedded.unsettled(full("subscription", name)) == 0)
+        assert embedded.size(full("subscription", name)) == 30
+
+
+async def test_no_stream_is_opened_behind_a_drain() -> None:
+    """It comes between two streams: the next one would bring messages that are nacked, each with a try counted."""
+    streams = 0
+
+    class Hub:
+        async def run(self, reading: Coroutine[Any, Any, object]) -> Failure:
+            nonlocal streams
+            streams += 1
+            reading.close()
+            await trio.lowlevel.checkpoint()
+            return Failure("UNAVAILABLE")
+
+    async def drained() -> None:
+        await trio.lowlevel.checkpoint()
+        reader.stop()
+
+    reader = Reader(
+        ConnectionLife(cast("Any", Hub()), None, "away"),
+        "orders",
+        lambda: None,
+        arrived=lambda _: None,
+        full=lambda: False,
+        again=drained,
+        trouble=lambda _: None,
+        outage=60.0,
+    )
+    assert await reader.run() is None
+    assert streams == 1
+
+
+async def test_exactly_once_delivery_is_switched_on_and_off_under_us(embedded: EmbeddedPubSub, address: str) -> None:
+    """What has just arrived waits for its receipt, or does not; each message is handed over, and once."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=0.02)
+    async with broker.connect():
+        await make(broker, name)
+        kept = embedded.service.store.subscription(full("subscription", name))
+        async with open_runtime(
+            Subscription(broker.subscription(name), handler, name="switch", concurrency=3)
+        ) as runtime:
+            for number in range(200):
+                if number % 10 == 0:
+                    kept.config.enable_exactly_once_delivery = not kept.config.enable_exactly_once_delivery
+                    embedded.end_streams()  # the next one says so
+                await broker.publisher(name).publish(b"%d" % number)
+                await trio.sleep(0.005)
+            await until(lambda: runtime.ledger("switch").acked == 200)
+    assert len(handler.seen) == len(set(handler.bodies)) == 200

@@ -1,0 +1,131 @@
+"""Leases on Pub/Sub: kept while a handler runs or a message is held, and no longer than `max_lease`."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+
+import pytest
+import trio
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from actors import Subscription, open_runtime
+from links.pubsub import EmbeddedPubSub, PubSubBroker
+from links.pubsub.wire import UPDATE_SUBSCRIPTION, raw
+from settlement import Ack, Delivery, Outcome, RetryAfter
+from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
+
+pytestmark = [pytest.mark.pubsub, pytest.mark.servers, pytest.mark.slow]
+
+
+async def test_a_slow_handler_is_called_once_and_a_hold_is_kept(service: str) -> None:
+    """K-118: a handler of 2.5 deadlines; a hold of 1.2 deadlines, which comes back behind d and not before."""
+    broker, name = PubSubBroker(PROJECT, emulator=service), new_name()
+    seen = list[tuple[bytes, float]]()
+
+    async def handle(delivery: Delivery[bytes]) -> Outcome:
+        seen.append((delivery.body, trio.current_time()))
+        if delivery.body == b"slow":
+            await trio.sleep(25.0)
+            return Ack()
+        return RetryAfter(12.0) if len([body for body, _ in seen if body == b"held"]) == 1 else Ack()
+
+    async with broker.connect():
+        await make(broker, name)
+        source = broker.subscription(name, ack_deadline=10)
+        async with open_runtime(Subscription(source, handle, name="slow", concurrency=2)) as runtime:
+            for body in (b"slow", b"held"):
+                await broker.publisher(name).publish(body)
+            await until(lambda: runtime.ledger("slow").acked == 2, within=40.0)
+    assert sorted(body for body, _ in seen) == [b"held", b"held", b"slow"]
+    first, again = (time for body, time in seen if body == b"held")
+    assert 12.0 <= again - first < 16.0
+
+
+async def test_a_deadline_that_is_shortened_under_us(service: str) -> None:
+    """Ours is the stream's: a handler of 1.3 of the subscription's new deadlines is called once."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=service), new_name(), Handler(takes=13.0)
+    async with broker.connect():
+        await make(broker, name, ack_deadline_seconds=60)
+        async with open_runtime(Subscription(broker.subscription(name), handler, name="slow")) as runtime:
+            await broker.publisher(name).publish(b"a")
+            await handler.sees(1)
+            changed = raw("Subscription")(name=full("subscription", name), ack_deadline_seconds=10)
+            mask = FieldMask(paths=["ack_deadline_seconds"])
+            await broker.life.call(
+                UPDATE_SUBSCRIPTION, UPDATE_SUBSCRIPTION.request(subscription=changed, update_mask=mask)
+            )
+            await until(lambda: runtime.ledger("slow").acked == 1, within=30.0)
+            await broker.publisher(name).publish(b"b")
+            await until(lambda: runtime.ledger("slow").acked == 2, within=30.0)
+    assert handler.bodies == [b"a", b"b"]
+
+
+async def test_max_lease_ends_a_handler(embedded: EmbeddedPubSub, address: str) -> None:
+    """P-5.2: beyond `max_lease` its scope is cancelled, it is superseded, and the message comes when its lease ends."""
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    began = list[float]()
+    ended = list[float]()
+
+    async def handle(delivery: Delivery[bytes]) -> None:
+        assert delivery.body == b"endless"
+        began.append(trio.current_time())
+        if len(began) == 1:
+            try:
+                await trio.sleep_forever()
+            finally:
+                ended.append(trio.current_time())
+
+    async with broker.connect():
+        await make(broker, name)
+        source = broker.subscription(name, ack_deadline=10, max_lease=12.0)
+        async with open_runtime(Subscription(source, handle, name="endless")) as runtime:
+            await broker.publisher(name).publish(b"endless")
+            await until(lambda: runtime.ledger("endless").acked == 1, within=40.0)
+            assert runtime.ledger("endless").superseded == 1
+    assert 11.0 < ended[0] - began[0] < 18.5  # give or take the time between two extensions
+    assert began[1] - ended[0] < 15.0
+    assert embedded.size(full("subscription", name)) == 0
+
+
+CHILD = """
+import sys, trio
+from actors import Subscription, open_runtime
+from links.pubsub import PubSubBroker
+from settlement import RetryAfter
+
+async def hold(delivery):
+    print("held", flush=True)
+    return RetryAfter(600.0)
+
+async def main():
+    source = PubSubBroker(sys.argv[1], emulator=sys.argv[2]).subscription(sys.argv[3], ack_deadline=10)
+    async with open_runtime(Subscription(source, hold)) as runtime:
+        await runtime.finished()
+
+trio.run(main)
+"""
+
+
+async def test_a_process_that_is_killed_during_a_hold_loses_the_delay_alone(address: str) -> None:
+    """P-2.7, K-122: kill -9; the message comes to somebody else when its lease ends."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
+    async with broker.connect():
+        await make(broker, name)
+        await broker.publisher(name).publish(b"kept")
+        child = await trio.lowlevel.open_process(
+            [sys.executable, "-c", CHILD, PROJECT, address, name], stdout=subprocess.PIPE
+        )
+        assert child.stdout is not None
+        try:
+            with trio.fail_after(60):
+                assert (await child.stdout.receive_some()).startswith(b"held")
+        finally:
+            child.send_signal(signal.SIGKILL)
+            with trio.move_on_after(10, shield=True):
+                await child.wait()
+                await child.stdout.aclose()
+        async with open_runtime(Subscription(broker.subscription(name), handler)):
+            await handler.sees(1, within=30.0)
+    assert handler.bodies == [b"kept"]

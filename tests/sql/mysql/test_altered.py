@@ -1,0 +1,278 @@
+"""MySQL and MariaDB beside others who alter, lock and guard the table while it runs: nothing lost, nothing silent."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import pytest
+import trio
+
+from actors import Subscription, open_runtime
+from links.sql import Lease
+from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
+from tests.support.forms_kit import ON_MYSQL, Place, serving
+from tests.support.mysql_kit import connect
+from tests.support.mysql_tables import MysqlTables
+from tests.support.sqlite_kit import until
+
+pytestmark = [pytest.mark.mysql, pytest.mark.servers]
+
+forms = pytest.mark.parametrize("form", ON_MYSQL)
+
+
+def made(form: str, request: pytest.FixtureRequest) -> Place:
+    return Place.of(form, 1, request).create()
+
+
+class Handler:
+    """Answers each by its body, else `Ack`; remembers the calls."""
+
+    def __init__(self, **answers: Outcome) -> None:
+        self.calls: list[tuple[bytes, int]] = []
+        self._answers = answers
+
+    async def __call__(self, delivery: Delivery[Any]) -> Outcome:
+        self.calls.append((delivery.body, delivery.attempt))
+        return self._answers.get(delivery.body.decode(), Ack())
+
+
+def changing(place: Place, what: str) -> None:
+    """A trigger that changes each row that is updated."""
+    place.run(f"CREATE TRIGGER changing BEFORE UPDATE ON jobs FOR EACH ROW SET {what}")  # noqa: S608 -- our own
+
+
+# --- triggers
+
+
+@forms
+async def test_a_trigger_that_puts_the_delay_back(form: str, request: pytest.FixtureRequest) -> None:
+    """S-5: what is booked is what was said; each delivery counts, so the cap ends it, and the others are handled."""
+    place = made(form, request)
+    changing(place, "NEW.retry_after = OLD.retry_after")
+    place.add(b"late", b"good")
+    handler = Handler(late=RetryAfter(3600.0))
+    async with serving(place, handler, Policy(max_attempts=4, dead_letter="dead")) as (_, books):
+        await until(lambda: books().dead_lettered == books().acked == 1, 30)
+    assert handler.calls.count((b"good", 1)) == 1
+    assert [attempt for body, attempt in handler.calls if body == b"late"] == [1, 2, 3, 4]
+    assert (books().delayed, books().received) == (3, 5)
+    assert books().balanced
+
+
+@pytest.mark.parametrize("form", [each for each in ON_MYSQL if "advisory" in str(each.id)])
+async def test_a_trigger_that_undoes_the_attempt(form: str, request: pytest.FixtureRequest) -> None:
+    """S-2.10: else a row would be handled without an end; it is as it was, named, and handled without the trigger."""
+    place = made(form, request)
+    changing(place, "NEW.attempt = OLD.attempt")
+    place.add(b"bad")
+    before = place.rows()
+    handler = Handler(bad=Retry())
+    async with serving(place, handler, Policy(max_attempts=3, dead_letter="dead")) as (runtime, books):
+        await until(lambda: "row 1 passed over: its attempt could not be counted" in str(runtime.statistics()), 20)
+        assert (handler.calls, place.rows()) == ([], before)
+        await place.alter("DROP TRIGGER changing")
+        await until(lambda: books().dead_lettered == 1, 40)
+    assert handler.calls == [(b"bad", 1), (b"bad", 2), (b"bad", 3)]
+
+
+# --- locks
+
+
+class Beats:
+    """How often the event loop came by, 100 times a second at most: on a busy machine a part of them is left."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def __call__(self) -> None:
+        while True:
+            await trio.sleep(0.01)
+            self.count += 1
+
+
+@contextmanager
+def locked(place: Place) -> Generator[None, None, None]:
+    """LOCK TABLES, by somebody else; it waits for what is in hand."""
+    assert isinstance(place.tables, MysqlTables)
+    with connect(place.tables.url) as other, other.cursor() as cursor:
+        cursor.execute("LOCK TABLES jobs WRITE")
+        yield
+        cursor.execute("UNLOCK TABLES")
+
+
+@forms
+@pytest.mark.parametrize("seconds", [3, pytest.param(13, marks=pytest.mark.long)])  # 10: lock_wait_timeout of ours
+async def test_somebody_locks_the_table_for_a_while(seconds: int, form: str, request: pytest.FixtureRequest) -> None:
+    """LOCK TABLES: nothing is lost, nothing handled twice, and the event loop goes on."""
+    place = made(form, request)
+    bodies = [b"%d" % number for number in range(20)]
+    place.add(*bodies)
+    handler, beats = Handler(), Beats()
+
+    def lock() -> int:
+        with locked(place):
+            before = beats.count
+            time.sleep(seconds)
+            return beats.count - before
+
+    async def slow(delivery: Delivery[Any]) -> Outcome:
+        await trio.sleep(0.05)
+        return await handler(delivery)
+
+    async with serving(place, slow) as (_, books):
+        await until(lambda: books().acked >= 2, 20)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(beats)
+            heard = await trio.to_thread.run_sync(lock)
+            nursery.cancel_scope.cancel()
+        await until(lambda: books().acked + books().unknown >= 20 and not place.rows(), 30)
+    assert books().balanced
+    assert books().unknown <= (seconds > 10)  # what is under way for ten seconds is booked as unknown, and is done
+    assert {*handler.calls} >= {(body, 1) for body in bodies}
+    assert len(handler.calls) == 20 or ("advisory" in form and seconds > 10)  # a verb that fails frees its row
+    assert place.rows() == []
+    assert heard > 20  # one that waits for the lock comes by a few times before
+
+
+@forms
+async def test_a_service_ends_while_the_table_is_locked(form: str, request: pytest.FixtureRequest) -> None:
+    """S-10: within its goodbye, and a bit; what was in hand is handled by the next one."""
+    place = made(form, request)
+    bodies = [b"%d" % number for number in range(3)]
+    place.add(*bodies)
+    entered, gate = trio.Event(), trio.Event()
+
+    async def held(_: Delivery[Any]) -> None:
+        entered.set()
+        await gate.wait()
+
+    with ExitStack() as stack:
+        begun = 0.0
+        queue = place.broker().queue(place.table(), claim=Lease(3.0) if place.leased else place.claim)
+        async with open_runtime(Subscription(queue, held, name="billing"), goodbye=2.0) as runtime:
+            await entered.wait()
+            if "row lock" in form:  # its transaction would bar the lock
+                gate.set()
+                await until(lambda: runtime.ledger("billing").acked == 3, 20)
+            await trio.to_thread.run_sync(stack.enter_context, locked(place))
+            gate.set()
+            begun = trio.current_time()
+        assert trio.current_time() - begun < 15
+        first = runtime.ledger("billing")
+    handler = Handler()
+    async with serving(place, handler) as (_, books):
+        await until(lambda: not place.rows(), 60)
+    assert books().acked + first.acked + first.unknown >= 3
+    assert first.balanced
+
+
+# --- columns and indexes
+
+
+@forms
+async def test_the_index_is_dropped_while_it_runs(form: str, request: pytest.FixtureRequest) -> None:
+    """S-12.3: it says which one to create, and goes on when that is there."""
+    place = made(form, request)
+    place.add(b"before")
+    handler = Handler()
+    async with serving(place, handler) as (runtime, books):
+        await until(lambda: books().acked == 1, 20)
+        await place.alter("DROP INDEX due ON jobs")
+        place.add(b"after")
+        await until(lambda: "no index has the queue's order (retry_after, id)" in str(runtime.statistics()), 20)
+        ((said,),) = [statistics.degraded for statistics in runtime.statistics().values()]
+        create = said.partition("create it: ")[2].partition(";")[0]
+        assert books().received <= 2
+        await place.alter(create)
+        await until(lambda: books().acked == 2, 40)
+        await until(lambda: not runtime.statistics()["billing"].degraded, 20)
+    assert handler.calls == [(b"before", 1), (b"after", 1)]
+    assert books().balanced
+
+
+CHANGES = {
+    "added": ("ADD COLUMN region VARCHAR(9) NOT NULL DEFAULT 'north' FIRST", ""),
+    "another type": ("MODIFY attempt BIGINT UNSIGNED NOT NULL DEFAULT 1, MODIFY payload MEDIUMBLOB", ""),
+    "renamed": ("RENAME COLUMN payload TO body", "RENAME COLUMN body TO payload"),
+    "of no use": ("MODIFY retry_after DATE NOT NULL DEFAULT '2000-01-01'",
+                  "MODIFY retry_after DATETIME(6) NOT NULL DEFAULT '2000-01-01'"),
+    "case": ("RENAME COLUMN payload TO PayLoad", ""),
+}  # fmt: skip
+
+
+@forms
+@pytest.mark.parametrize("change", CHANGES)
+async def test_a_column_that_changes_while_it_runs(change: str, form: str, request: pytest.FixtureRequest) -> None:
+    """Both tables: what is handled before and after is settled, and moves whole; what does not fit is named."""
+    place = made(form, request)
+    place.add(b"before", b"bad")
+    do, undo = CHANGES[change]
+    handler = Handler(bad=Retry(), worse=Retry())
+    async with serving(place, handler, Policy(max_attempts=1, dead_letter="dead")) as (runtime, books):
+        await until(lambda: books().acked == books().dead_lettered == 1, 20)
+        for name in ("dead", "jobs"):
+            await place.alter(f"ALTER TABLE {name} {do}")
+        if undo:
+            column = "payload" if change == "renamed" else "retry_after"
+            await until(lambda: f"'{column}'" in str(runtime.statistics()), 20)
+            for name in ("dead", "jobs"):
+                await place.alter(f"ALTER TABLE {name} {undo}")
+        place.add(b"after", b"worse")
+        await until(lambda: books().acked == books().dead_lettered == 2, 40)
+    once = [(b"after", 1), (b"bad", 1), (b"before", 1), (b"worse", 1)]
+    # an advisory claim ends with the move that met other tables than were known, so the row comes again
+    assert sorted(handler.calls) in ([once] if "advisory" not in form else [once, [*once, (b"worse", 2)]])
+    assert place.rows() == []
+    assert len(place.rows("dead")) == 2
+
+
+# --- constraints
+
+
+@forms
+async def test_a_row_that_another_table_needs(form: str, request: pytest.FixtureRequest) -> None:
+    """ON DELETE RESTRICT, DESIGN 3.8: not applied and not booked, the others are; when the child goes it is applied."""
+    place = made(form, request)
+    place.add(b"needed", b"good", b"fine")
+    place.run(
+        "CREATE TABLE child (id INT PRIMARY KEY, job BIGINT, FOREIGN KEY (job) REFERENCES jobs (id) ON DELETE RESTRICT)"
+    )
+    place.run("INSERT INTO child VALUES (1, 1)")
+    handler = Handler()
+    async with serving(place, handler, concurrency=2) as (_, books):
+        await until(lambda: books().acked == 2 and place.payloads() == [b"needed"], 20)
+        await until(lambda: (b"needed", 1) in handler.calls, 20)
+        assert books().acked == 2
+        await place.alter("DELETE FROM child")
+        await until(lambda: books().acked == 3, 40)
+    assert place.rows() == []
+    assert books().balanced
+    assert handler.calls.count((b"good", 1)) == handler.calls.count((b"fine", 1)) == 1
+    if "advisory" not in form:
+        assert handler.calls.count((b"needed", 1)) == 1
+
+
+@forms
+async def test_a_check_that_refuses_a_fourth_attempt(form: str, request: pytest.FixtureRequest) -> None:
+    """S-2.10: the row is as it was and named, the others are handled; without the CHECK it goes on."""
+    place = made(form, request)
+    place.run("ALTER TABLE jobs ADD CONSTRAINT few CHECK (attempt <= 3)")
+    place.add(b"bad", b"good")
+    handler = Handler(bad=Retry())
+    async with serving(place, handler, Policy(max_attempts=5, dead_letter="dead"), concurrency=2) as (runtime, books):
+        await until(lambda: (b"bad", 3 if "row lock" in form else 2) in handler.calls and books().acked == 1, 20)
+        await until(lambda: runtime.statistics()["billing"].degraded or "row lock" in form, 20)
+        assert [(row["payload"], row["attempt"]) for row in place.rows()] == [(b"bad", 3)]
+        await place.alter("ALTER TABLE jobs DROP CONSTRAINT few")
+        await until(lambda: books().dead_lettered == 1, 60)
+    attempts = [attempt for body, attempt in handler.calls if body == b"bad"]
+    if "row lock" in form:  # between two tries its row is free, so the other place may have it, too: each one counts
+        assert (attempts[:3], attempts[-1]) == ([1, 2, 3], 5)
+        assert len(attempts) >= 5
+    else:
+        assert attempts == [1, 2, 3, 4, 5]
+    assert place.rows() == []
+    assert books().balanced

@@ -1,0 +1,235 @@
+"""Columns and tables of every kind on MySQL and MariaDB: read as they are, and moved whole to a dead-letter table."""
+
+# ruff: noqa: S608 -- the tests' own names
+
+from __future__ import annotations
+
+import datetime as dt
+from decimal import Decimal
+from typing import Any
+
+import attrs
+import pytest
+
+from actors import Subscription, open_runtime
+from links.errors import LinkRefused
+from links.sql import Table
+from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
+from tests.support.forms_kit import ON_MYSQL, Place
+from tests.support.mysql_kit import connect
+from tests.support.mysql_tables import MysqlTables
+from tests.support.sqlite_kit import until
+
+pytestmark = [pytest.mark.mysql, pytest.mark.servers]
+
+forms = pytest.mark.parametrize("form", ON_MYSQL)
+
+
+def empty(form: str, request: pytest.FixtureRequest) -> Place:
+    """Without tables."""
+    return Place.of(form, 1, request)
+
+
+def lease_of(place: Place) -> str:
+    return "lock_ DATETIME(6) NULL, " if place.leased else ""
+
+
+def lock_of(place: Place) -> str | None:
+    return "lock_" if place.leased else None
+
+
+class Judge:
+    """Says `Retry` for `bad`, and for the others once."""
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[bytes, int]] = []
+
+    async def __call__(self, delivery: Delivery[bytes]) -> Outcome:
+        self.calls.append((delivery.body, delivery.attempt))
+        return Retry() if delivery.body == b"bad" or delivery.attempt == 1 else Ack()
+
+
+# --- row mode
+
+KINDS_OF_COLUMNS = {
+    "bits": ("BIT(10)", "b'1100000001'"), "tiny": ("TINYINT UNSIGNED", "255"), "exact": ("DECIMAL(65, 30)", "1.5"),
+    "small": ("FLOAT", "0.25"), "y": ("YEAR", "2020"), "t": ("TIME(6)", "'-838:59:59'"),
+    "zero": ("DATE", "'0000-00-00'"), "doc": ("JSON", "'{\"a\": [1]}'"),
+    "never": ("DATETIME(6)", "'0000-00-00'"), "part": ("DATE", "'2020-00-00'"),
+    "many": ("SET('a', 'b')", "'a,b'"), "one": ("ENUM('a', '')", "'a'"), "spot": ("POINT", "POINT(1, 2)"),
+    "latin": ("VARCHAR(9) CHARACTER SET latin1", "'ü'"), "utf16": ("TEXT CHARACTER SET utf16", "'😀'"),
+    "hidden": ("INT INVISIBLE", "7"), "twice": ("INT AS (tiny * 2) STORED", "DEFAULT"),
+    "thrice": ("INT AS (tiny * 3) VIRTUAL", "DEFAULT"), "at": ("TIMESTAMP(3) NULL", "NULL"),
+    "raw": ("VARBINARY(9)", "X'00FF27'"),
+}  # fmt: skip
+
+
+def of_every_column(place: Place) -> None:
+    """`jobs` with one row, and `dead`."""
+    columns = ", ".join(f"{name} {kind}" for name, (kind, _) in KINDS_OF_COLUMNS.items())
+    for name in ("jobs", "dead"):
+        place.run(
+            f"CREATE TABLE {name} (id INT PRIMARY KEY, {lease_of(place)}attempt INT NOT NULL DEFAULT 1, {columns})"
+        )
+    values = ", ".join(value for _, value in KINDS_OF_COLUMNS.values())
+    assert isinstance(place.tables, MysqlTables)
+    with connect(place.tables.url, init_command="SET sql_mode = ''") as connection, connection.cursor() as cursor:
+        cursor.execute(f"INSERT INTO jobs (id, {', '.join(KINDS_OF_COLUMNS)}) VALUES (1, {values})")
+
+
+@forms
+async def test_every_type_of_column_in_row_mode(form: str, request: pytest.FixtureRequest) -> None:
+    """S-1.2: a `dict` of the driver's values, as before the claim; the move leaves nothing behind: zero dates, too."""
+    place = empty(form, request)
+    of_every_column(place)
+    (before,) = place.rows()
+    before["hidden"] = 7  # SELECT * does not show it
+    seen: list[Any] = []
+
+    async def handler(delivery: Delivery[Any]) -> Outcome:
+        seen.append(delivery.message)
+        return Retry()
+
+    table: Table[Any] = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(place))
+    policy = Policy(max_attempts=1, dead_letter="dead")
+    async with open_runtime(Subscription(place.queue(table), handler, policy=policy, name="billing")) as runtime:
+        await until(lambda: runtime.ledger("billing").dead_lettered == 1, 20)
+    assert seen == [before]
+    (after,) = place.rows("dead")
+    assert {**after, "hidden": 7} == {**before, "attempt": after["attempt"]}
+    assert place.run("SELECT hidden FROM dead") == [(7,)]
+    assert place.rows() == []
+
+
+@attrs.frozen
+class Order:
+    """A part of the columns."""
+
+    id: int
+    exact: Decimal = attrs.field(validator=attrs.validators.instance_of(Decimal))
+    t: dt.timedelta
+    doc: str
+    hidden: int
+    twice: int
+    at: dt.datetime | None
+    attempt: int
+    raw: bytes
+    beyond: str = "a default"
+
+
+@forms
+async def test_a_row_as_an_instance(form: str, request: pytest.FixtureRequest) -> None:
+    """S-1.2, S-4.9: by the names of the columns; a value that does not fit fails its row alone."""
+    place = empty(form, request)
+    of_every_column(place)
+    place.run("INSERT INTO jobs (id, exact, at, hidden) VALUES (2, NULL, NULL, 1), (3, 2, '2020-01-02 03:04:05', 1)")
+    seen: list[Order] = []
+
+    async def handler(delivery: Delivery[Order]) -> None:
+        seen.append(delivery.message)
+
+    table = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(place), row=Order)
+    subscription = Subscription(
+        place.queue(table), handler, policy=Policy(on_undecodable=Drop()), name="billing", concurrency=3
+    )
+    async with open_runtime(subscription) as runtime:
+        await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dropped == 1, 20)
+    one, three = sorted(seen, key=lambda order: order.id)
+    away = -dt.timedelta(hours=838, minutes=59, seconds=59)
+    assert attrs.astuple(one)[:-3] == (1, Decimal("1.5"), away, '{"a": [1]}', 7, 510, None)
+    assert attrs.astuple(one)[-3:] == (1, b"\x00\xff'", "a default")
+    assert three.at == dt.datetime(2020, 1, 2, 3, 4, 5)  # noqa: DTZ001 -- as a column holds it
+    assert place.rows() == []
+
+
+@forms
+async def test_a_field_without_a_column_is_refused(form: str, request: pytest.FixtureRequest) -> None:
+    """S-12.3: at start-up, by name."""
+    place = empty(form, request)
+    of_every_column(place)
+    place.run("ALTER TABLE jobs DROP COLUMN doc")
+    queue = place.queue(Table("jobs", id="id", locked_until=lock_of(place), row=Order))
+    with pytest.raises(LinkRefused, match="there is no column 'doc' for that field of Order"):
+        async with open_runtime(Subscription(queue, Judge(), name="billing")):
+            pass
+
+
+# --- the attempt
+
+
+@forms
+@pytest.mark.parametrize(
+    "kind",
+    ["TINYINT UNSIGNED NULL", "INT UNSIGNED NOT NULL DEFAULT 1", "BIGINT UNSIGNED NOT NULL DEFAULT 1", "INT NULL"],
+)
+async def test_attempts_of_each_type(kind: str, form: str, request: pytest.FixtureRequest) -> None:
+    """S-4.9, DESIGN 6: a whole number in each; NULL is the first delivery, and the next one is the second."""
+    place = empty(form, request).create()
+    for name in ("jobs", "dead"):
+        place.run(f"ALTER TABLE {name} MODIFY attempt {kind}")
+    place.add(b"good", b"bad")
+    judge = Judge()
+    subscription = Subscription(place.queue(), judge, policy=Policy(max_attempts=3, dead_letter="dead"), name="billing")
+    async with open_runtime(subscription) as runtime:
+        await until(lambda: runtime.ledger("billing").acked == runtime.ledger("billing").dead_lettered == 1, 20)
+    assert sorted(judge.calls) == [(b"bad", 1), (b"bad", 2), (b"bad", 3), (b"good", 1), (b"good", 2)]
+    assert place.rows() == []
+
+
+# --- tables
+
+SHAPES = {
+    "partitions by a hash": "(id INT PRIMARY KEY, body BLOB, {lock}tries INT NOT NULL DEFAULT 1) "
+    "PARTITION BY HASH (id) PARTITIONS 4",
+    "partitions by a range": "(id INT PRIMARY KEY, body BLOB, {lock}tries INT NOT NULL DEFAULT 1) "
+    "PARTITION BY RANGE (id) (PARTITION low VALUES LESS THAN (2), PARTITION high VALUES LESS THAN MAXVALUE)",
+    "generated columns": "(size INT AS (LENGTH(body)) VIRTUAL, id INT PRIMARY KEY, body BLOB, {lock}"
+    "twice INT AS (tries * 2) STORED, tries INT NOT NULL DEFAULT 1, INDEX (size), INDEX (twice))",
+    "invisible columns": "(id INT AUTO_INCREMENT INVISIBLE PRIMARY KEY, body BLOB, {lock}"
+    "tries INT NOT NULL DEFAULT 1 INVISIBLE, note VARCHAR(9) DEFAULT 'n' INVISIBLE)",
+    "indexes of every kind": "(id INT PRIMARY KEY, body BLOB, {lock}tries INT NOT NULL DEFAULT 1, "
+    "doc JSON DEFAULT ('{{}}'), words TEXT DEFAULT ('some words'), spot POINT NOT NULL DEFAULT (POINT(1, 2)), "
+    "FULLTEXT (words), SPATIAL INDEX (spot), INDEX (body(5)), UNIQUE (id, tries), INDEX (id DESC))",
+    "compressed": "(id INT PRIMARY KEY, body BLOB, {lock}tries INT NOT NULL DEFAULT 1) ROW_FORMAT=COMPRESSED",
+    "utf16": "(id INT PRIMARY KEY, body BLOB, {lock}tries INT NOT NULL DEFAULT 1, note TEXT DEFAULT ('😀')) "
+    "CHARACTER SET utf16",
+    "no primary key": "(id INT NOT NULL UNIQUE, body BLOB, {lock}tries INT NOT NULL DEFAULT 1)",
+}
+ONLY_MARIADB = {
+    "system versioned": "(id INT PRIMARY KEY, body BLOB, {lock}tries INT NOT NULL DEFAULT 1) WITH SYSTEM VERSIONING",
+    "compressed columns": "(id INT PRIMARY KEY, body BLOB COMPRESSED, {lock}tries INT NOT NULL DEFAULT 1)",
+    "uuid": "(id UUID PRIMARY KEY DEFAULT UUID(), body BLOB, {lock}tries INT NOT NULL DEFAULT 1)",
+}
+
+
+@forms
+@pytest.mark.parametrize("shape", [*SHAPES, *ONLY_MARIADB])
+async def test_a_table_of_another_shape(shape: str, form: str, request: pytest.FixtureRequest) -> None:
+    """Through the runtime: each row is handled twice, and is gone; one that is refused has moved whole."""
+    if shape in ONLY_MARIADB and not form.startswith("mariadb"):
+        return
+    place = empty(form, request)
+    declared = {**SHAPES, **ONLY_MARIADB}[shape].format(lock=lease_of(place))
+    for name in ("jobs", "dead"):
+        place.run(f"CREATE TABLE {name} {declared}")
+    for number, body in enumerate((b"good", b"bad", b"fine"), 1):
+        if shape == "uuid":
+            place.run("INSERT INTO jobs (body) VALUES (?)", body)
+        else:
+            place.run("INSERT INTO jobs (id, body) VALUES (?, ?)", number, body)
+    if shape == "invisible columns":
+        place.run("UPDATE jobs SET note = 'seen'")
+    columns = "*, note" if shape == "invisible columns" else "*"
+    before = place.run(f"SELECT {columns}, id FROM jobs WHERE body = 'bad'")
+    judge = Judge()
+    table: Table[Any] = Table("jobs", id="id", payload="body", attempt="tries", locked_until=lock_of(place))
+    policy = Policy(max_attempts=2, dead_letter="dead")
+    async with open_runtime(
+        Subscription(place.queue(table), judge, policy=policy, name="billing", concurrency=2)
+    ) as runtime:
+        await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dead_lettered == 1, 20)
+    assert sorted(judge.calls) == [(body, attempt) for body in (b"bad", b"fine", b"good") for attempt in (1, 2)]
+    assert place.run("SELECT COUNT(*) FROM jobs") == [(0,)]
+    assert place.run("SELECT tries FROM dead") == [(2 if "row lock" in form else 3,)]
+    place.run("UPDATE dead SET tries = 1")
+    assert place.run(f"SELECT {columns}, id FROM dead") == before
