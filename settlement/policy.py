@@ -123,6 +123,11 @@ class Policy:
         """The dead letter's name, for logs."""
         return None if self.dead_letter is None else name_of(self.dead_letter)
 
+    @property
+    def drops_undecodable_by_default(self) -> bool:
+        """Whether an undecodable message is dropped only because neither `on_undecodable` nor `dead_letter` is set."""
+        return self.on_undecodable is None and self.dead_letter is None
+
     def turn(self, attempt: int) -> Turn:
         """What a retry of a delivery of this attempt becomes."""
         # the table of C-3.4
@@ -147,7 +152,7 @@ class Policy:
         """The answer to a message that cannot be decoded."""
         answer = self.on_undecodable
         if answer is None:
-            answer = Drop() if self.dead_letter is None else DeadLetter()
+            answer = Drop() if self.drops_undecodable_by_default else DeadLetter()
         return self._evaluate(answer, delivery, error)
 
     @property

@@ -289,3 +289,10 @@ def test_the_defaults_of_delays() -> None:
     """DESIGN 6: 10 000 copies, ten minutes."""
     assert (Copies().max_waiting, Hold(1).max_delay) == (10_000, 600.0)
     assert (Native(), Stored(Elsewhere("waiting"))) == (Native(), Stored(Elsewhere("waiting")))
+
+
+def test_a_default_drop_is_distinguished_from_a_chosen_one() -> None:
+    assert Policy().drops_undecodable_by_default
+    assert Policy(max_attempts=3, on_error=Retry()).drops_undecodable_by_default
+    assert not Policy(on_undecodable=Drop()).drops_undecodable_by_default
+    assert not Policy(dead_letter="dead").drops_undecodable_by_default
