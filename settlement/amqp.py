@@ -263,7 +263,8 @@ def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
 
 def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None) -> Letter:
     headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)
-    return attrs.evolve(Letter.of(delivery, deliver_after=deliver_after), headers=headers)
+    # A retry copy returns to the same queue, so it needs no more durability than its original had.
+    return attrs.evolve(Letter.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 
 
 def _copy_first(line: Line, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:

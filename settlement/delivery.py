@@ -113,6 +113,9 @@ class Letter:
         deliver_after: Seconds that the receiving side shall wait itself (`Scheduled`, `Stored`); None: at once.
         original: The delivery that this is a copy of, so that a publisher of the same transport can pass on its raw
             form.
+        durable: Ask the broker to keep the message across a restart, because it replaces one that is being removed.
+            Transports without such a flag ignore it, and so does `AmqpBroker(durable=False)`. False by default: the
+            publisher's own setting applies.
     """
 
     body: bytes
@@ -120,12 +123,13 @@ class Letter:
     key: str | None = None
     deliver_after: float | None = None
     original: Any = None
+    durable: bool = attrs.field(default=False, kw_only=True)
 
     @classmethod
     def of(cls, delivery: Delivery[Any], *, deliver_after: float | None = None) -> Letter:
-        """The letter "as it arrived": body, headers and key unchanged."""
+        """Return a `durable` message that replaces `delivery`, with its body, headers and key unchanged."""
         # C-4.9
-        return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery)
+        return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery, durable=True)
 
 
 def check_letter(letter: Letter) -> None:

@@ -35,6 +35,7 @@ class Encoded(Letter):
         key: None by default.
         deliver_after: None by default.
         original: None by default.
+        durable: As in `Letter`.
     """
 
 

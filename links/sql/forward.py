@@ -19,7 +19,8 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
 
     It answers `Ack` when the publisher's broker has confirmed the message; the row leaves its table then. What is
     raised (`PublishNotAccepted`, `LinkBroken`) is a failure like any other: the subscription's policy answers it. In
-    weather it waits for the publisher's next connection, with the row held.
+    weather it waits for the publisher's next connection, with the row held. On AMQP the message is durable, unless
+    the broker was created with `durable=False`.
 
     At least once: a kill, a cancellation or a broken connection between the confirmation and the row's end sends the
     message again. Rows arrive in the order in which the subscription hands them out at concurrency 1, but for those
@@ -33,7 +34,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
         raise TypeError(f"publisher must be a publisher of a broker, not {publisher!r}")
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
-        await publisher.send(Letter(delivery.body, delivery.headers, delivery.key))
+        await publisher.send(Letter(delivery.body, delivery.headers, delivery.key, durable=True))
         return Ack()
 
     return forwarded
