@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager, contextmanager
-from pathlib import Path
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import Final
 from uuid import uuid4
 
@@ -23,6 +20,8 @@ from links.amqp.management import management
 from links.amqp.urls import login, parse
 from links.amqp.wire.messages import encode
 from settlement import Letter
+from tests.servers.packages import Unavailable
+from tests.servers.rabbitmq import a_server
 
 __all__ = ["BODY", "HEADERS", "Rabbit", "bare_connection", "rabbitmq"]
 
@@ -30,9 +29,6 @@ VERSION: Final = "4.3"
 BODY: Final = b"x" * 1024
 HEADERS: Final = {"kind": b"benchmark"}
 """One application property; each message has an id besides."""
-
-_SCRIPT = Path(__file__).parents[1] / "tests" / "servers" / "rabbitmq"
-_UNAVAILABLE = 75
 
 
 @attrs.frozen
@@ -82,26 +78,16 @@ class Rabbit:
 
 @contextmanager
 def rabbitmq() -> Generator[Rabbit | None, None, None]:
-    """A node for the block, with an empty queue; None where it cannot be had: a line has said why.
-
-    It is stopped behind the block, unless somebody else needs it.
-    """
-    this = str(os.getpid())
-    started = subprocess.run([_SCRIPT, "start", VERSION, this], check=False, capture_output=True, text=True)  # noqa: S603
-    if started.returncode == _UNAVAILABLE:
-        print(f"amqp: left out: {started.stderr.strip()}", flush=True)
-        yield None
-        return
-    assert started.returncode == 0, started.stderr
-    try:
-        rabbit = Rabbit(started.stdout.split()[0])
-        trio.run(rabbit.declare)
+    """Run a node with an empty queue. If it cannot be installed, print why and yield None."""
+    with ExitStack() as stack:
         try:
-            yield rabbit
-        finally:
-            trio.run(rabbit.delete)
-    finally:
-        subprocess.run([_SCRIPT, "stop", VERSION, this], check=True)  # noqa: S603
+            rabbit = Rabbit(stack.enter_context(a_server(VERSION)).url)
+        except Unavailable as error:
+            print(f"amqp: left out: {error}", flush=True)
+            rabbit = None
+        else:
+            trio.run(rabbit.declare)
+        yield rabbit
 
 
 @asynccontextmanager

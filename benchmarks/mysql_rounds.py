@@ -26,7 +26,8 @@ from benchmarks.stopwatch import Spent, Stopwatch
 from links.sql import Lease, SqlBroker, Table
 from links.sql.queue import SqlQueue
 from settlement.sql import ClaimForm
-from tests.servers.mysql import KINDS, NotHere, a_server
+from tests.servers.mysql import KINDS, a_server
+from tests.servers.packages import Unavailable
 
 DURABLE: Final = {"innodb_flush_log_at_trx_commit": "1", "innodb_doublewrite": "1"}
 """As both come: each COMMIT is on the disk when it is answered, and so is each page before it is written over."""
@@ -72,7 +73,7 @@ def servers() -> Generator[dict[str, str], None, None]:
         for kind in KINDS:
             try:
                 server = stack.enter_context(a_server(kind, **DURABLE))
-            except NotHere as why:
+            except Unavailable as why:
                 print(f"mysql: {kind} is left out: {why}", flush=True)
                 continue
             said(server.url, "CREATE DATABASE bench")

@@ -14,7 +14,8 @@ import trio
 from benchmarks.stopwatch import Stopwatch
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
-from tests.servers.pubsub import NotHere, an_emulator
+from tests.servers.packages import Unavailable
+from tests.servers.pubsub import an_emulator
 
 PROJECT: Final = "bench"
 BODY: Final = b"x" * 1024
@@ -84,7 +85,7 @@ def emulator() -> Generator[Service | None, None, None]:
     try:
         with an_emulator() as address:
             yield Service(address)
-    except NotHere as why:
+    except Unavailable as why:
         print(f"left out: {why}")
         yield None
 

@@ -106,7 +106,7 @@ venv_install_module() { # Debian keeps the module venv in a package of its own
     venv_fail "this python3 has no venv; on Debian and Ubuntu: apt-get install python3-venv"
 }
 
-venv_apt() ( # one at a time: tests/servers/rabbitmq takes the same lock, and apt-get update waits for nobody
+venv_apt() ( # one at a time: apt-get update does not wait for its lock
     lock=${XDG_CACHE_HOME:-$HOME/.cache}/trio-settlement/apt.lock
     mkdir -p "$(dirname "$lock")"
     exec 8>"$lock"

@@ -1,17 +1,19 @@
-"""What every test may use, and what `tests/run --require` means."""
+"""Fixtures and hooks for all tests."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Generator
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import hypothesis
 import pytest
 
+from tests.servers import shared
+from tests.support.availability import pytest_runtest_makereport
 from tests.support.mysql_kit import mariadb_database, mysql_database, mysql_databases, mysqls
-from tests.support.postgres_kit import WHERE_THERE_IS_ONE, database, databases, pooled, pooler, postgres
-from tests.support.rabbit_kit import NOT_IN_STABLE, rabbit
+from tests.support.postgres_kit import database, databases, pooled, pooler, postgres
+from tests.support.rabbit_kit import rabbit
 
 __all__ = [
     "database",
@@ -23,13 +25,17 @@ __all__ = [
     "pooled",
     "pooler",
     "postgres",
+    "pytest_runtest_makereport",
     "rabbit",
 ]
 
-REQUIRED = frozenset(filter(None, os.environ.get("SETTLEMENT_REQUIRE", "").split(",")))
-"""Transports whose tests may not be skipped, but for want of what Debian stable does not have."""
-
-hypothesis.settings.register_profile("busy machine", hypothesis.settings.default, deadline=None)
+hypothesis.settings.register_profile(
+    "busy machine",
+    hypothesis.settings.default,
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
 hypothesis.settings.load_profile("busy machine")
 
 
@@ -38,15 +44,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: "faults" not in item.path.parts and item.get_closest_marker("slow") is None)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    report = yield
-    names = [name for name in REQUIRED if item.get_closest_marker(name)]
-    if report.skipped and names and not hasattr(report, "wasxfail"):
-        why = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-        if not why.removeprefix("Skipped: ").startswith((NOT_IN_STABLE, WHERE_THERE_IS_ONE)):
-            report.outcome, report.longrepr = "failed", f"{', '.join(names)} is required, and this was skipped: {why}"
-    return report
+def pytest_configure(config: pytest.Config) -> None:
+    stack = ExitStack()
+    stack.enter_context(shared.sharing())
+    config.add_cleanup(stack.close)
 
 
 @pytest.fixture

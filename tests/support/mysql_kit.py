@@ -1,4 +1,4 @@
-"""A MariaDB and a MySQL for the tests: one server of each for each pytest process (tests/servers/mysql.py).
+"""A MariaDB and a MySQL for the tests: all workers share one server of each (tests/servers/mysql.py).
 
     pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -21,7 +21,9 @@ from urllib.parse import unquote, urlsplit, urlunsplit
 import pymysql
 import pytest
 
-from tests.servers.mysql import KINDS, Kind, NotHere, Server, a_server
+from tests.servers import shared
+from tests.servers.mysql import KINDS, Kind, Server, a_server
+from tests.support.availability import skip_if_unavailable
 
 __all__ = ["a_database", "connect", "mariadb_database", "mysql_database", "mysql_databases", "mysqls", "run"]
 
@@ -52,46 +54,24 @@ def run(url: str, statement: str, *values: Any) -> list[tuple[Any, ...]]:
 
 
 class Mysqls:
-    """The servers of this process, each started when it is asked for."""
-
-    def __init__(self) -> None:
-        self._urls: dict[Kind, str] = {}
-        self._running = ExitStack()
+    """The shared servers. Tests must not change or count their global state: use `own_server` for that."""
 
     def url(self, kind: Kind) -> str:
-        """The server's, as a user who may do all. What cannot be had is a skip, or a failure where it is required."""
-        if kind not in self._urls:
-            self._urls[kind] = GIVEN[kind] or self._running.enter_context(own_server(kind)).url
-        return self._urls[kind]
-
-    def close(self) -> None:
-        """End them."""
-        self._running.close()
-
-
-_MISSING: dict[Kind, str] = {}
-"""What cannot be had is not tried again by this process, for it takes minutes."""
+        """Return the URL of a user with all privileges. Skip the test if the server cannot be installed."""
+        with skip_if_unavailable(kind):
+            return GIVEN[kind] or shared.addresses(kind)[0]
 
 
 @contextmanager
 def own_server(kind: Kind, **settings: str) -> Generator[Server, None, None]:
-    """One that nobody else uses; what cannot be had is a skip, or a failure where it is required."""
-    if kind in _MISSING:
-        pytest.skip(_MISSING[kind])
-    with ExitStack() as stack:
-        try:
-            made = stack.enter_context(a_server(kind, **settings))
-        except NotHere as why:
-            _MISSING[kind] = str(why)
-            pytest.skip(str(why))
-        yield made
+    """Run a private server. Skip the test if it cannot be installed."""
+    with skip_if_unavailable(kind), a_server(kind, **settings) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")
-def mysqls() -> Generator[Mysqls, None, None]:
-    made = Mysqls()
-    yield made
-    made.close()
+def mysqls() -> Mysqls:
+    return Mysqls()
 
 
 @contextmanager

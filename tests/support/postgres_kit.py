@@ -21,13 +21,12 @@ from urllib.parse import urlsplit, urlunsplit
 import psycopg
 import pytest
 
-from tests.servers.pgbouncer import NotHere, pgbouncer
+from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import server
+from tests.support.availability import skip_if_unavailable
 
 TURNS: Final = {"server_round_robin": "1", "min_pool_size": "3", "max_client_conn": "500"}
 """So each transaction soon gets another session than the one before."""
-WHERE_THERE_IS_ONE: Final = "where there is one: "
-"""How the reason begins why a test of the system's own server is skipped."""
 GIVEN: Final = os.environ.get("TEST_POSTGRES_URL", "")
 
 _SAID: Final = b"""
@@ -158,11 +157,7 @@ def pooler(postgres: str) -> Generator[str, None, None]:
 
     Where it cannot be had that is a skip, and under `--require postgres` a failure: Debian stable has it.
     """
-    with ExitStack() as stack:
-        try:
-            url = stack.enter_context(pgbouncer(postgres, **TURNS))
-        except NotHere as why:
-            pytest.skip(str(why))
+    with skip_if_unavailable("PgBouncer"), pgbouncer(postgres, **TURNS) as url:
         yield url
 
 

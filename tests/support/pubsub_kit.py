@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 import uuid
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -19,8 +19,8 @@ from trio_asyncio import open_loop
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
 from settlement import Ack, Delivery, Outcome
-from tests.servers.pubsub import NotHere, an_emulator
-from tests.support.rabbit_kit import NOT_IN_STABLE
+from tests.servers import shared
+from tests.support.availability import skip_if_unavailable
 
 __all__ = [
     "PROJECT",
@@ -73,13 +73,10 @@ async def address(embedded: EmbeddedPubSub) -> AsyncGenerator[str, None]:
 
 
 @pytest.fixture(scope="session")
-def emulator() -> Generator[str, None, None]:
-    """Google's, one for each pytest process."""
-    try:
-        with an_emulator() as where:
-            yield where
-    except NotHere as why:
-        pytest.skip(NOT_IN_STABLE + str(why))
+def emulator() -> str:
+    """The address of Google's emulator, which all workers share."""
+    with skip_if_unavailable("the Pub/Sub emulator"):
+        return shared.addresses("pubsub")[0]
 
 
 @pytest.fixture(params=["embedded", "emulator"])

@@ -20,13 +20,10 @@ import json
 import os
 import socket
 import struct
-import subprocess
 import time
 import uuid
 from base64 import b64encode
 from collections.abc import Generator, Mapping
-from functools import cache
-from pathlib import Path
 from typing import Any, Final
 from urllib.error import HTTPError
 from urllib.parse import quote, urlsplit
@@ -36,14 +33,15 @@ import attrs
 import pytest
 import trio
 
+from tests.servers import shared
+from tests.servers.rabbitmq import FROM_DEBIAN
+from tests.support.availability import skip_if_unavailable
+
 SHAPES: Final = (("4.3", "quorum"), ("4.3", "classic"), ("4.0", "quorum"), ("4.0", "classic"))
 """Every version and kind of queue."""
-NOT_IN_STABLE: Final = "not in Debian stable: "
-"""So begins the reason of a skip that `--require amqp` lets pass: RabbitMQ 4.3 is in Debian unstable alone."""
 GIVEN: Final = os.environ.get("TEST_AMQP_URL", "")
 """A broker of which no more is known than its URL."""
 
-_SCRIPT = Path(__file__).parents[1] / "servers" / "rabbitmq"
 _MUTE: Final = 0.25
 """Seconds for which RabbitMQ waits for a quorum queue to say how many are ready; after them it says 0 itself."""
 
@@ -70,28 +68,9 @@ class Node:
 
 
 def node(version: str) -> Node:
-    """A running node, which stays, unless `tests/run` stops it at its end.
-
-    One that cannot be had on this machine skips the test, one that does not start fails it.
-    """
-    code, said = _started(_SCRIPT, version)
-    match code:
-        case 0:
-            return Node(version, *said.split())
-        case 75:
-            pytest.skip(said if version == "4.0" else NOT_IN_STABLE + said)
-        case _:
-            pytest.fail(f"RabbitMQ {version} did not start, {code}: {said}", pytrace=False)
-
-
-@cache
-def _started(script: Path, version: str) -> tuple[int, str]:
-    """The exit code and what was said, once for this process. It may take the ten minutes that a root may take."""
-    command: list[str | Path] = ["timeout", "1200", script, "start", version]
-    if run := os.environ.get("SETTLEMENT_RUN"):  # the process id of tests/run
-        command.append(run)
-    done = subprocess.run(command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    return done.returncode, (done.stderr if done.returncode else done.stdout).strip()
+    """Return the node that all workers share. Skip the test if this version cannot be installed."""
+    with skip_if_unavailable(f"RabbitMQ {version}", optional=version in FROM_DEBIAN):
+        return Node(version, *shared.addresses(f"rabbitmq-{version}"))
 
 
 # --- what a test has of a node

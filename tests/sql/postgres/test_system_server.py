@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.servers.postgres import server
-from tests.support.postgres_kit import WHERE_THERE_IS_ONE
+from tests.support.availability import OPTIONAL
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
@@ -22,7 +22,7 @@ def test_on_the_systems_own() -> None:
     """S-3: every cell of each form, and what is prepared, on what Debian has in /usr/lib/postgresql."""
     binaries = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if not binaries:
-        pytest.skip(f"{WHERE_THERE_IS_ONE}no /usr/lib/postgresql/*/bin/initdb")
+        pytest.skip(f"{OPTIONAL}no /usr/lib/postgresql/*/bin/initdb")
     with server(binaries[-1].parent, max_connections="200", fsync="off", full_page_writes="off") as url:
         files = [f"tests/sql/postgres/test_{name}.py" for name in FILES]
         said = subprocess.run(

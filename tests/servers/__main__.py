@@ -1,0 +1,68 @@
+"""Install or run the test servers.
+
+python -m tests.servers install NAME...    download and prepare servers
+python -m tests.servers start NAME         run one and print its addresses, until Ctrl-C
+"""
+
+import argparse
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from tests.servers import mysql, pgbouncer, postgres, pubsub, rabbitmq, shared
+from tests.servers.packages import Unavailable
+
+RABBITMQ = {f"rabbitmq-{version}": version for version in rabbitmq.VERSIONS}
+INSTALLERS = {
+    **{name: partial(rabbitmq.install, version) for name, version in RABBITMQ.items()},
+    **{kind: partial(mysql.install, kind) for kind in mysql.KINDS},
+    "postgres": postgres.install,
+    "pgbouncer": pgbouncer.install,
+}
+
+
+@contextmanager
+def serve(name):
+    """Run a server and yield its addresses."""
+    if name in RABBITMQ:
+        with rabbitmq.a_server(RABBITMQ[name]) as server:
+            yield [server.url, server.management_url]
+    elif name in mysql.KINDS:
+        with mysql.a_server(name) as server:
+            yield [server.url]
+    elif name == "postgres":
+        with postgres.server() as url:
+            yield [url]
+    else:  # the optimizing compiler costs more than it saves in a test run
+        with pubsub.an_emulator(java_options=["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]) as address:
+            yield [address]
+
+
+def install(name):
+    try:
+        INSTALLERS[name]()
+    except Unavailable as error:
+        print(f"{name} is unavailable: {error}")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("install").add_argument("names", nargs="+", choices=INSTALLERS)
+    for command in ("start", "keep"):
+        commands.add_parser(command).add_argument("name", choices=[*RABBITMQ, *mysql.KINDS, "postgres", "pubsub"])
+    arguments = parser.parse_args()
+    if arguments.command == "install":
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(install, arguments.names))
+    elif arguments.command == "keep":
+        shared.keep(arguments.name, serve(arguments.name))
+    else:
+        with suppress(KeyboardInterrupt), serve(arguments.name) as addresses:
+            print(*addresses, sep="\n", flush=True)
+            signal.pause()
+
+
+if __name__ == "__main__":
+    main()

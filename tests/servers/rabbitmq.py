@@ -1,0 +1,106 @@
+"""A RabbitMQ node on loopback.
+
+Version 4.2 comes from conda-forge. The versions that conda-forge lacks are Debian's packages, which hold only Erlang
+bytecode and run on conda-forge's Erlang.
+"""
+
+import os
+import signal
+from base64 import b64encode
+from contextlib import contextmanager
+from functools import partial
+from urllib.request import Request, urlopen
+
+from tests.servers import packages, processes
+from tests.servers.folders import a_folder
+from tests.servers.processes import check_port, free_port, run_as
+
+VERSIONS = ("4.3", "4.2", "4.0")
+FROM_DEBIAN = {"4.3": ("sid", "29"), "4.0": ("trixie", "27")}
+"""The Debian suite that has a version, and the Erlang release that runs it."""
+
+_CONFIGURATION = """
+listeners.tcp.1 = 127.0.0.1:{amqp}
+management.tcp.ip = 127.0.0.1
+management.tcp.port = {management}
+disk_free_limit.absolute = 50MB
+vm_memory_calculation_strategy = allocated
+collect_statistics_interval = 200
+"""
+_ERLANG_ARGUMENTS = (
+    "-noinput -start_epmd false -kernel inet_dist_use_interface {127,0,0,1} "
+    "-rabbit quorum_tick_interval 200"  # report queue lengths every 0.2 s instead of every 5 s
+)
+
+
+def install(version):
+    """Return RabbitMQ's home and Erlang's prefix. Raises `Unavailable`."""
+    if version not in FROM_DEBIAN:
+        prefix = packages.conda("rabbitmq-server", version)
+        return prefix / "lib" / "rabbitmq", prefix
+    suite, erlang = FROM_DEBIAN[version]
+    root = packages.debian("rabbitmq-server", suite=suite)
+    for home in root.glob(f"usr/lib/rabbitmq/lib/rabbitmq_server-{version}.*"):
+        return home, packages.conda("erlang", erlang)
+    raise packages.Unavailable(f"Debian {suite} no longer has RabbitMQ {version}")
+
+
+class Server:
+    """A node that can be stopped and started again on the same ports. It ends with the thread that started it."""
+
+    def __init__(self, folder, home, environment):
+        self._folder, self._process = folder, None
+        self._amqp, self._management = free_port(), free_port()
+        self.url = f"amqp://guest:guest@127.0.0.1:{self._amqp}"
+        self.management_url = f"http://guest:guest@127.0.0.1:{self._management}"
+        (folder / "rabbitmq.conf").write_text(_CONFIGURATION.format(amqp=self._amqp, management=self._management))
+        (folder / "plugins").write_text("[rabbitmq_management].")
+        processes.give_to_server(folder)
+        settings = {
+            "NODENAME": "tests@localhost",
+            "DIST_PORT": free_port(),
+            "ALLOW_INPUT": 1,  # the script then replaces itself with the Erlang VM
+            "SERVER_ADDITIONAL_ERL_ARGS": _ERLANG_ARGUMENTS,
+            "LOGS": "-",
+            "LOG_BASE": folder,
+            "CONF_ENV_FILE": folder / "none",
+            "CONFIG_FILE": folder / "rabbitmq.conf",
+            "ADVANCED_CONFIG_FILE": folder / "none.config",
+            "PLUGINS_DIR": home / "plugins",
+            "ENABLED_PLUGINS_FILE": folder / "plugins",
+            "MNESIA_BASE": folder / "data",
+        }
+        self._environment = environment | {f"RABBITMQ_{name}": str(value) for name, value in settings.items()}
+        self._command = [*run_as("KILL"), home / "sbin" / "rabbitmq-server"]
+
+    def start(self):
+        """Start the node and wait until AMQP and the management API answer."""
+        self._process = processes.start(self._command, self._folder, self._probe, env=self._environment)
+
+    def _probe(self):
+        check_port(self._amqp)
+        headers = {"Authorization": "Basic " + b64encode(b"guest:guest").decode()}
+        urlopen(Request(f"http://127.0.0.1:{self._management}/api/overview", headers=headers), timeout=10).close()
+
+    def stop(self, *, crash=False):
+        """Shut the node down, or kill it."""
+        process, self._process = self._process, None
+        if process is not None:
+            processes.stop(process, signal.SIGKILL if crash else signal.SIGTERM)
+
+
+@contextmanager
+def a_server(version):
+    """Run a `Server`, with a port mapper of its own, until the block exits. Raises `Unavailable`."""
+    home, erlang = install(version)
+    with a_folder("rabbitmq") as folder:
+        port = free_port()
+        environment = {"PATH": f"{erlang}/bin:{os.defpath}", "HOME": str(folder), "LC_ALL": "C.UTF-8"}
+        environment |= {"ERL_EPMD_ADDRESS": "127.0.0.1", "ERL_EPMD_PORT": str(port)}
+        server = Server(folder, home, environment)
+        with processes.running([*run_as("KILL"), "epmd"], folder, partial(check_port, port), env=environment):
+            try:
+                server.start()
+                yield server
+            finally:
+                server.stop(crash=True)

@@ -1,0 +1,34 @@
+"""What a missing server means: a skip that names it, or a failure under `tests/run --require`."""
+
+import os
+from contextlib import contextmanager
+
+import pytest
+
+from tests.servers.packages import Unavailable
+
+OPTIONAL = "optional server: "
+"""The start of a skip reason that `--require` accepts: the server is a further version of one that is required."""
+
+
+@contextmanager
+def skip_if_unavailable(name, *, optional=False):
+    """Skip the test if the block cannot install a server."""
+    try:
+        yield
+    except Unavailable as error:
+        pytest.skip(f"{OPTIONAL if optional else ''}{name} is unavailable: {error}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Turn the skipped tests of a required transport into failures."""
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail"):
+        required = [
+            name for name in os.environ.get("SETTLEMENT_REQUIRE", "").split(",") if item.get_closest_marker(name)
+        ]
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if required and not reason.startswith(OPTIONAL):
+            report.outcome, report.longrepr = "failed", f"{', '.join(required)} is required, but: {reason}"
+    return report
