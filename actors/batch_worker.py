@@ -14,6 +14,7 @@ import trio
 from actors.backlog import Backlog
 from actors.events import log
 from actors.subscription import BatchSubscription
+from actors.task_context import TaskContext
 from actors.worker import ACK, Answered, Worker
 from links.abc import Received
 from settlement.delivery import Delivery
@@ -30,6 +31,7 @@ class BatchWorker(Worker):
 
     async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
         """As `Worker.run`."""
+        self._context = TaskContext()
         with wake:
             while batch := await self._gather(backlog):
                 if self._drain.requested.is_set():

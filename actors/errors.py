@@ -15,10 +15,11 @@ class HandlerFailed(Exception):
     The delivery was left unsettled: the broker brings it back.
     """
 
-    def __init__(self, subscription: str, delivery: Delivery[Any]) -> None:
+    def __init__(self, subscription: str, delivery: Delivery[Any], *, advice: str | None = None) -> None:
+        advice = advice or "declare on_error, a cap or a dead letter in its Policy to go on instead"
         super().__init__(
             f"{subscription}: delivery {delivery.id} of {delivery.source} (attempt {delivery.attempt}) failed and is "
-            "left unsettled; declare on_error, a cap or a dead letter in its Policy to go on instead"
+            f"left unsettled; {advice}"
         )
         self.subscription = subscription
         self.delivery = delivery

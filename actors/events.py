@@ -5,15 +5,16 @@ The ledger is a fold over `Booked` alone, so an observer that keeps its own ledg
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable, Iterable
+from contextvars import copy_context
 from typing import Any, NoReturn, TypeAlias
 
 import attrs
 import trio
 
 from actors.errors import ObserverFailed
+from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.ledger import Entry, Line
 from settlement.plans import Notice
@@ -166,8 +167,10 @@ class Tell:
 
     def __init__(self, observers: tuple[Observer, ...]) -> None:
         for observer in observers:
-            if not callable(observer) or inspect.iscoroutinefunction(observer):
+            if not callable(observer):
                 raise TypeError(f"an observer is a plain function of an event, not {observer!r}")
+            if problem := sync_call_problem(observer, "event"):
+                raise TypeError(f"an observer is a plain function of an event, but {problem}")
         self.observers = observers
         self.failure: ObserverFailed | None = None
         """The first."""
@@ -179,7 +182,7 @@ class Tell:
     def __call__(self, event: Event) -> None:
         for observer in self.observers:
             try:
-                observer(event)
+                copy_context().run(observer, event)
             except Exception as error:
                 if self.failure is None:
                     log.exception("observer %r failed at %s", observer, type(event).__name__)

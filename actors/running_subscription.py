@@ -14,7 +14,7 @@ import trio
 
 from actors.books import Books
 from actors.drain import Drain
-from actors.events import Tell
+from actors.events import Tell, log
 from actors.letterbox import Letterbox
 from actors.link_life import LinkLife
 from actors.owed_copies import OwedCopies
@@ -69,6 +69,7 @@ class RunningSubscription:
 
     async def run(self, startup: StartUp) -> None:
         """Until drained. Raises `LinkGaveUp`, `HandlerFailed`, and bugs."""
+        self._warn_of_default_drop()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.copies.run)
             try:
@@ -82,6 +83,17 @@ class RunningSubscription:
             finally:
                 self.copies.close()
                 self.copies.finish(trio.current_time() + self.drain.goodbye)
+
+    def _warn_of_default_drop(self) -> None:
+        subscription = self.subscription
+        decodes = subscription.decode is not None or self.source.decodes
+        if decodes and subscription.policy.drops_undecodable_by_default:
+            log.warning(
+                "%s: messages that cannot be decoded will be dropped, so a decoding bug can empty the queue. To keep "
+                "them, set dead_letter or on_undecodable=FailFast() in the Policy; to drop them without this warning, "
+                "set on_undecodable=Drop()",
+                subscription.name,
+            )
 
     async def _supervise(self, startup: StartUp) -> None:
         name, broker = self.subscription.name, self.source.broker

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeAlias, TypeVar, overload
 import attrs
 
 from links.abc import Publisher, Source
+from settlement.callables import argument_problem, sync_call_problem
 from settlement.delivery import Delivery
 from settlement.outcomes import Outcome, seconds
 from settlement.policy import Policy, positive
@@ -31,7 +32,11 @@ class Subscription(Generic[T]):
     Constructing one does no I/O. Raises `TypeError` for a handler that is neither an async function nor declared to
     return an awaitable (a plain function would act, and answer nothing), and for what is no source, decoder or policy;
     `ValueError` for an empty name, a `concurrency` below 1, a `within` not above 0, half a cap where the transport
-    needs both halves, and a `dead_letter` that is neither a name nor a publisher.
+    needs both halves, and a `dead_letter` that is neither a name nor a publisher. An async decoder, and a handler or
+    decoder that does not accept one positional argument, are a `TypeError` too.
+
+    Each call of the handler, the decoder or a function of the policy starts with the context variables that were set
+    when the runtime was opened. Values that a call sets are discarded when it ends.
 
     Attributes:
         source: A queue, topic or table of a broker; what it hands out is decoded.
@@ -39,7 +44,7 @@ class Subscription(Generic[T]):
         name: For logs, errors and `Runtime.ledger`, 1 character or more; by default the source's.
         decode: Makes a message of what the source hands out (bytes, or a row); called once per delivery, before the
             handler. None: the handler gets what the source hands out. What it raises is answered by
-            `Policy.on_undecodable`.
+            `Policy.on_undecodable`. If it returns a coroutine, the runtime stops and the delivery stays unsettled.
         policy: The cap, the dead letter and the answers to failures; `Policy()` by default.
         concurrency: Handlers running at once, 1 or more; at 1, the default, deliveries are handled and settled in
             arrival order.
@@ -208,6 +213,8 @@ def check_handler(name: str, handler: object) -> None:
             f"{name}: handler {_name_of(handler)} must be an async function (async def), or be declared to return an "
             "Awaitable; a plain function is called from one by trio.to_thread.run_sync"
         )
+    if problem := argument_problem(handler, "delivery"):
+        raise TypeError(f"{name}: handler must accept one argument (a delivery, or a batch of them), but {problem}")
 
 
 def _is_async(handler: Callable[..., object]) -> bool:
@@ -242,6 +249,8 @@ def _checked(source: Source[Any], handler: object, decode: object, name: str | N
     check_handler(source.name, handler)
     if decode is not None and not callable(decode):
         raise TypeError(f"{source.name}: decode must be a function, not {decode!r}")
+    if decode is not None and (problem := sync_call_problem(decode, "message")):
+        raise TypeError(f"{source.name}: decode must be a synchronous function of one argument, but {problem}")
     if not isinstance(policy, Policy):
         raise TypeError(f"{source.name}: policy must be a Policy, not {policy!r}")
     named = source.name if name is None else name

@@ -12,6 +12,8 @@ and the life books it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import copy_context
+from types import CoroutineType
 from typing import Any, NoReturn, cast
 
 import attrs
@@ -26,6 +28,7 @@ from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
 from actors.settler import Settler
 from actors.subscription import AnySubscription, Subscription
+from actors.task_context import TaskContext
 from links.abc import Received, Settlement
 from settlement.delivery import Delivery, decoded
 from settlement.groups import raise_bare
@@ -37,6 +40,10 @@ from settlement.policy import Answer, Ending, FailFast
 __all__ = ["Answered", "SingleWorker", "Tools", "Worker"]
 
 ACK = Ack()
+
+_UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
+_ASYNC_DECODER = "make decode synchronous, and await in the handler instead"
+_BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or gave an invalid answer"
 
 
 @attrs.frozen
@@ -83,6 +90,9 @@ class Answered:
 
 class Worker:
     """What single and batch workers share: from an ending to a settlement."""
+
+    _context: TaskContext
+    """Set by `run`, in the worker's own task."""
 
     def __init__(self, tools: Tools) -> None:
         self._subscription = tools.subscription
@@ -141,10 +151,16 @@ class Worker:
             if decode is None:
                 return delivery
             try:
-                return decoded(delivery, decode(delivery.message))
+                message = copy_context().run(decode, delivery.message)
             except Exception as failure:  # noqa: BLE001 -- a decoder may raise anything; the policy answers (C-6.3)
                 error = failure
-        answer = self._answered_by(self._policy.undecodable, [delivery], error, "cannot be decoded")[0]
+            else:
+                if type(message) is not CoroutineType:
+                    return decoded(delivery, message)
+                message.close()  # the message is not at fault, so the policy gets no chance to drop it
+                error = TypeError("decode returned a coroutine instead of a message")
+                raise HandlerFailed(self._subscription.name, delivery, advice=_ASYNC_DECODER) from error
+        answer = self._answered_by(self._policy.undecodable, [delivery], error, "cannot be decoded", _UNDECODABLE)[0]
         return Answered(received, answer, error)
 
     def _answered_by(
@@ -153,6 +169,7 @@ class Worker:
         deliveries: Sequence[Delivery[Any]],
         error: Exception,
         what: str = "failed",
+        advice: str | None = None,
     ) -> list[Ending]:
         """The policy's answer for each of these: one failure, one traceback in the log.
 
@@ -162,12 +179,12 @@ class Worker:
         answers: list[Ending] = []
         for delivery in deliveries:
             try:
-                answer = policy(delivery, error)
+                answer = copy_context().run(policy, delivery, error)
             except Exception as failure:
-                raise HandlerFailed(name, delivery) from failure
+                raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from failure
             self._books.erred(delivery, error, answer)
             if isinstance(answer, FailFast):
-                raise HandlerFailed(name, delivery) from error
+                raise HandlerFailed(name, delivery, advice=advice) from error
             answers.append(answer)
         said = ", ".join(dict.fromkeys(map(str, answers)))
         log.error("%s: delivery %s %s, answered %s", name, ids(deliveries), what, said, exc_info=error)
@@ -208,6 +225,8 @@ class Worker:
             await self._settler.say(alone)
         for slot in slots:
             await slot.wait()
+        if self._context.changed():  # by user code that settling has called, such as a log filter
+            await self._context.restore()
 
     def _decide(self, answered: Answered) -> Plan[Any]:
         delivery = answered.received.delivery
@@ -247,7 +266,11 @@ class Worker:
             self._in_flight.open[received] = self
             received.started = True
         try:
-            return await self._in_time(handler)(argument), None
+            try:
+                return await self._in_time(handler)(argument), None
+            finally:
+                if self._context.changed():
+                    await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- a handler may raise anything; the policy answers (C-1.3)
             return None, error
         except BaseExceptionGroup as group:
@@ -309,6 +332,7 @@ class SingleWorker(Worker):
 
     async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
         """As `Worker.run`."""
+        self._context = TaskContext()
         with wake:
             received = await backlog.until_ready()
             while received is not None:
@@ -339,7 +363,11 @@ class SingleWorker(Worker):
                 opened[received] = self
                 received.started = True
                 try:
-                    result = await handler(delivery)
+                    try:
+                        result = await handler(delivery)
+                    finally:
+                        if self._context.changed():
+                            await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
                 except Exception as error:  # noqa: BLE001 -- a handler may raise anything; the policy answers (C-1.3)
                     called = None, error
                     break

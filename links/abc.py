@@ -197,6 +197,7 @@ class Source(ABC, Generic[R]):
         copies: How many copies may wait for their time at once; 0: no plan of this source has a step after its verb.
         store: Where its delayed copies wait (`Stored`): the runtime publishes what is due there, as `forwarded` says,
             by a subscription of its own; one for all sources whose stores are one `place`.
+        decodes: The source itself converts messages to a class of the user's, which can fail as a decoder can.
     """
 
     name: str
@@ -207,6 +208,7 @@ class Source(ABC, Generic[R]):
     held: int | None = None
     copies: int = 0
     store: Source[Any] | None = None
+    decodes: bool = False
 
     def renewal(self) -> float:
         """Seconds until the next renewal of all leases, asked before each: a third of a lease, where not said else."""

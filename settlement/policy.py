@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import Enum
-from types import MappingProxyType
+from types import CoroutineType, MappingProxyType
 from typing import Any, TypeAlias
 
 import attrs
 
+from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery, Destination, name_of
 from settlement.groups import leaves
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
@@ -76,6 +77,9 @@ class Policy:
     Raises `ValueError` for a cap below 1, an empty dead letter, an answer that is none, or `DeadLetter()` without
     `dead_letter`. Some transports need both halves of a cap (SQL, Pub/Sub); they say so when a subscription is made.
 
+    An answer may be a synchronous function, called as `function(delivery, error)`. One that is async or does not accept
+    these two arguments is a `ValueError`.
+
     Attributes:
         max_attempts: How many calls of the handler a message gets, 1 or more; None, the default: no cap. Read only when
             a retry is asked for.
@@ -84,7 +88,9 @@ class Policy:
         on_error: The answer to an exception. None: `Retry()` where a cap or a dead letter is declared, else
             `FailFast()`.
         on_undecodable: The answer to a message that cannot be decoded; the handler is not called. None: `DeadLetter()`
-            where a dead letter is declared, so that a message that nobody could read is kept, else `Drop()`.
+            where a dead letter is declared, so that a message that nobody could read is kept, else `Drop()`. With
+            that default a bug in a decoder drops every message, so the runtime warns at start-up. `FailFast()` keeps
+            the message; an explicit `Drop()` drops it without the warning.
         failures: Answers by exception class, looked up along the exception's MRO; before `on_error`. Empty by default.
     """
 
@@ -115,6 +121,8 @@ class Policy:
     def _check(self, name: str, answer: object) -> None:
         if not (isinstance(answer, _ANSWERS) or (callable(answer) and not isinstance(answer, type))):
             raise ValueError(f"{name} must be {_LEGAL}, not {answer!r}")
+        if callable(answer) and (problem := sync_call_problem(answer, "delivery", "error")):
+            raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
         if isinstance(answer, DeadLetter) and self.dead_letter is None:
             raise ValueError(f"{name} is DeadLetter(), so dead_letter must name one")
 
@@ -170,6 +178,8 @@ class Policy:
     def _evaluate(self, answer: FailureAnswer, delivery: Delivery[Any], error: Exception) -> Answer:
         given: object = answer if isinstance(answer, _ANSWERS) else answer(delivery, error)
         if not isinstance(given, _ANSWERS):
+            if isinstance(given, CoroutineType):
+                given.close()
             raise TypeError(f"a function that answers a failure must return {_LEGAL}, not {given!r}") from error
         if isinstance(given, DeadLetter) and self.dead_letter is None:
             raise ValueError("a function answered DeadLetter(), but the policy declares no dead_letter") from error

@@ -507,6 +507,6 @@ async def test_real_time_transports_are_not_run_on_virtual_time(autojump_clock: 
 def test_every_rule_has_a_check() -> None:
     """The rules of the suite, one by one: none was forgotten on the way."""
     core, ladder = range(1, 10), [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]
-    wanted = {f"K-{number}" for number in [*core, *ladder, *range(21, 27), *range(30, 35), 50]}
+    wanted = {f"K-{number}" for number in [*core, *ladder, *range(21, 27), *range(30, 35), 50, 60]}
     assert {rule for check in CHECKS for rule in check.rules} == wanted | {f"L-{number}" for number in range(1, 10)}
     assert all(check.says for check in CHECKS)

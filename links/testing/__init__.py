@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from links.testing import batches, deliveries, life, link, outcomes
+from links.testing import batches, context, deliveries, life, link, outcomes
 from links.testing.harness import Capabilities as Capabilities
 from links.testing.harness import Caps as Caps
 from links.testing.harness import Harness as Harness
@@ -42,7 +42,7 @@ __all__ = [
 
 CHECKS: Sequence[Check] = tuple(
     each
-    for module in (deliveries, life, outcomes, link, batches)
+    for module in (deliveries, life, outcomes, link, batches, context)
     for each in vars(module).values()
     if isinstance(each, Check)
 )

@@ -23,7 +23,7 @@ from actors import open_runtime
 from links.abc import Link, Received, Source
 from links.errors import LeaseLost
 from links.testing.trial import Recorder, Trial, check, numbered
-from settlement import Ack, Delivery, Drop
+from settlement import Ack, Delivery, Drop, FailFast, Policy
 
 
 @check("K-24", "K-26")
@@ -250,8 +250,9 @@ async def a_handle_is_kept(trial: Trial) -> None:
     """A delivery that is decoded has the handle that its link gave it: copies and dead letters find their way by it."""
     name, broker = await trial.queue(), trial.harness.broker()
     plain, decoded = Recorder(trial), Recorder(trial)
+    policy = Policy(on_undecodable=FailFast())
     for recorder, decode in ((plain, None), (decoded, repr)):
-        async with open_runtime(trial.subscription(broker, name, recorder, decode=decode)):
+        async with open_runtime(trial.subscription(broker, name, recorder, decode=decode, policy=policy)):
             await trial.publish(broker, name, b"x")
             await recorder.sees(b"x")
     first, second = (_handle_of(each.deliveries[0]) for each in (plain, decoded))

@@ -1,0 +1,57 @@
+"""Checks that a user's function can be called as the library will call it. The function itself is never called."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+
+__all__ = ["argument_problem", "signature_of", "sync_call_problem"]
+
+
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return `inspect.signature(function)`, also where an annotation names a type that only a type checker imports."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format  # noqa: PLC0415 -- new in 3.14
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def argument_problem(function: Callable[..., object], *arguments: str) -> str | None:
+    """Return why `function` rejects these positional arguments, or None if it accepts them or that is unknown.
+
+    A decorator may supply arguments, so a wrapper is not judged by the signature of the function that it wraps.
+    """
+    target = _without_partials(function)
+    if not isinstance(target, type) and hasattr(target, "__signature__"):
+        return None
+    try:
+        signature = signature_of(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # many built-in functions have no signature
+        return None
+    try:
+        signature.bind(*arguments)
+    except TypeError as error:
+        return f"{_name(target)} cannot be called with ({', '.join(arguments)}): {error}"
+    return None
+
+
+def sync_call_problem(function: Callable[..., object], *arguments: str) -> str | None:
+    """Return why `function` cannot be called synchronously with these positional arguments, or None."""
+    target = _without_partials(function)
+    if inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(type(target).__call__):
+        return f"{_name(target)} is async and would never be awaited; define it with def"
+    return argument_problem(function, *arguments)
+
+
+def _without_partials(function: Callable[..., object]) -> Callable[..., object]:
+    while isinstance(function, functools.partial):
+        function = function.func
+    return function
+
+
+def _name(function: object) -> str:
+    """Name a callable without its repr, which may show a key or a password that is bound to it."""
+    return getattr(function, "__qualname__", type(function).__qualname__)
