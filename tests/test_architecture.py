@@ -17,10 +17,11 @@ ROOMS: dict[str, set[str]] = {
     "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.beside"},
     "links.beside": {"trio", "settlement"},
     "links.errors": {"attrs", "settlement"},
+    "links.extras": set(),
     "links.memory": SHARED,
-    "links.sql": SHARED | {"psycopg", "pymysql"},
-    "links.amqp": SHARED | {"cproton", "proton"},
-    "links.pubsub": SHARED | {"asyncio", "trio_asyncio", "grpc", "google"},
+    "links.sql": SHARED | {"links.extras", "psycopg", "pymysql"},
+    "links.amqp": SHARED | {"links.extras", "cproton", "proton"},
+    "links.pubsub": SHARED | {"links.extras", "asyncio", "trio_asyncio", "grpc", "google"},
     "links.testing": SHARED | {"actors", "pytest"},
     "links": set(),  # links/__init__.py itself: importing one transport must not bring in another
 }

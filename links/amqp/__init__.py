@@ -3,12 +3,12 @@
 A broker without a server, for tests and first steps, is `EmbeddedBroker`.
 """
 
+from links import extras as _extras
+
 try:
     import proton  # noqa: F401  # pyright: ignore[reportUnusedImport] -- what is missing is called by its name
 except ModuleNotFoundError as missing:
-    raise ImportError(
-        'links.amqp needs python-qpid-proton: pip install "trio-settlement[amqp]"', name="proton"
-    ) from missing
+    raise _extras.missing_extra("amqp", "links.amqp", missing) from missing
 
 from links.amqp.addresses import Queue as Queue
 from links.amqp.addresses import Raw as Raw

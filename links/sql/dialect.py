@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import Any, Protocol
 
 from links.errors import ConnectionBroken
+from links.extras import missing_extra
 from links.sql.jobs import Job
 from links.sql.outbox_table import OutboxTable
 from links.sql.records import Records
@@ -186,8 +187,8 @@ def dialect_of(url: str, direct_url: str | None = None, *, listen_notify: bool =
     try:
         made: Dialect = getattr(import_module(module), name)(url, direct_url, listen_notify=listen_notify)
     except ModuleNotFoundError as error:
+        if scheme == "sqlite":  # Python was built without sqlite3; no extra provides it
+            raise
         extra = "postgres" if scheme.startswith("postgres") else "mysql"
-        raise ModuleNotFoundError(
-            f"{scheme} needs {error.name}: pip install 'trio-settlement[{extra}]'", name=error.name
-        ) from error
+        raise missing_extra(extra, f"a {scheme}:// URL", error) from error
     return made

@@ -24,6 +24,7 @@ from pymysql.constants import CLIENT
 from pymysql.converters import conversions, escape_item, escape_string
 
 from links.errors import ConnectionBroken, LinkRefused
+from links.extras import install_command
 from links.sql.mysql.codes import TOO_LARGE, first_line, is_refusal
 
 if TYPE_CHECKING:
@@ -197,8 +198,8 @@ class MysqlSession:
             self.close()
             if isinstance(error, RuntimeError) and "cryptography" in str(error):
                 raise LinkRefused(
-                    f"{self.name}: the server asks for the password by its own key; pip install "
-                    "'trio-settlement[mysql]', which brings what that needs, or connect by TLS"
+                    f"{self.name}: logging in to this server without TLS needs the cryptography package. Connect with "
+                    f"TLS, or install it with: {install_command('mysql')}"
                 ) from None
             raise LinkRefused(f"{self.name}: what answers there is no MySQL server: {error!r}") from None
 

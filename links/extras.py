@@ -1,0 +1,56 @@
+"""Errors for optional dependencies that are missing or unsupported.
+
+This project is not on a package index, so an install command names the requirements of an extra, not the extra.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Mapping
+from importlib.util import find_spec
+from typing import Final
+
+__all__ = ["REQUIREMENTS", "install_command", "missing_extra", "unsupported_version"]
+
+REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "amqp": ("python-qpid-proton>=0.40,<0.41",),
+    "postgres": ("psycopg[binary]>=3.2,<3.4",),
+    "mysql": ("pymysql[rsa]>=1.1,<1.3",),
+    "pubsub": ("google-cloud-pubsub>=2.30,<3", "trio-asyncio>=0.16,<0.17"),
+}
+"""The extras of pyproject.toml; a test keeps the two equal. Package metadata does not exist in a plain checkout."""
+
+
+def install_command(extra: str) -> str:
+    """Return a shell command that installs the requirements of `extra` for the running interpreter."""
+    return _command(*REQUIREMENTS[extra])
+
+
+def missing_extra(extra: str, feature: str, error: ImportError) -> ModuleNotFoundError:
+    """Return the error to raise when `feature` failed with `error` to import a requirement of `extra`."""
+    return ModuleNotFoundError(
+        f"{feature} needs the {extra!r} extra ({error}). Install it with: {install_command(extra)}", name=error.name
+    )
+
+
+def unsupported_version(package: str, installed: str, problem: str, supported: str) -> ImportError:
+    """Return the error to raise when a dependency lacks an undocumented API that this library uses.
+
+    Args:
+        package: The name to install, with any extras.
+        installed: The version that was found.
+        problem: What is missing.
+        supported: A version specifier for the releases that are known to work.
+    """
+    return ImportError(
+        f"trio-settlement cannot use {package} {installed}: {problem}. Supported versions: {supported}. "
+        f"Install one with: {_command(package + supported)}"
+    )
+
+
+def _command(*requirements: str) -> str:
+    python = shlex.quote(sys.executable or "python")
+    # An environment created by uv has no pip.
+    installer = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    return f"{installer} {shlex.join(requirements)}"
