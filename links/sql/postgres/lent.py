@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, TypeVar
 
-from psycopg.waiting import Ready, Wait
-
 from links.errors import TransactionHeld
+from links.sql.postgres.psycopg_internals import Ready, Wait, force_autocommit
 from links.sql.postgres.trio_connection import TrioConnection
 
 __all__ = ["LentConnection"]
@@ -25,7 +24,7 @@ class LentConnection(TrioConnection):
         """Lend this one."""
         lent = cls(connection.pgconn)
         lent.lock = connection.lock  # a statement that somebody forgot is waited for by the settlement
-        lent._autocommit = True  # psycopg sends no BEGIN: there is a transaction
+        force_autocommit(lent)  # psycopg sends no BEGIN: there is a transaction
         lent.prepare_threshold = None  # names of prepared statements would meet those of the other object
         return lent
 

@@ -12,11 +12,11 @@ import re
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
-from psycopg import AsyncClientCursor, errors, generators
-from psycopg.adapt import Transformer
+from psycopg import AsyncClientCursor, errors
 from psycopg.pq import ExecStatus
-from psycopg.waiting import Ready, Wait
 
+from links.sql.postgres.protocol import flush, next_result
+from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
 from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.postgres.values import literal
 
@@ -46,15 +46,7 @@ async def results(
     found: list[Any] = []
     async with connection.lock:
         await connection.wait(_said(connection, "; ".join(texts).encode(), found, heard))
-    loader = Transformer.from_context(connection)
-    rows: list[list[tuple[Any, ...]]] = []
-    for result in found:
-        if result.status == ExecStatus.TUPLES_OK and result.ntuples:
-            loader.set_pgresult(result)
-            rows.append(loader.load_rows(0, result.ntuples, tuple))
-        else:
-            rows.append([])
-    return rows
+    return [rows_of(connection, result) for result in found]
 
 
 def _said(
@@ -62,11 +54,11 @@ def _said(
 ) -> Generator[Wait, Ready, None]:
     pgconn = connection.pgconn
     pgconn.send_query(text)
-    yield from generators.send(pgconn)
+    yield from flush(pgconn)
     failure: errors.Error | None = None
-    while (result := (yield from generators.fetch(pgconn))) is not None:
+    while (result := (yield from next_result(pgconn))) is not None:
         if result.status == ExecStatus.FATAL_ERROR:
-            failure = errors.error_from_result(result, encoding="utf-8")
+            failure = error_of(result)
         else:
             found.append(result)
             heard(result.command_status or b"")

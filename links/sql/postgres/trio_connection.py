@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager
 from typing import Any, Final, Self, TypeVar, cast
 
 import trio
 from psycopg import AsyncConnection, AsyncPipeline, AsyncTransaction, errors
-from psycopg.conninfo import conninfo_to_dict, make_conninfo, timeout_from_conninfo
-from psycopg.generators import notifies
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionStatus
 from psycopg.rows import TupleRow
-from psycopg.waiting import Ready, Wait
 
-from links.sql.postgres.waiting import Alone, Driven, Turns, drive_connecting, readable, ready
+from links.sql.postgres import protocol
+from links.sql.postgres.psycopg_internals import Ready, Wait, clear_prepared, force_autocommit, wait_timeout
+from links.sql.postgres.waiting import Alone, Driven, Turns, readable, ready
 
 __all__ = ["LANDING", "TrioConnection"]
 
@@ -31,6 +32,8 @@ _log = logging.getLogger("trio_settlement")
 
 LANDING: Final = 5.0
 """Seconds for which the end of a statement that was cancelled, and that of a transaction, are waited for."""
+_CONNECT_TIMEOUT: Final = 130
+"""Seconds allowed for each address when `connect_timeout` is not set; the same as psycopg's default."""
 _LAST_WORDS: Final = 4
 """How many reads find the end of what a server says before it goes."""
 
@@ -43,6 +46,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
         self._turns = Turns()
         self.lock: Any = Alone()  # of an asyncio.Lock nothing else is in use
         self._why_ended = ""
+        self._closed_by_client = False
         self.pooled = False
         """Is its session not ours alone? Told by who has asked."""
         self.add_notice_handler(self._hear)
@@ -62,7 +66,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             try:
                 for attempt in await _addresses(host):
                     try:
-                        return await cls._try(make_conninfo("", **attempt), timeout_from_conninfo(attempt))
+                        return await cls._try(make_conninfo("", **attempt), _connect_timeout(attempt))
                     except errors.OperationalError as failed:
                         error = failed
             except OSError as unknown:
@@ -72,8 +76,8 @@ class TrioConnection(AsyncConnection[TupleRow]):
     @classmethod
     async def _try(cls, conninfo: str, seconds: float) -> TrioConnection:
         with trio.move_on_after(seconds):
-            connection = await drive_connecting(cls._connect_gen(conninfo))
-            connection._autocommit = True  # noqa: SLF001 -- no statement is due for it, and set_autocommit() takes a lock
+            connection = cls(await protocol.connect(conninfo))
+            force_autocommit(connection)
             return connection
         raise errors.ConnectionTimeout(f"no connection within {seconds:g} s")
 
@@ -96,7 +100,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
                 raise
             finally:
                 self.lock.waits = None
-        raise getattr(errors, "_WaitTimeout", errors.OperationalError)("nothing came in time")
+        raise wait_timeout()
 
     async def _land(self, driven: Driven[Any]) -> None:
         """Cancel what runs and hear its end; where that does not come in time the connection is closed.
@@ -156,9 +160,14 @@ class TrioConnection(AsyncConnection[TupleRow]):
                 self.lock.waits = None
         return self._why_ended or "the connection was closed"
 
+    @property
+    def broken(self) -> bool:
+        """Whether the connection was lost, rather than closed by `close` or `finish`."""
+        return self.closed and not self._closed_by_client
+
     def finish(self) -> None:
         """Close it, a plain call; who waits on it hears `psycopg.OperationalError`."""
-        self._closed = True
+        self._closed_by_client = True
         self._finish()
 
     def _finish(self) -> None:
@@ -239,7 +248,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
 
         Not `execute("DEALLOCATE ALL")`: psycopg heeds that the first time only, and goes on with names that are gone.
         """
-        self._prepared.clear()
+        clear_prepared(self)
 
     # --- LISTEN --------------------------------------------------------------------------------------------------
 
@@ -249,10 +258,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
         Raises `psycopg.OperationalError` where the connection is lost. Cancellation: none was taken.
         """
         async with self.lock:
-            while True:
-                found = await self.wait(notifies(self.pgconn))
-                if found:
-                    return [each.relname.decode(errors="replace") for each in found]
+            return await self.wait(protocol.notifications(self.pgconn))
 
 
 class _Transaction(AsyncTransaction):
@@ -279,6 +285,15 @@ class _Transaction(AsyncTransaction):
 
 
 # --- where to connect to
+
+
+def _connect_timeout(parameters: dict[str, Any]) -> int:
+    """Return the seconds allowed for one address, at least 2 as in libpq. Raises `psycopg.ProgrammingError`."""
+    try:
+        seconds = int(float(parameters.get("connect_timeout", os.environ.get("PGCONNECT_TIMEOUT", "0"))))
+    except (ValueError, OverflowError):
+        raise errors.ProgrammingError("connect_timeout must be a number of seconds") from None
+    return max(seconds, 2) if seconds > 0 else _CONNECT_TIMEOUT
 
 
 def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:

@@ -14,9 +14,10 @@ from typing import Any, Final, Generic, TypeVar
 
 import trio
 from psycopg import OperationalError
-from psycopg.waiting import Ready, Wait
 
-__all__ = ["Alone", "Driven", "Turns", "drive_connecting", "readable", "ready"]
+from links.sql.postgres.psycopg_internals import Ready, Wait
+
+__all__ = ["Alone", "Driven", "Turns", "readable", "ready"]
 
 R = TypeVar("R")
 
@@ -141,19 +142,3 @@ class Driven(Generic[R]):
         except StopIteration as end:
             result: R = end.value
             return result
-
-
-async def drive_connecting(steps: Generator[tuple[int, Wait], Ready, R]) -> R:
-    """Drive a generator that connects, and says each time which socket it waits for.
-
-    Cancellation: the generator is closed, and with it what it has opened.
-    """
-    try:
-        socket, wanted = next(steps)
-        while True:
-            socket, wanted = steps.send(await ready(socket, wanted))
-    except StopIteration as end:
-        result: R = end.value
-        return result
-    finally:
-        steps.close()
