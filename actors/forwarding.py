@@ -58,7 +58,7 @@ class Forwarding:
         """Publish one row; finished when that is confirmed, else put back for a while.
 
         Where there is no connection it is put back too, so that another process may publish it. Raises `ValueError`
-        for a row that is no stored copy, which the policy puts back, and logs.
+        for a row that is no stored copy or belongs to another broker; the policy puts it back and logs the error.
 
         Cancellation: it was published or not.
         """
@@ -83,7 +83,7 @@ class Forwarding:
 def forwardings(subscriptions: Collection[AnySubscription]) -> list[Subscription[Any]]:
     """One subscription for each place where copies of these are stored, with a `Forwarding` as its handler.
 
-    Raises `ValueError` where two brokers would share one: either could take what is the other's.
+    Raises `ValueError` where two brokers would share one: its subscription can publish to only one of them.
     """
     taken = {subscription.name for subscription in subscriptions}
     found: dict[Hashable, Subscription[Any]] = {}

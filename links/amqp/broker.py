@@ -26,10 +26,16 @@ class AmqpBroker(ConnectingBroker):
     function is called, and awaited, for each connection. `plain_text`: a password may go to another machine without
     TLS. `ssl_context`: instead of Python's default, which checks the certificate and the host name. `container_id`:
     what this client calls itself. `heartbeat`: seconds of silence after which the connection is taken for dead, above
-    0 (RabbitMQ: 2 or more), noticed within twice as long. `durable`: what is published outlives the broker's restart,
-    by a header section. `retry_header`: the application property in which copies count. `connect`: how to get a
-    stream to the peer instead of dialling the URL (a tunnel, `EmbeddedBroker.connect`); an `OSError` of it is
-    weather.
+    0 (RabbitMQ: 2 or more), noticed within twice as long. `retry_header`: the application property in which copies
+    count. `connect`: how to get a stream to the peer instead of dialling the URL (a tunnel, `EmbeddedBroker.connect`);
+    an `OSError` of it is a transient failure.
+
+    `durable`: True marks every message to survive a broker restart, retry copies included. None marks only dead
+    letters and the messages of `forward`, an outbox and `Stored`, and warns once if a restart could lose a plain
+    publish. False marks nothing and does not warn. A copy of a durable AMQP message always stays durable.
+
+    `identity`: a stable name for this broker and virtual host, recorded in `Stored` rows. Without one, rows are matched
+    to their broker by URL. Set it if all hosts may change, or if equal URLs lead to different brokers.
 
     Raises `ValueError` that names the argument and its legal range; the password is in no error, log or repr.
     """

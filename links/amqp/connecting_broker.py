@@ -20,6 +20,7 @@ from links.abc import Broker
 from links.amqp.addresses import Address, is_text
 from links.amqp.connection_life import ConnectionLife
 from links.amqp.dial import check_context, dial, explain
+from links.amqp.durability import DurabilityCheck
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.settings import Login, Settings
@@ -52,14 +53,18 @@ class ConnectingBroker(Broker):
         ssl_context: ssl.SSLContext | None = None,
         container_id: str = "trio-settlement",
         heartbeat: float = 30.0,
-        durable: bool = False,
+        durable: bool | None = None,
+        identity: str | None = None,
         retry_header: str = RETRY_HEADER,
         connect: Callable[[], Awaitable[trio.abc.Stream]] | None = None,
     ) -> None:
         urls = list(url) if isinstance(url, Sequence) and not isinstance(url, str) else [url]
         if not urls:
             raise ValueError("url must be an AMQP URL, or one or more of them, not an empty list")
-        for argument, name in (("container_id", container_id), ("retry_header", retry_header)):
+        names = {"container_id": container_id, "retry_header": retry_header}
+        if identity is not None:
+            names["identity"] = identity
+        for argument, name in names.items():
             if not name:
                 raise ValueError(f"{argument} must be 1 character or more, not an empty text")
             if not is_text(name):
@@ -70,6 +75,8 @@ class ConnectingBroker(Broker):
             check_context(target, ssl_context)
         super().__init__(", ".join(target.name for target in self._targets))
         self.durable = durable
+        self.durability_check = DurabilityCheck(self.name)
+        self.identity = identity
         self.retry_header = retry_header
         self.user: bytes | None = None
         """Who is logged in, or was last: a copy may keep this user-id."""
@@ -91,7 +98,11 @@ class ConnectingBroker(Broker):
             return True
         if self._connect != other._connect:
             return False  # a tunnel leads to where it leads
-        return bool({each.place for each in self._targets} & {each.place for each in other._targets})
+        return self.connects_to_any(other._targets)
+
+    def connects_to_any(self, targets: Sequence[Target]) -> bool:
+        """Return whether one of this broker's URLs has the host, port and virtual host of one of `targets`."""
+        return bool({each.place for each in self._targets} & {each.place for each in targets})
 
     def letters(self, address: Address) -> Letters:
         """The queue of all publishers to one address; each keeps it alive."""

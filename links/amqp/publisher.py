@@ -80,6 +80,9 @@ class AmqpPublisher(Publisher):
             why = f": {answer.condition}" if answer is not None and answer.condition is not None else ""
             unrouted = "; is a queue bound there?" if answer is not None and answer.state is State.RELEASED else ""
             raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {answered}{why}{unrouted}")
+        broker = self._broker
+        if broker.durable is None and not letter.durable and raw_of(letter.original) is None:
+            await broker.durability_check.check(broker.life, self.address)  # last, so that it cannot reorder messages
 
     def excess(self, letter: Letter) -> TooLong | None:
         """How much too long a letter is for what is known of the peer; None: it fits, or nothing is known. Plain."""
@@ -104,17 +107,18 @@ class AmqpPublisher(Publisher):
     def encoded(self, letter: Letter) -> bytes:
         """The message that is sent for it. Raises `ValueError` for what AMQP cannot carry. Plain."""
         check_letter(letter)
+        durable = letter.durable if self._broker.durable is None else self._broker.durable
         if isinstance(letter, Encoded):  # whoever is logged in now may be another than when it was stored
-            return copy(letter.body, user=self._broker.user, lasting=False)
+            return copy(letter.body, user=self._broker.user, lasting=False, durable=durable)
         raw = raw_of(letter.original)
         if raw is None:
-            raw = encode(letter, durable=self._broker.durable)
+            raw = encode(letter, durable=durable)
         elif letter.headers is letter.original.headers:
-            raw = copy(raw, user=self._broker.user)
+            raw = copy(raw, user=self._broker.user, durable=durable)
         else:
             name = self._broker.retry_header
             count = header_count(letter.headers, name)
-            raw = copy(raw, retry_header=name, attempt=count, user=self._broker.user)
+            raw = copy(raw, retry_header=name, attempt=count, user=self._broker.user, durable=durable)
         if letter.deliver_after is None:
             return raw
         if self._annotation is None:

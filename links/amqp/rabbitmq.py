@@ -14,7 +14,16 @@ from typing import Final, cast
 
 import attrs
 
-__all__ = ["IS_A_STREAM", "Peer", "QueueInfo", "advice", "counts", "delays_natively", "queue_info"]
+__all__ = [
+    "IS_A_STREAM",
+    "Peer",
+    "QueueInfo",
+    "advice",
+    "counts",
+    "delays_natively",
+    "persists_by_default",
+    "queue_info",
+]
 
 IS_A_STREAM: Final = (
     "a stream gives nothing back: what is retried or left unsettled never comes again. Take from a quorum or classic "
@@ -29,6 +38,7 @@ _EMBEDDED: Final = "trio-settlement embedded"
 _NO_ARGUMENTS: Final[Mapping[str, object]] = MappingProxyType({})
 _NUMBERS = re.compile(r"[0-9]{1,9}(?:\.[0-9]{1,9})*")
 _FIRST_WITH_MODIFIED: Final = (4,)
+_FIRST_TRANSIENT_BY_DEFAULT: Final = (4, 2)
 _FIRST_WITH_DELAY: Final = (4, 3)
 _FIRST_COUNTING_CLASSIC: Final = (4, 3)
 
@@ -141,6 +151,14 @@ def counts(peer: Peer, kind: str | None) -> bool:
 def delays_natively(peer: Peer, kind: str | None) -> bool:
     """Does such a queue keep a *modified* message back until its `x-opt-delivery-time`?"""
     return peer.is_embedded or (peer.is_rabbitmq and kind == "quorum" and peer.version >= _FIRST_WITH_DELAY)
+
+
+def persists_by_default(peer: Peer, kind: str | None) -> bool:
+    """Return whether a message without a header section survives a restart in a queue of this kind (None: unknown).
+
+    Quorum queues and streams persist everything. RabbitMQ 4.0 and 4.1 treat such a message as durable in any queue.
+    """
+    return peer.is_rabbitmq and (kind in ("quorum", "stream") or () < peer.version < _FIRST_TRANSIENT_BY_DEFAULT)
 
 
 def advice(info: QueueInfo, *, max_attempts: int | None, has_dead_letter: bool) -> str | None:

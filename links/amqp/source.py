@@ -21,7 +21,7 @@ from links.amqp.fitting import fitted
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.rabbitmq import IS_A_STREAM, QueueInfo, advice, counts, delays_natively
-from links.amqp.stored import StoringPublisher, address_of, letter_of
+from links.amqp.stored import StoringPublisher, address_of, check_broker, letter_of
 from links.amqp.unlearned import Unlearned
 from links.errors import LinkBroken, LinkRefused
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, Verb, decide
@@ -90,10 +90,11 @@ class AmqpSource(Source[bytes]):
         if not isinstance(queue, Source):
             raise ValueError(f"Stored(queue) must be a queue, sql_broker.queue(table), not {queue!r}")
         self.store, into = queue.storage()
-        return Stored(StoringPublisher(into, AmqpPublisher(self._broker, self._address)))
+        return Stored(StoringPublisher(into, AmqpPublisher(self._broker, self._address), self._broker.identity))
 
     def forwarded(self, delivery: Delivery[Any]) -> Publish:
-        """As `Source.forwarded`: the row says where it goes."""
+        """As `Source.forwarded`: the row names its broker and address."""
+        check_broker(delivery, self._broker)
         to = AmqpPublisher(self._broker, address_of(delivery))
         return Publish(letter_of(delivery), to)
 

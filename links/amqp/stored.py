@@ -2,8 +2,9 @@
 `StoringPublisher.send`.
 
 The payload is the message, encoded: its sections spliced as in any copy, its retry count set. One header of the row
-says the address: `amqp-queue`, `amqp-topic` or `amqp-raw`, with the name. So a row needs nobody who remembers it, and
-any process that has the same store may publish it.
+says the address: `amqp-queue`, `amqp-topic` or `amqp-raw`, with the name. `amqp-broker` holds the broker's URLs without
+credentials, and `amqp-broker-identity` its `identity`, if it has one. Any process with the same store and the same
+broker may publish the row.
 """
 
 from __future__ import annotations
@@ -14,26 +15,32 @@ import attrs
 
 from links.abc import Publisher
 from links.amqp.addresses import Address, Queue, Raw, Topic
+from links.amqp.connecting_broker import ConnectingBroker
 from links.amqp.publisher import AmqpPublisher, Encoded
+from links.amqp.urls import parse
 from links.amqp.wire.sections import walk
 from links.amqp.wire.values import Undecodable
 from links.errors import PublishNotAccepted
 from settlement.delivery import Delivery, Letter
 from settlement.plans import TooLong
 
-__all__ = ["StoringPublisher", "address_of", "letter_of"]
+__all__ = ["StoringPublisher", "address_of", "check_broker", "letter_of"]
 
 _KINDS: Final[dict[str, type[Address]]] = {"amqp-queue": Queue, "amqp-topic": Topic, "amqp-raw": Raw}
+_BROKER: Final = "amqp-broker"
+_IDENTITY: Final = "amqp-broker-identity"
 
 
 class StoringPublisher(Publisher):
-    """Stores letters to one address. `into`: the store; `to`: who will publish them."""
+    """Stores letters to one address. `into`: the store; `to`: who will publish them; `identity`: of its broker."""
 
-    def __init__(self, into: Publisher, to: AmqpPublisher) -> None:
+    def __init__(self, into: Publisher, to: AmqpPublisher, identity: str | None = None) -> None:
         self.broker, self.name = into.broker, into.name
         self._into, self._to = into, to
         kind = next(name for name, each in _KINDS.items() if type(to.address) is each)
-        self._headers = {kind: to.address.name.encode()}
+        self._headers = {kind: to.address.name.encode(), _BROKER: to.broker.name.encode()}
+        if identity is not None:
+            self._headers[_IDENTITY] = identity.encode()
 
     def __repr__(self) -> str:
         return f"<StoringPublisher to {self.name!r} on {self.broker.name}, for {self._to.name!r}>"
@@ -58,7 +65,26 @@ class StoringPublisher(Publisher):
 
 def _at_once(letter: Letter) -> Letter:
     """The letter as it goes out when its time has come."""
-    return attrs.evolve(letter, deliver_after=None)
+    return attrs.evolve(letter, deliver_after=None, durable=True)
+
+
+def check_broker(delivery: Delivery[Any], broker: ConnectingBroker) -> None:
+    """Raise `ValueError` if a row was stored for another broker.
+
+    Identities decide if both sides have one; otherwise one URL in common is enough. A row without an identity can be
+    adopted by using its URLs as the identity. Rows from earlier releases name no broker and are accepted by any.
+    """
+    urls, identity = (delivery.headers.get(name, b"").decode() for name in (_BROKER, _IDENTITY))
+    owner = identity or urls
+    if not owner or owner == broker.identity:
+        return
+    if not (identity and broker.identity) and broker.connects_to_any([parse(url) for url in urls.split(", ") if url]):
+        return
+    raise ValueError(
+        f"the delayed message was stored for broker {owner!r}, not {broker.identity or broker.name!r}, so it stays in "
+        f"the table. If both are the same broker, pass identity={owner!r} to AmqpBroker; otherwise give each broker "
+        "its own table or group"
+    )
 
 
 def address_of(delivery: Delivery[Any]) -> Address:
@@ -77,4 +103,4 @@ def letter_of(delivery: Delivery[Any]) -> Letter:
         raise ValueError(f"its payload is no AMQP message: {error}") from None
     if not delivery.body:
         raise ValueError("its payload is no AMQP message: it is empty")
-    return Encoded(delivery.body)
+    return Encoded(delivery.body, durable=True)

@@ -51,6 +51,7 @@ class DueLetter(Letter):
         key: None by default.
         deliver_after: None.
         original: None.
+        durable: Ignored; every row is durable.
         due: With a time zone; in the past it is due now. None by default: at once.
     """
 

@@ -56,7 +56,7 @@ async def test_a_delayed_message_waits_as_a_row_and_comes_back_when_it_is_due(wo
         await until(lambda: runtime.ledger("orders").delayed == 1)
         assert (world.server.ready("orders"), world.server.unsettled("orders")) == ([], 0)
         row = world.database.row()
-        assert json.loads(row["headers"]) == {"amqp-queue": "orders"}
+        assert json.loads(row["headers"]) == {"amqp-queue": "orders", "amqp-broker": "amqp://localhost:5672"}
         assert split(row["payload"]).application_properties == {"lane": "up", RETRY: "1"}
         assert row["lane"] is None  # the row is nobody's order: the key is in the message
         assert 2.95 < row["retry_after"] - begun < 8

@@ -119,12 +119,13 @@ def copy(
     attempt: int | None = None,
     user: bytes | None = None,
     lasting: bool | None = None,
+    durable: bool = False,
 ) -> bytes:
     """The message `raw` to be published again: a copy with the retry count `attempt`, a dead letter without one.
 
-    No delivery annotations, no user-id but that of `user`, and no header section, unless the original was durable: then
-    one with durable, priority and, in a copy, ttl. A dead letter has none: it waits for a person. `lasting`: shall it
-    be without ttl? None: a dead letter shall, which is one without a count.
+    No delivery annotations, no user-id but that of `user`, and no header section, unless `durable` is set or the
+    original was durable: then one with durable, priority and, in a copy, ttl. A dead letter has no ttl: it waits for a
+    person. `lasting`: shall it be without ttl? None: a dead letter shall, which is one without a count.
 
     Bytes that are no message go on as they came, without a count: a letter that stops here would stop the line.
     """
@@ -132,7 +133,7 @@ def copy(
     if retry_header is not None and attempt is not None:
         count = _Entry(retry_header, string(_name(retry_header)), string(b"%d" % attempt))
     try:
-        return _copy(raw, count, user, lasting=count is None if lasting is None else lasting)
+        return _copy(raw, count, user, lasting=count is None if lasting is None else lasting, durable=durable)
     except Undecodable:
         return raw
 
@@ -147,9 +148,10 @@ class _Entry:
     """Both with their constructors."""
 
 
-def _copy(raw: bytes, count: _Entry | None, user: bytes | None, *, lasting: bool) -> bytes:
-    parts: list[bytes] = []
-    for code, start, at, end in walk(raw):
+def _copy(raw: bytes, count: _Entry | None, user: bytes | None, *, lasting: bool, durable: bool) -> bytes:
+    sections = walk(raw)
+    parts = [_DURABLE_HEADER] if durable and all(code != HEADER for code, *_ in sections) else []
+    for code, start, at, end in sections:
         if count is not None and code >= APPLICATION_PROPERTIES:
             was = at if code == APPLICATION_PROPERTIES else None
             parts.append(_with(raw, was, APPLICATION_PROPERTIES, count))
@@ -157,7 +159,7 @@ def _copy(raw: bytes, count: _Entry | None, user: bytes | None, *, lasting: bool
             if was is not None:
                 continue
         if code == HEADER:
-            parts.append(_durable(raw, at, lasting=lasting))
+            parts.append(_header(raw, at, lasting=lasting, durable=durable))
         elif code == PROPERTIES:
             parts.append(_of_user(raw, start, at, end, user))
         elif code != DELIVERY_ANNOTATIONS:
@@ -196,10 +198,10 @@ def _with(raw: bytes, at: int | None, section: int, entry: _Entry) -> bytes:
     return _described(section, compound(MAP, count, raw[first:was] + entry.value + raw[skip(raw, was, end) : end]))
 
 
-def _durable(raw: bytes, at: int, *, lasting: bool) -> bytes:
+def _header(raw: bytes, at: int, *, lasting: bool, durable: bool) -> bytes:
     """The header section of a copy: durable, priority and, unless it is `lasting`, ttl; or nothing."""
     fields = elements(raw, at)
-    if not fields or scalar(raw, fields[0]) is not True:
+    if not durable and (not fields or scalar(raw, fields[0]) is not True):
         return b""
     last = _TTL if lasting else _TTL + 1
     kept = [raw[field : skip(raw, field, len(raw))] for field in fields[_PRIORITY:last]]
