@@ -14,6 +14,7 @@ import trio
 
 from links.abc import Received, Verdict
 from links.errors import CallBroken, LinkError, NotApplied
+from links.sql.foreign_keys import ForeignKey
 from links.sql.lender import Lender
 from links.sql.letters import Columns
 from links.sql.rows import Row, Token
@@ -52,6 +53,8 @@ class Form(Protocol):
     table: Table[Any]
     warnings: list[str]
     """What was found and is no reason to refuse, one line each."""
+    foreign_keys: Sequence[ForeignKey]
+    """The keys that refer to the table. May be left empty if no settlement deletes a row."""
 
     @property
     def schema(self) -> Columns:

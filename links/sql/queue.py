@@ -15,6 +15,7 @@ from links.abc import Link, Lost, Publisher, Settles, Source, beside
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.custom import check_custom
 from links.sql.database import Database
+from links.sql.foreign_keys import moves_dead_letters, review
 from links.sql.jobs import Form, LeaseForm, Look
 from links.sql.lease_link import LeaseLink
 from links.sql.patience import PATIENCE
@@ -145,6 +146,15 @@ class SqlQueue(Source[R]):
                 "and a stored message is bytes; declare it BLOB, on PostgreSQL bytea, on MySQL LONGBLOB"
             )
 
+    def _check_foreign_keys(self, subscription: str, form: Form, policy: Policy) -> None:
+        """Raise `LinkRefused` if a dead letter would damage rows that refer to it; log lesser problems."""
+        here = f"subscription {subscription!r}, table {self.table.name!r}"
+        found = review(form.foreign_keys, self.table, policy, self._facts.custom)
+        if found.refusal is not None:
+            raise LinkRefused(f"{here}: {found.refusal}")
+        for line in found.warnings:
+            _log.warning("%s: %s", here, line)
+
     def _spelled(self, table: str) -> str:
         return self._database.dialect.spelled(table)
 
@@ -198,7 +208,7 @@ class SqlQueue(Source[R]):
         wakes = self._wakes = Wakes(self._poll_interval, self._wakes)
         with life.link(), self._database.attached(self.table, self.group, subscription, wakes):
             custom = self._facts.custom
-            moves = isinstance(policy.dead_letter, str) and self.table.group is None and "dead_letter" not in custom
+            moves = moves_dead_letters(self.table, policy, custom)
             look = Look(
                 self.table,
                 self.group,
@@ -219,6 +229,7 @@ class SqlQueue(Source[R]):
             form = look.form
             assert form is not None, "it was looked at"  # noqa: S101 -- an invariant of ours
             self._check_stored(subscription, form)
+            self._check_foreign_keys(subscription, form, policy)
             for line in form.warnings:
                 _log.warning("%s", line)
             async with self._linked(form, wakes, subscription, goodbye, lost, (limit, size)) as link:

@@ -17,10 +17,11 @@ from typing import Any, Final, Generic, TypeVar, cast
 import pymysql
 
 from links.errors import LinkRefused
+from links.sql.foreign_keys import ForeignKey, destructive_move
 from links.sql.mysql.codes import DENIED, TAKEN, code_of, first_line, is_again
 from links.sql.mysql.custom import values_of
 from links.sql.mysql.inspect import GRANT, inspect
-from links.sql.mysql.schema import MysqlSchema, bound, fingerprint, quote, quote_table, read_schema
+from links.sql.mysql.schema import MysqlSchema, bound, fingerprint, quote, quote_table, read_foreign_keys, read_schema
 from links.sql.mysql.session import Answer, MysqlSession
 from links.sql.mysql.statements import Rows
 from links.sql.rows import Row, Token
@@ -105,6 +106,7 @@ class Looked(Generic[T]):
         self._looked = 0.0
         self.schema: MysqlSchema
         self.texts: T
+        self.foreign_keys: Sequence[ForeignKey] = ()
 
     def look(self, session: MysqlSession) -> None:
         """Look at the table. Raises `LinkRefused` where it is no queue, and `pymysql.MySQLError`."""
@@ -118,6 +120,8 @@ class Looked(Generic[T]):
             dead_letter=self._dead_letter,
             custom=self.own,
         )
+        if self._dead_letter is not None or self.table.processed_at is None:  # otherwise no row is deleted
+            self.foreign_keys = read_foreign_keys(session, self.table.name)
         self._known, self.schema, self.texts = known, look.schema, cast("T", look.texts)
         self._looked = time.monotonic()
         for line in look.warnings:
@@ -173,13 +177,16 @@ class Looked(Generic[T]):
 
         Its id goes with it; where that is taken, and the other table fills its own, the database gives a new one. The
         tables are looked at while nobody can alter them: no column is left behind. Raises `pymysql.MySQLError`,
-        `Altered`, and `Ignored` where the row would be nowhere; then nothing of it stands when the transaction, or what
-        has begun behind a savepoint, is rolled back.
+        `Altered`, and `Ignored` where the row would be nowhere or referring rows would be damaged; then nothing of it
+        stands when the transaction, or what has begun behind a savepoint, is rolled back.
         """
         new = self._copied(session, key, to)
         (deleted,) = session.say(self.text(self.texts.delete, ids=[key]))
         if not deleted.touched:
             raise Ignored("the row was copied, and could not be deleted")
+        # Read after the DELETE, so that a key added just before it is seen. The rollback undoes any cascade.
+        if refusal := destructive_move(read_foreign_keys(session, self.table.name)):
+            raise Ignored(refusal)
         if new is not None:
             _log.warning(
                 "subscription %r, table %r: row %s is row %s of the dead-letter table %r, where its own id was taken; "

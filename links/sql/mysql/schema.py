@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import attrs
 
+from links.sql.foreign_keys import ForeignKey
 from links.sql.mysql.codes import MISSING, code_of
 from links.sql.mysql.session import MysqlSession, text_of
 from links.sql.table import split
@@ -27,6 +28,7 @@ __all__ = [
     "fingerprint",
     "quote",
     "quote_table",
+    "read_foreign_keys",
     "read_schema",
 ]
 
@@ -192,6 +194,11 @@ WHERE EVENT_OBJECT_SCHEMA = {schema} AND EVENT_OBJECT_TABLE = {table}) FROM info
 WHERE TABLE_SCHEMA = {schema} AND TABLE_NAME = {table}"""
 _TRIGGERS = """SELECT TRIGGER_NAME, CREATED FROM information_schema.TRIGGERS
 WHERE EVENT_OBJECT_SCHEMA = {schema} AND EVENT_OBJECT_TABLE = {table} ORDER BY TRIGGER_NAME"""
+# MariaDB opens each table of each database that is not excluded here, and compares names without regard to case.
+_FOREIGN_KEYS = """SELECT CONSTRAINT_SCHEMA, TABLE_NAME, DELETE_RULE FROM information_schema.REFERENTIAL_CONSTRAINTS
+WHERE CONSTRAINT_SCHEMA NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')
+AND UNIQUE_CONSTRAINT_SCHEMA = {schema} AND REFERENCED_TABLE_NAME = {table} AND (@@lower_case_table_names > 0
+OR (CAST(UNIQUE_CONSTRAINT_SCHEMA AS BINARY) = {schema} AND CAST(REFERENCED_TABLE_NAME AS BINARY) = {table}))"""
 _NEXT = re.compile(r" AUTO_INCREMENT=\d+")
 
 
@@ -215,6 +222,12 @@ def fingerprint(session: MysqlSession, *tables: str) -> list[Any]:
         else:
             found.append((_NEXT.sub("", str(shown.rows[0][1])), list(triggers.rows)))
     return found
+
+
+def read_foreign_keys(session: MysqlSession, table: str) -> list[ForeignKey]:
+    """Return the foreign keys that refer to this table and that this user may see. Raises `pymysql.MySQLError`."""
+    (found,) = session.say(_FOREIGN_KEYS.format(**_where(session, table)))
+    return [ForeignKey(f"{database}.{name}", action) for database, name, action in found.rows]
 
 
 def read_schema(session: MysqlSession, table: str) -> MysqlSchema | None:

@@ -9,7 +9,7 @@ Cancellation, anywhere: the statement is cancelled on the server, and took effec
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -18,8 +18,9 @@ import trio
 
 from links.errors import LinkRefused
 from links.sql.custom import for_psycopg
+from links.sql.foreign_keys import ForeignKey, destructive_move
 from links.sql.postgres.inspect import inspect
-from links.sql.postgres.schema import PostgresSchema, fingerprint, quote, quote_table, read_schema
+from links.sql.postgres.schema import PostgresSchema, fingerprint, quote, quote_table, read_foreign_keys, read_schema
 from links.sql.postgres.statements import Rows
 from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.rows import Row, Token
@@ -76,6 +77,7 @@ class Looked(Generic[T]):
         self._looked = 0.0
         self.schema: PostgresSchema
         self.texts: T
+        self.foreign_keys: Sequence[ForeignKey] = ()
 
     async def look(self, connection: TrioConnection) -> None:
         """Look at the table. Raises `LinkRefused` where it is no queue, and `psycopg.Error`."""
@@ -90,6 +92,7 @@ class Looked(Generic[T]):
             dead_letter=self._dead_letter,
             custom=self.own,
         )
+        self.foreign_keys = await read_foreign_keys(connection, look.schema)
         self._known, self.schema, self.texts = known, look.schema, cast("T", look.texts)
         self._looked = trio.current_time()
         for line in look.warnings:
@@ -163,7 +166,7 @@ class Looked(Generic[T]):
     async def _moved(self, connection: TrioConnection, values: dict[str, Any], to: str, *without: str) -> list[str]:
         """Move it, and look at the tables again while nobody can alter them: no column is left behind.
 
-        The id there, or nothing. Raises `Ignored` where the row would be nowhere.
+        The id there, or nothing. Raises `Ignored` where the row would be nowhere, or referring rows would be damaged.
         """
         for _ in range(_TRIES):
             columns = [column for column in self.schema.stored if column not in without]
@@ -172,6 +175,9 @@ class Looked(Generic[T]):
                     ((gone, arrived, new),) = await self.rows(connection, self.texts.move(to, columns), values)
                     if await self._fingerprint(connection) != self._known:
                         raise _Altered
+                    # The DELETE's table lock keeps new keys out, and the rollback undoes any cascade.
+                    if gone and (refusal := destructive_move(await self._current_foreign_keys(connection))):
+                        raise Ignored(refusal)
                     if gone and not arrived:
                         raise Ignored(f"a trigger of table {to!r} has ignored the row, so it stays where it is")
             except _Altered:
@@ -179,6 +185,10 @@ class Looked(Generic[T]):
             else:
                 return [new] if arrived else []
         raise Ignored(f"the tables are altered all the time, and a row of {self.table.name!r} moves whole")
+
+    async def _current_foreign_keys(self, connection: TrioConnection) -> Sequence[ForeignKey]:
+        """Read the keys that refer to the table now, during a move on `connection`."""
+        return await read_foreign_keys(connection, self.schema)
 
     async def _fills_itself(self, connection: TrioConnection, to: str, key: Any) -> bool:
         """Is this id taken in the table `to`, and does that table give a row an id by itself?"""

@@ -32,6 +32,7 @@ from psycopg.pq import TransactionStatus
 from links.abc import Verdict
 from links.errors import CallBroken, LeaseLost, LinkError
 from links.sql.dialect import Writer
+from links.sql.foreign_keys import ForeignKey
 from links.sql.jobs import Passing
 from links.sql.pin import Settled
 from links.sql.postgres.codes import is_again, is_doomed, is_reshaped, is_unprepared
@@ -70,6 +71,19 @@ class PostgresRowLock(PinnedForm[RowLockStatements]):
     def pin(self, writer: Writer, limit: int) -> RowLockPin:  # noqa: ARG002 -- it has a connection of its own
         """A new one, not connected yet."""
         return RowLockPin(self)
+
+    async def _current_foreign_keys(self, connection: TrioConnection) -> Sequence[ForeignKey]:
+        """Read the keys on a second connection if the claim's snapshot would hide those added since it began.
+
+        Cancellation: the second connection is closed.
+        """
+        if self.claim_form == RowLock("read committed"):
+            return await super()._current_foreign_keys(connection)
+        second = await self.connect()
+        try:
+            return await super()._current_foreign_keys(second)
+        finally:
+            second.finish()
 
 
 class RowLockPin(PostgresPin[RowLockStatements]):

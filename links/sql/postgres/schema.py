@@ -7,6 +7,7 @@ from typing import Any
 
 import attrs
 
+from links.sql.foreign_keys import ForeignKey
 from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.table import split
 
@@ -19,6 +20,7 @@ __all__ = [
     "kind_of",
     "quote",
     "quote_table",
+    "read_foreign_keys",
     "read_schema",
 ]
 
@@ -171,6 +173,17 @@ SELECT c.oid, c.relkind, c.relhasrules, (
 FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, place)
 LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name) ORDER BY n.place"""
 
+# A key may refer to a single partition. A key on a partitioned table is repeated for each partition: list it once.
+_FOREIGN_KEYS = """
+WITH keys AS (
+    SELECT oid, conparentid, conrelid, confdeltype FROM pg_catalog.pg_constraint
+    WHERE contype = 'f' AND confrelid IN (
+        SELECT %(oid)s::oid UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)
+    )
+)
+SELECT conrelid::regclass::text, confdeltype::text FROM keys WHERE conparentid NOT IN (SELECT oid FROM keys)"""
+_ON_DELETE = {"a": "NO ACTION", "r": "RESTRICT", "c": "CASCADE", "n": "SET NULL", "d": "SET DEFAULT"}
+
 
 def _named(table: str) -> str:
     return ".".join('"' + part.replace('"', '""') + '"' for part in split(table))
@@ -186,6 +199,12 @@ async def kind_of(connection: TrioConnection, table: str) -> str | None:
     """What this name is, where it is no table; None: nothing. Raises `psycopg.Error`."""
     found = await (await connection.execute(_KIND, {"name": _named(table)})).fetchone()
     return None if found is None else _KINDS.get(found[0], "something else")
+
+
+async def read_foreign_keys(connection: TrioConnection, schema: PostgresSchema) -> list[ForeignKey]:
+    """Return the foreign keys, from any schema, that refer to this table. Raises `psycopg.Error`."""
+    found = await (await connection.execute(_FOREIGN_KEYS, {"oid": schema.oid})).fetchall()
+    return [ForeignKey(table, _ON_DELETE[action]) for table, action in found]
 
 
 async def read_schema(connection: TrioConnection, table: str) -> PostgresSchema | None:

@@ -15,8 +15,10 @@ from contextlib import AbstractContextManager
 from types import MappingProxyType
 from typing import Any
 
+from links.sql.foreign_keys import ForeignKey, blocked_move, destructive_move
 from links.sql.rows import BadText, Token
 from links.sql.sqlite import times
+from links.sql.sqlite.foreign_keys import References
 from links.sql.sqlite.inspect import SqliteLook, inspect, odd_times
 from links.sql.sqlite.schema import SqliteSchema, read_schema, schema_version, undone
 from links.sql.sqlite.statements import SqliteStatements, quote, quote_table
@@ -75,6 +77,8 @@ class SqliteLooked:
         )
         schema, table = look.schema, self.table
         self.schema = schema
+        self._references = References(connection, table, schema)
+        self.foreign_keys: Sequence[ForeignKey] = self._references.keys
         self.texts = schema.statements(table, key=self._key)
         self._odd_texts = schema.statements(table, "CAST(:id AS TEXT)", key=self._key)
         self._due = schema.encoder(table.retry_after)
@@ -175,6 +179,10 @@ class SqliteLooked:
             copied = connection.execute(texts.copy(to, others, abort=abort), values)
             touched, new = copied.rowcount > 0, copied.lastrowid
         if touched:
+            if refusal := destructive_move(self.foreign_keys):
+                raise Ignored(refusal)
+            if restricting := self._references.restricting(connection, [values["id"]]):
+                raise Ignored(blocked_move(restricting))
             touched = connection.execute(texts.delete, values).rowcount > 0
             if not touched:
                 raise Ignored("the row was copied, and a trigger has ignored its DELETE")

@@ -4,18 +4,23 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import sqlite3
 from typing import Any
 
 from links.errors import LinkRefused
+from links.sql.foreign_keys import listed
 from links.sql.jobs import Purge
 from links.sql.rows import BadText
+from links.sql.sqlite.foreign_keys import References
 from links.sql.sqlite.schema import SqliteSchema, read_schema, undone
 from links.sql.sqlite.statements import quote, quote_table
 from links.sql.sqlite.times import ENCODERS, strange
 
 __all__ = ["purge"]
+
+_log = logging.getLogger("trio_settlement")
 
 
 def purge(connection: sqlite3.Connection, now: int, job: Purge) -> None:
@@ -43,6 +48,7 @@ def purge(connection: sqlite3.Connection, now: int, job: Purge) -> None:
         f"SELECT {key} FROM {name} WHERE {rows}{beyond} AND {key} IS NOT NULL ORDER BY {key} LIMIT :room",
         {**values, "room": job.room},
     ).fetchall()
+    _check_references(connection, job, schema, {each for (each,) in found})
     with undone(connection, "purge"):
         for (each,) in found:
             text = f"DELETE FROM {name} WHERE {key} = {_value(each, 'id')} AND {rows}"
@@ -50,6 +56,23 @@ def purge(connection: sqlite3.Connection, now: int, job: Purge) -> None:
     job.found = len(found)
     if found:
         job.last = found[-1][0]
+
+
+def _check_references(connection: sqlite3.Connection, job: Purge, schema: SqliteSchema, ids: set[Any]) -> None:
+    """Raise `sqlite3.IntegrityError` if a foreign key forbids deleting these rows; warn of actions that do not run."""
+    references = References(connection, job.table, schema)
+    if restricting := references.restricting(connection, ids):
+        raise sqlite3.IntegrityError(
+            f"rows refer to this batch by foreign key in {listed(restricting)}, so none of it was deleted; delete the "
+            "referring rows first"
+        )
+    if ids and job.after is None and (names := listed(key for key in references.keys if not key.restricts)):
+        _log.warning(
+            "purge of table %r orphans any rows that refer to the deleted ones in %s, because foreign keys are not "
+            "enforced on the library's connections; PRAGMA foreign_key_check lists the rows to clean up",
+            job.table.name,
+            names,
+        )
 
 
 def _value(key: object, name: str) -> str:
