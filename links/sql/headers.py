@@ -36,22 +36,22 @@ def _bytes(value: Any) -> bytes:
             return json.dumps(value).encode()
 
 
-def _object(what: str, text: str | bytes) -> dict[str, Any]:
-    loaded: Any = json.loads(text)
+def _object(what: str, loaded: object) -> dict[str, Any]:
     if not isinstance(loaded, dict):
         raise ValueError(f"{what} must be a JSON object, not {type(loaded).__name__}")
     return loaded  # pyright: ignore[reportUnknownVariableType] -- names of a JSON object are texts
 
 
 def load(column: object) -> Mapping[str, bytes]:
-    """The headers in a column; NULL or an empty text is none. Any other JSON value of a name is kept as JSON text.
+    """Read the headers in a column, given as JSON text or as the value that a driver has parsed from it.
 
-    Raises `ValueError` where the column holds no JSON object.
+    NULL, an empty text, JSON `null` and `[]` (PHP's empty map) mean no headers. A header value that is not a string is
+    kept as JSON text. Raises `ValueError` if the column holds anything else that is not a JSON object.
     """
-    if column is None or column in ("", b""):
+    if isinstance(column, str | bytes):
+        column = json.loads(column) if column else None
+    if column is None or column == []:
         return NO_HEADERS
-    if not isinstance(column, str | bytes):
-        raise ValueError("headers must be a JSON object, not a number")
     return {name: _bytes(value) for name, value in _object("headers", column).items()}
 
 
@@ -89,7 +89,7 @@ def dump_row(row: Mapping[str, Any]) -> bytes:
 
 def load_row(body: bytes) -> dict[str, Any]:
     """A row out of such a body. Raises `ValueError` where it is no JSON object of plain values."""
-    return {column: _cell(column, value) for column, value in _object("the body", body).items()}
+    return {column: _cell(column, value) for column, value in _object("the body", json.loads(body)).items()}
 
 
 def _cell(column: str, value: Any) -> Any:

@@ -67,6 +67,8 @@ class LeaseForm(Form, Protocol):
 
     lease: float
     """Seconds."""
+    own: Mapping[str, str]
+    """The user's own statements, by event."""
 
     def lender(self, limit: int) -> Lender:
         """For the transactions of a link with so many deliveries in hand, at most."""

@@ -27,7 +27,7 @@ from links.sql.dialect import Writer
 from links.sql.holdings import Holdings
 from links.sql.jobs import Claim, Extend, Job, LeaseForm, Passing, Release, Saying, Settling
 from links.sql.loans import Leased, Loans
-from links.sql.passed_over import PassedOver
+from links.sql.passed_over import PassedOver, note_unreadable
 from links.sql.patience import PATIENCE, Patience
 from links.sql.rows import RowReader
 from links.sql.wakes import Tell, Wakes, wake_for
@@ -55,13 +55,13 @@ class LeaseLink(Link[R]):
         wakes: Wakes,
         tell: Tell,
         *,
-        source: str,
+        reader: RowReader[R],
         subscription: str,
         goodbye: float,
         limit: int,
     ) -> None:
         self._form, self._writer, self._wakes, self._tell = form, writer, wakes, tell
-        self._reader: RowReader[R] = RowReader(form.table, source)
+        self._reader = reader
         self._over = over
         self._subscription, self._goodbye = subscription, max(goodbye, _HOP)
         self._rows: Holdings[R] = Holdings(form.lease)
@@ -146,12 +146,29 @@ class LeaseLink(Link[R]):
         for received in job.received:
             self._rows.hold(received)
         self._full = job.error is None and job.full
+        unreadable = note_unreadable(job.received, job.passing)
         for moment in self._passed.learn(job.passing, job.rows, job.error):
             self._wakes.wake_at(moment)
+        if unreadable:
+            job.received = [received for received in job.received if received not in unreadable]
+            self._skip(unreadable)
         if self._full or job.error is not None:
             self._wakes.wake()
         if job.orphan:
             self._let_go(job.received)
+
+    def _skip(self, unreadable: Sequence[Received[R]]) -> None:
+        """Release rows that are not delivered, with their attempts refunded.
+
+        A row that the next claim would take again keeps its lease instead: a custom claim has no list of rows to skip.
+        """
+        released: list[Received[R]] = []
+        for received in unreadable:
+            if self._passed.skips(received) and "claim" not in self._form.own:
+                released.append(received)
+            else:
+                self._rows.drop(received)
+        self._let_go(released)
 
     def stop(self) -> None:
         """Take nothing more; what was claimed ahead is given back, its attempts as they were.

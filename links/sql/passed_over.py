@@ -1,21 +1,24 @@
 """Rows that cannot be claimed: a constraint, an index or a trigger of the user's table refuses the lease.
 
+Rows whose headers cannot be parsed are skipped in the same way.
+
 Owns which rows are passed over, until when, and what was said of them. Hears of each claim. Tells `degraded`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import attrs
 import trio
 
+from links.abc import Received
 from links.sql.jobs import Passing
-from links.sql.rows import Row, name_of
+from links.sql.rows import Row, UnreadableHeaders, name_of
 
-__all__ = ["PassedOver"]
+__all__ = ["PassedOver", "note_unreadable"]
 
 _log = logging.getLogger("trio_settlement")
 
@@ -23,6 +26,19 @@ _MOST_NAMED = 20
 """How many rows have a log line of their own in one life."""
 
 _WHAT = "to claim each row"
+
+_REREADS_PER_SECOND = 10
+"""Rows with unreadable headers wait longer when there are many, so that rereading them does not starve the queue."""
+
+
+def note_unreadable(claimed: Iterable[Received[Any]], passing: Passing) -> list[Received[Any]]:
+    """Return the claimed rows that must not be delivered, and record them as failures of their claim."""
+    found: list[Received[Any]] = []
+    for received in claimed:
+        if isinstance(received.unreadable, UnreadableHeaders):
+            passing.failed[received.token[0]] = received.unreadable
+            found.append(received)
+    return found
 
 
 @attrs.define
@@ -52,6 +68,10 @@ class PassedOver:
         self._well: bool | None = None
         """Was it said that all is well? A link before this one may have said otherwise."""
 
+    def skips(self, received: Received[Any]) -> bool:
+        """Return whether this row is tracked. Beyond the limit it is not, and the next claim would find it again."""
+        return received.token[0] in self._rows
+
     def now(self) -> frozenset[Any]:
         """The rows to pass over now."""
         if not self._rows:
@@ -73,9 +93,11 @@ class PassedOver:
         again = [until for row, why in passing.failed.items() if (until := self._failed(row, why)) is not None]
         if error is None:
             for row in rows:
-                self._rows.pop(row[0], None)
+                if not isinstance(passing.failed.get(row[0]), UnreadableHeaders):
+                    self._rows.pop(row[0], None)
             if passing.complete:  # what did not fail is gone, or due later
-                for row in [row for row in self._rows if row not in passing.over and row not in passing.failed]:
+                skipped = passing.over | self.now()  # a concurrent claim may have added rows since this one began
+                for row in [row for row in self._rows if row not in skipped and row not in passing.failed]:
                     del self._rows[row]
         if self._rows or error is None:
             self._tell()
@@ -90,6 +112,8 @@ class PassedOver:
                 return None
             self._name(row, why)
         length = self._first if before is None else min(before.length * 2, self._longest)
+        if isinstance(why, UnreadableHeaders):
+            length = max(length, len(self._rows) / _REREADS_PER_SECOND)
         until = trio.current_time() + length
         self._rows[row] = _Passed(until, length, why)
         return until

@@ -22,10 +22,10 @@ from links.abc import Link, Lost, Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, SettlementUnknown
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing
-from links.sql.passed_over import PassedOver
+from links.sql.passed_over import PassedOver, note_unreadable
 from links.sql.patience import Patience
 from links.sql.pin import PinForm
-from links.sql.rows import Row, RowReader
+from links.sql.rows import Row, RowReader, UnreadableHeaders
 from links.sql.slot import Claimed, Order, Slot
 from links.sql.wakes import Tell, Wakes, wake_for
 from settlement.ledger import Line
@@ -58,14 +58,14 @@ class PinnedLink(Link[R]):
         lost: Lost,
         *,
         writer: Writer,
-        source: str,
+        reader: RowReader[R],
         subscription: str,
         goodbye: float,
         limit: int,
         size: int = 1,
     ) -> None:
         self._form, self._wakes, self._tell, self._lost = form, wakes, tell, lost
-        self._reader: RowReader[R] = RowReader(form.table, source)
+        self._reader = reader
         self._over = over
         self.subscription, self.goodbye = subscription, goodbye
         self.size = min(size, limit)
@@ -274,7 +274,10 @@ class PinnedLink(Link[R]):
         if asked:
             self._claims -= 1
             self._claimed.unpark_all()
-        self._empty = not rows
+        claimed = Claimed(slot)
+        found = {self._reader.read(row, None, claimed): row for row in rows}
+        unreadable = note_unreadable(found, passing)
+        self._empty = len(unreadable) == len(rows)
         for moment in self._passed.learn(passing, rows, None):
             self._wakes.wake_at(moment)
         self._turns.unpark()
@@ -282,24 +285,27 @@ class PinnedLink(Link[R]):
             if {*passing.held} - self._held_beside(slot):  # one was freed meanwhile, and others perhaps by that
                 self._wakes.wake()
             return {}
-        if self._looker is not None:  # it waits, since it has looked before these were there
+        if self._looker is not None and not self._empty:  # it waits, since it has looked before these were there
             self._wakes.wake()
-        slot.claimed = claimed = Claimed(slot)
+        slot.claimed = claimed
         self._holding.unpark()
-        found = {self._reader.read(row, None, claimed): row for row in rows}
         for received in found:
             received.claim = claimed
             self._at[received] = slot
         if self._stopped:
             slot.do(Order(dict.fromkeys(found)))
-        else:
-            self._ready.extend(found)
-            self._taken.unpark()
+            return found
+        if unreadable:
+            slot.do(Order(dict.fromkeys(unreadable)))
+        self._ready.extend(received for received in found if received not in unreadable)
+        self._taken.unpark()
         return found
 
     def ended(self, received: Received[R]) -> None:
         """The claim of this one has ended: others may be free by that, those of the same key."""
         self._at.pop(received, None)
+        if isinstance(received.unreadable, UnreadableHeaders) and not self._passed.skips(received):
+            return  # claiming at once would find the same row again
         if self._empty or self._looker is not None:
             self._wakes.wake()
 

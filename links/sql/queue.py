@@ -22,6 +22,7 @@ from links.sql.patience import PATIENCE
 from links.sql.pin import PinForm
 from links.sql.pinned_link import PinnedLink
 from links.sql.publisher import SqlPublisher
+from links.sql.rows import RowReader
 from links.sql.table import Table
 from links.sql.wakes import Wakes
 from settlement import sql
@@ -232,15 +233,22 @@ class SqlQueue(Source[R]):
             self._check_foreign_keys(subscription, form, policy)
             for line in form.warnings:
                 _log.warning("%s", line)
-            async with self._linked(form, wakes, subscription, goodbye, lost, (limit, size)) as link:
+            async with self._linked(form, wakes, subscription, goodbye, lost, (limit, size), policy) as link:
                 yield link
 
     @asynccontextmanager
     async def _linked(  # noqa: PLR0917 -- what `attach` has
-        self, form: Form, wakes: Wakes, subscription: str, goodbye: float, lost: Lost, room: tuple[int, int]
+        self,
+        form: Form,
+        wakes: Wakes,
+        subscription: str,
+        goodbye: float,
+        lost: Lost,
+        room: tuple[int, int],
+        policy: Policy,
     ) -> AsyncGenerator[Link[R], None]:
         life, tell = self._database.life, self._database.wake
-        names = {"source": self.name, "subscription": subscription}
+        names: dict[str, Any] = {"reader": RowReader(self.table, self.name, policy), "subscription": subscription}
         if self.lease is not None:
             leased = cast("LeaseForm", form)
             link: LeaseLink[R] = LeaseLink(

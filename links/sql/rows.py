@@ -11,8 +11,9 @@ from links.sql.row_class import maker
 from links.sql.table import Table
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, made
+from settlement.policy import Policy
 
-__all__ = ["BadText", "Row", "RowReader", "Token", "body_of", "name_of"]
+__all__ = ["BadText", "Row", "RowReader", "Token", "UnreadableHeaders", "body_of", "name_of"]
 
 R = TypeVar("R")
 
@@ -29,6 +30,10 @@ class BadText(bytes):
     """A text of the database that is not UTF-8: one row's trouble, not the claim's."""
 
     __slots__ = ()
+
+
+class UnreadableHeaders(ValueError):
+    """A row's headers cannot be parsed, and the link must leave the row in its table instead of delivering it."""
 
 
 def body_of(payload: object) -> bytes:
@@ -62,7 +67,10 @@ def name_of(value: object) -> str:
 class RowReader(Generic[R]):
     """Reads the rows of one queue. A row that cannot be read is a delivery with `unreadable` set."""
 
-    def __init__(self, table: Table[R], source: str) -> None:
+    def __init__(self, table: Table[R], source: str, policy: Policy) -> None:
+        # A dead letter that is a name gets the row whole. A publisher would get the message without its headers.
+        self._keeps_unreadable = policy.on_undecodable is None and not isinstance(policy.dead_letter, str)
+        self._headers = table.headers
         self._source = source
         self._counted = table.attempt is not None
         self._whole = table.payload is None
@@ -75,6 +83,7 @@ class RowReader(Generic[R]):
         """
         key, until, count, payload, column, partition = row[:6]
         unreadable: Exception | None = None
+        kept: UnreadableHeaders | None = None
         headers: Mapping[str, bytes] = NO_HEADERS
         body = b""
         message: Any = body
@@ -84,6 +93,11 @@ class RowReader(Generic[R]):
                 headers = load(column)
             except Exception as error:  # noqa: BLE001
                 unreadable = error
+                if self._keeps_unreadable:
+                    kept = UnreadableHeaders(
+                        f"its headers cannot be parsed ({error}); the row stays in the table; set its column "
+                        f"{self._headers!r} to a JSON object or NULL, or choose Policy(on_undecodable=…)"
+                    )
         try:
             if self._whole:
                 if isinstance(row[6], Exception):
@@ -116,4 +130,4 @@ class RowReader(Generic[R]):
             None if partition is None else name_of(partition),
             handle,
         )
-        return Received(delivery, (key, until, count), expires, False, unreadable)
+        return Received(delivery, (key, until, count), expires, False, kept or unreadable)
