@@ -35,7 +35,9 @@ _WITHIN: Final = 10.0
 def connect(url: str, **more: Any) -> pymysql.Connection[Any]:
     """A connection of somebody else's, in autocommit."""
     parts = urlsplit(url)
-    given: dict[str, Any] = {"autocommit": True, **more}
+    # Otherwise PyMySQL loads the system's certificates for each connection, which takes about 0.1 s of CPU.
+    plain = not any(name.startswith("ssl") for name in more)
+    given: dict[str, Any] = {"autocommit": True, "ssl_disabled": plain, **more}
     return pymysql.connect(
         host=parts.hostname,
         port=parts.port or 3306,
