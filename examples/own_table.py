@@ -7,6 +7,9 @@ the shipment in the transaction that holds its order (`links.sql.transaction`), 
 does not go into the van the first time undoes what was written, and is tried again. At the end SQL tells whether
 every order has one shipment, and the ledger whether it says the same.
 
+Shipments refer to orders, so no order is ever deleted: `done_at` keeps finished ones. To give up on an order after some
+attempts, use a group as the dead letter, not another table (see "Foreign keys" in docs/queue-tables.md).
+
 What it does not do: keep anything. Its tables stand in a schema of their own, `example_shop`, made and dropped here.
 """
 

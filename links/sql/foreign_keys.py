@@ -29,7 +29,7 @@ class ForeignKey:
 
     Attributes:
         table: The referring table, which may be the queue table itself.
-        on_delete: CASCADE, SET NULL, SET DEFAULT, RESTRICT or NO ACTION.
+        on_delete: CASCADE, SET NULL, SET DEFAULT, RESTRICT or NO ACTION; "unknown" counts as destructive.
         enforced: Whether the database applies the key on the library's connections; True by default.
     """
 

@@ -190,8 +190,8 @@ async def attached(
 
 
 @asynccontextmanager
-async def open_link(queue: SqlQueue[Any]) -> AsyncGenerator[Link[Any], None]:
-    async with queue.broker.connect(), attached(queue) as link:
+async def open_link(queue: SqlQueue[Any], policy: Policy = Policy()) -> AsyncGenerator[Link[Any], None]:
+    async with queue.broker.connect(), attached(queue, policy=policy) as link:
         yield link
 
 

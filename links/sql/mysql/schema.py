@@ -13,7 +13,7 @@ from typing import Any, Final
 import attrs
 
 from links.sql.foreign_keys import ForeignKey
-from links.sql.mysql.codes import MISSING, code_of
+from links.sql.mysql.codes import DENIED, MISSING, code_of
 from links.sql.mysql.session import MysqlSession, text_of
 from links.sql.table import split
 
@@ -195,10 +195,11 @@ WHERE TABLE_SCHEMA = {schema} AND TABLE_NAME = {table}"""
 _TRIGGERS = """SELECT TRIGGER_NAME, CREATED FROM information_schema.TRIGGERS
 WHERE EVENT_OBJECT_SCHEMA = {schema} AND EVENT_OBJECT_TABLE = {table} ORDER BY TRIGGER_NAME"""
 # MariaDB opens each table of each database that is not excluded here, and compares names without regard to case.
-_FOREIGN_KEYS = """SELECT CONSTRAINT_SCHEMA, TABLE_NAME, DELETE_RULE FROM information_schema.REFERENTIAL_CONSTRAINTS
-WHERE CONSTRAINT_SCHEMA NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')
-AND UNIQUE_CONSTRAINT_SCHEMA = {schema} AND REFERENCED_TABLE_NAME = {table} AND (@@lower_case_table_names > 0
-OR (CAST(UNIQUE_CONSTRAINT_SCHEMA AS BINARY) = {schema} AND CAST(REFERENCED_TABLE_NAME AS BINARY) = {table}))"""
+_FOREIGN_KEYS = """SELECT DISTINCT TABLE_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FROM information_schema.KEY_COLUMN_USAGE
+WHERE TABLE_SCHEMA NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')
+AND REFERENCED_TABLE_SCHEMA = {schema} AND REFERENCED_TABLE_NAME = {table} AND (@@lower_case_table_names > 0
+OR (CAST(REFERENCED_TABLE_SCHEMA AS BINARY) = {schema} AND CAST(REFERENCED_TABLE_NAME AS BINARY) = {table}))"""
+_ON_DELETE = re.compile(r"\) ON DELETE (CASCADE|SET NULL|SET DEFAULT|NO ACTION)")
 _NEXT = re.compile(r" AUTO_INCREMENT=\d+")
 
 
@@ -227,7 +228,28 @@ def fingerprint(session: MysqlSession, *tables: str) -> list[Any]:
 def read_foreign_keys(session: MysqlSession, table: str) -> list[ForeignKey]:
     """Return the foreign keys that refer to this table and that this user may see. Raises `pymysql.MySQLError`."""
     (found,) = session.say(_FOREIGN_KEYS.format(**_where(session, table)))
-    return [ForeignKey(f"{database}.{name}", action) for database, name, action in found.rows]
+    return [
+        ForeignKey(f"{database}.{name}", _on_delete(session, database, name, key)) for database, name, key in found.rows
+    ]
+
+
+def _on_delete(session: MysqlSession, database: str, table: str, key: str) -> str:
+    """Read a key's action from its table's definition, or return "unknown".
+
+    MariaDB hides REFERENTIAL_CONSTRAINTS from a user whose privileges were granted table by table.
+    """
+    try:
+        (shown,) = session.say(bound(f"SHOW CREATE TABLE {quote(database)}.{quote(table)}", {}))
+    except Exception as error:
+        if code_of(error) not in DENIED | MISSING:
+            raise
+        return "unknown"
+    spellings = [key, *(mark + key.replace(mark, 2 * mark) + mark for mark in '`"')]
+    line = re.search(rf"\n  CONSTRAINT (?:{'|'.join(map(re.escape, spellings))}) FOREIGN KEY .*", shown.rows[0][1])
+    if line is None:
+        return "unknown"
+    action = _ON_DELETE.search(line[0])
+    return action[1] if action else "RESTRICT"
 
 
 def read_schema(session: MysqlSession, table: str) -> MysqlSchema | None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ import trio
 from actors import connected
 from links.errors import CallBroken, LinkRefused
 from links.memory import MemoryBroker
-from links.sql import RowLock, SqlQueue, Table
+from links.sql import RowLock, SqlBroker, SqlQueue, Table
 from links.sql.foreign_keys import ForeignKey, review
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.support.forms_kit import FORMS, ON_POSTGRES, Place, serving
@@ -222,3 +223,21 @@ async def test_which_rows_count_as_referring_on_sqlite(key: str, blocks: bool, r
         with pytest.raises(CallBroken, match="notes") if blocks else nullcontext():
             await broker.purge(place.table(), older_than=1)
     assert len(place.rows()) == (2 if blocks else 0)
+
+
+@pytest.mark.parametrize("form", ON_MYSQL)
+async def test_a_user_with_privileges_on_single_tables(form: str, request: pytest.FixtureRequest) -> None:
+    place = filled(form, request)
+    refer(place, "CASCADE")
+    refer(place, "CASCADE", "tags")
+    url = urlsplit(place.tables.url)
+    user = url.path[1:]
+    place.run(f"CREATE USER {user} IDENTIFIED BY 'hush'")
+    try:
+        for grant in ("ALL ON jobs", "ALL ON dead", "SELECT ON notes", "SELECT (job) ON tags"):
+            place.run(f"GRANT {grant} TO {user}")
+        broker = SqlBroker(url._replace(netloc=f"{user}:hush@{url.hostname}:{url.port}").geturl())
+        with pytest.raises(LinkRefused, match=r"notes' \(ON DELETE CASCADE\)"):
+            await start(broker.queue(place.table()))
+    finally:
+        place.run(f"DROP USER {user}")

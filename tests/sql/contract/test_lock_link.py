@@ -24,9 +24,10 @@ from links.sql import Table
 from links.sql.jobs import Passing
 from links.sql.pin import Settled
 from links.sql.pinned_link import PinnedLink
-from links.sql.rows import Row
+from links.sql.rows import Row, RowReader
 from links.sql.transaction import transaction
 from links.sql.wakes import Wakes
+from settlement import Policy
 from settlement.ledger import Line
 from settlement.plans import Plan
 from settlement.sql import Delay, Finish, Verb
@@ -168,7 +169,7 @@ async def linked(
         lambda *_: None,
         lose,
         writer=NotImplemented,
-        source="jobs",
+        reader=RowReader(server.table, "jobs", Policy()),
         subscription="test",
         goodbye=5.0,
         limit=limit,

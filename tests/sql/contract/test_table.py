@@ -178,7 +178,7 @@ def test_headers_of_others_are_read_leniently() -> None:
     assert load(b'{"a": "b"}') == {"a": b"b"}
 
 
-@pytest.mark.parametrize("column", ["[]", "no json", '{"a": {"base64": "?"}}', b"\xff", "3"])
+@pytest.mark.parametrize("column", ["[1]", "no json", '{"a": {"base64": "?"}}', b"\xff", "3"])
 def test_headers_that_are_none(column: str | bytes) -> None:
     """S-4.9: whatever is no JSON object of headers is a `ValueError`, which makes the delivery unreadable."""
     with pytest.raises(ValueError, match=r"."):

@@ -14,7 +14,7 @@ import trio
 from links.abc import Received
 from links.errors import LinkRefused, PublishNotAccepted
 from links.sql import Table
-from settlement import Policy, Retry
+from settlement import Drop, Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_kit import attached, bodies, broker_of, finish, open_link, order, say
@@ -272,7 +272,7 @@ async def test_headers_that_are_none_are_one_rows_trouble(kind: str, database: s
     for text in (None, '{"a": "b"}', *bad):
         tables.run("INSERT INTO jobs (body, heads) VALUES ('x', %s)", text)
     table = Table("jobs", id="id", payload="body", headers="heads", locked_until="lock")
-    async with open_link(tables.broker().queue(table)) as link:
+    async with open_link(tables.broker().queue(table), Policy(on_undecodable=Drop())) as link:
         received = await link.receive(9)
         assert [dict(each.delivery.headers) for each in received[:2]] == [{}, {"a": b"b"}]
         assert [each.unreadable is None for each in received] == [True, True, *[False] * len(bad)]

@@ -372,7 +372,7 @@ async def test_a_row_without_payload_is_unreadable_not_a_broken_link(tmp_path: P
     database = Database(tmp_path / "q.db").create()
     database.run("INSERT INTO jobs (payload, attempt) VALUES (NULL, 2)")
     database.run("INSERT INTO jobs (payload, headers) VALUES ('x', '[broken')")
-    async with open_link(database.broker().queue(database.table())) as link:
+    async with open_link(database.broker().queue(database.table()), Policy(on_undecodable=Drop())) as link:
         null, headers = await link.receive(2)
         assert isinstance(null.unreadable, ValueError)
         assert isinstance(headers.unreadable, ValueError)
@@ -389,7 +389,7 @@ async def test_an_unreadable_row_harms_no_neighbour(odd: str, tmp_path: Path) ->
     for headers in ("NULL", odd, "NULL"):
         database.run(f"INSERT INTO jobs (payload, headers) VALUES ('p', {headers})")  # noqa: S608
     table = Table("jobs", id="id", payload="payload", headers="headers", locked_until="locked_until")
-    async with open_link(database.broker().queue(table)) as link:
+    async with open_link(database.broker().queue(table), Policy(on_undecodable=Drop())) as link:
         received = await link.receive(3)
         assert [each.unreadable is None for each in received] == [True, False, True]
         assert await link.settle([say(each, Finish()) for each in received]) == [None] * 3
