@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-pytest.importorskip("trio_asyncio", reason="trio-asyncio is not installed")
+pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
 from tests.support.pubsub_kit import emulator
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("trio_asyncio", reason="trio-asyncio is not installed")
+pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
 from links.pubsub import PubSubBroker
 from settlement.pubsub import CAP_RANGE

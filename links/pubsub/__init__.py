@@ -1,8 +1,7 @@
-"""Google Pub/Sub, by gRPC on trio-asyncio. Needs google-cloud-pubsub and trio-asyncio (the extra `pubsub`)."""
+"""Google Pub/Sub, over gRPC. Needs google-cloud-pubsub (the extra `pubsub`)."""
 
 try:
     import google.pubsub_v1  # noqa: F401  # pyright: ignore[reportUnusedImport] -- what is missing is called by its name
-    import trio_asyncio  # noqa: F401  # pyright: ignore[reportUnusedImport, reportMissingTypeStubs]
 except ModuleNotFoundError as missing:
     raise ImportError(
         'links.pubsub needs google-cloud-pubsub and trio-asyncio: pip install "trio-settlement[pubsub]"',

@@ -13,8 +13,8 @@ __all__ = ["PubSubBroker"]
 class PubSubBroker(ConnectingBroker):
     """The topics and subscriptions of a Google Cloud project.
 
-    All brokers of one `trio.run` share one asyncio loop, which gRPC needs: one of trio-asyncio that runs around them is
-    taken, else the first broker brings one.
+    gRPC needs asyncio, so all brokers of one `trio.run` share an asyncio loop: the enclosing trio-asyncio loop if there
+    is one, otherwise one that the first broker opens. Without trio-asyncio (Python 3.14) that loop runs in a thread.
 
     Args:
         project: The project's id, such as `my-project`. Topics and subscriptions of others are named in full.

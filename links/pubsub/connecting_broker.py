@@ -9,15 +9,18 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, Final, cast
 
-import google.auth as google_auth
+import google.auth
+import google.auth.credentials
+import google.auth.transport.grpc
+import google.auth.transport.requests
 import grpc
 import trio
 from google.auth.exceptions import GoogleAuthError
 
 from links.abc import Broker
 from links.errors import ConnectionBroken, LinkRefused
+from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.connection_life import ConnectionLife, connect
-from links.pubsub.hub import hub
 from links.pubsub.names import check_project
 from links.pubsub.sender import Sender
 from settlement.groups import alone, raise_bare
@@ -29,7 +32,7 @@ _log = logging.getLogger("trio_settlement")
 _SERVICE: Final = "pubsub.googleapis.com:443"
 _SCOPES: Final = ("https://www.googleapis.com/auth/pubsub",)
 _EMULATOR: Final = "PUBSUB_EMULATOR_HOST"
-_auth = cast("Any", google_auth)
+_auth = cast("Any", google.auth)
 """It has few types."""
 _TARGET: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s/:@\[\]]+)(:[0-9]{1,5})?")
 
@@ -75,15 +78,15 @@ class ConnectingBroker(Broker):
         if self._by_environment:
             _log.info("%s: the emulator of PUBSUB_EMULATOR_HOST", self.name)
         credentials = None if self._plain else await trio.to_thread.run_sync(self._authenticated)
-        async with hub(goodbye) as loop:
+        async with open_bridge(goodbye) as bridge:
             try:
                 async with trio.open_nursery() as nursery:
-                    async with connect(loop, self._target, credentials, self.name, goodbye) as self.life:
+                    async with connect(bridge, self._target, credentials, self.name, goodbye) as self.life:
                         self.sender = Sender(self.life)
                         nursery.start_soon(self.sender.run)
                         with self.up():
                             task_status.started()
-                            await loop.closing.wait()
+                            await bridge.closing.wait()
                     raise ConnectionBroken(f"{self.name}: the asyncio loop that it ran on was closed")
             except BaseExceptionGroup as group:
                 raise_bare(alone(group))

@@ -18,7 +18,7 @@ import trio
 
 from links.errors import ConnectionBroken
 from links.pubsub.answers import NOT_SENT, Failure
-from links.pubsub.hub import Hub
+from links.pubsub.asyncio_bridge import AsyncioBridge
 from links.pubsub.wire import Method, failure_of
 
 __all__ = ["CallFailed", "ConnectionLife", "connect", "routing", "until_ready"]
@@ -56,8 +56,8 @@ class CallFailed(Exception):
 class ConnectionLife:
     """One channel. `name`: the broker's, for errors."""
 
-    def __init__(self, hub: Hub, channel: Any, name: str) -> None:
-        self.hub = hub
+    def __init__(self, bridge: AsyncioBridge, channel: Any, name: str) -> None:
+        self.bridge = bridge
         self.name = name
         self.channel = channel
         self._stubs: dict[Method, Any] = {}
@@ -75,21 +75,29 @@ class ConnectionLife:
         """
         if self.over.is_set():
             raise ConnectionBroken(f"{self.name}: the connection was closed")
-        if (stub := self._stubs.get(method)) is None:
-            stub = self._stubs[method] = self.channel.unary_unary(
-                method.path,
-                request_serializer=method.request.SerializeToString,
-                response_deserializer=method.response.FromString,
-            )
-        metadata = routing(method, method.of(request))
         try:
-            return await self.hub.run(_answer(self.channel, stub, request, metadata, within, patience))
+            return await self.bridge.run(self._call(method, request, within, patience))
         except grpc.aio.AioRpcError as error:
             raise CallFailed(failure_of(error)) from error
         except TimeoutError as error:
             raise CallFailed(Failure(NOT_SENT, f"no connection within {patience:g} s")) from error
         except asyncio.CancelledError as error:  # the channel was closed under it
             raise CallFailed(Failure("CANCELLED", "the connection was closed")) from error  # noqa: ASYNC104 -- not trio's
+
+    async def _call(self, method: Method, request: Any, within: float, patience: float) -> Any:
+        """Make the call. Runs on the asyncio loop, as every use of the channel must."""
+        if (stub := self._stubs.get(method)) is None:
+            stub = self._stubs[method] = self.channel.unary_unary(
+                method.path,
+                request_serializer=method.request.SerializeToString,
+                response_deserializer=method.response.FromString,
+            )
+        if self.channel.get_state() is not _READY:
+            async with asyncio.timeout(None if patience == math.inf else patience):
+                await until_ready(self.channel)
+        metadata = routing(method, method.of(request))
+        # `wait_for_ready` covers a connection that is lost between the check above and the request
+        return await stub(request, metadata=metadata, timeout=within, wait_for_ready=patience == math.inf)
 
     def stream(self, method: Method, resource: str) -> Any:
         """A stream of requests and responses, of asyncio's."""
@@ -122,20 +130,12 @@ class ConnectionLife:
                 await self._left.wait()
         self.over.set()
         with trio.move_on_after(goodbye, shield=True), suppress(ConnectionBroken):
-            await self.hub.run(self.channel.close())
+            await self.bridge.run(self.channel.close())
 
 
 def routing(method: Method, resource: str) -> tuple[tuple[str, str], ...]:
     """What a call says of where it goes: the service refuses some without."""
     return (("x-goog-request-params", f"{method.resource}={quote(resource, safe='')}"),)
-
-
-async def _answer(channel: Any, stub: Any, request: Any, metadata: Any, within: float, patience: float) -> Any:  # noqa: PLR0917
-    if channel.get_state() is not _READY:
-        async with asyncio.timeout(None if patience == math.inf else patience):
-            await until_ready(channel)
-    # the connection may be lost at this very moment: who has patience does not hear of it, as long as nothing was sent
-    return await stub(request, metadata=metadata, timeout=within, wait_for_ready=patience == math.inf)
 
 
 async def until_ready(channel: Any) -> None:
@@ -146,15 +146,15 @@ async def until_ready(channel: Any) -> None:
 
 @asynccontextmanager
 async def connect(
-    hub: Hub, target: str, credentials: Any, name: str, goodbye: float
+    bridge: AsyncioBridge, target: str, credentials: Any, name: str, goodbye: float
 ) -> AsyncGenerator[ConnectionLife, None]:
     """Connect for the block. `credentials`: of a channel; None: in plain text.
 
     Raises `ConnectionBroken` where there is nobody. Cancellation: as `ConnectionLife.close`.
     """
-    life = ConnectionLife(hub, await hub.run(_channel(target, credentials)), name)
+    life = ConnectionLife(bridge, await bridge.run(_channel(target, credentials)), name)
     try:
-        if not await hub.run(_ready(life.channel)):
+        if not await bridge.run(_ready(life.channel)):
             raise ConnectionBroken(f"{name}: cannot connect to {target}")
         yield life
     finally:

@@ -85,7 +85,7 @@ class PubSubLink(Link[bytes]):
     # --- what arrives --------------------------------------------------------------------------------------------
 
     def arrived(self, response: Any) -> None:
-        """A response of the stream has come. A plain call, of asyncio's."""
+        """A response of the stream has come. Called in trio's thread."""
         if response.HasField("subscription_properties"):
             self.learn(
                 exact=response.subscription_properties.exactly_once_delivery_enabled,

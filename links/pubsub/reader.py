@@ -3,6 +3,9 @@
 Owns the stream. Tells the link what has arrived, by a plain call. The service ends streams as a matter of routine: the
 next one begins at once, and nothing that is in hand is touched. Reading pauses while the link is full. At `stop` it
 says that it is done, and reads what is on its way still. Cancelled, the stream is cut.
+
+`_read`, `_accept` and `_write` run on the asyncio loop, which may be in another thread. They reach the link and the
+reader's state only through the bridge.
 """
 
 from __future__ import annotations
@@ -89,18 +92,21 @@ class Reader:
         """Since when the present stream serves."""
         self._useful = False
         """It has brought a message."""
+        self._paused = False
         self._room = asyncio.Event()
         self._stop = asyncio.Event()
 
     def stop(self) -> None:
         """Take nothing more than what is on its way."""
         self._stopping = True
-        self._stop.set()
-        self._room.set()
+        self._life.bridge.notify_asyncio(self._stop.set)
+        self.go_on()
 
     def go_on(self) -> None:
         """There is room again."""
-        self._room.set()
+        if self._paused:
+            self._paused = False
+            self._life.bridge.notify_asyncio(self._room.set)
 
     async def run(self) -> LinkError | None:
         """Until stopped; gives what ended the life. Cancellation: the stream is cut."""
@@ -109,11 +115,11 @@ class Reader:
             while True:
                 self._served, self._useful = math.inf, False
                 try:
-                    failure = await self._life.hub.run(self._read())
+                    failure = await self._life.bridge.run(self._read(self._request()))
                 except ConnectionBroken as error:
                     return error
                 except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program has ended its loop under us
-                    self._life.hub.gone()
+                    self._life.bridge.mark_closed()
                     why = f"{self._life.name}: the asyncio loop that it ran on was closed"
                     return ConnectionBroken(why)  # noqa: ASYNC104 -- the same
                 if self._stopping:
@@ -136,27 +142,23 @@ class Reader:
             self.opened.set()
             self.ended.set()
 
-    async def _read(self) -> Failure | None:
+    async def _read(self, request: Any) -> Failure | None:
         """One stream, until it ends; why, where that was no orderly end. Of asyncio."""
         try:
             async with asyncio.timeout(_CONNECTED):
                 await until_ready(self._life.channel)
         except TimeoutError:
             return Failure(NOT_SENT, f"no connection within {_CONNECTED:g} s")
-        request = self._request()
         call = self._life.stream(STREAMING_PULL, request.subscription)
         writing = asyncio.ensure_future(self._write(call, request))
         accepting = asyncio.ensure_future(self._accept(call))
         try:
             while (response := await call.read()) is not grpc.aio.EOF:
-                if not self._useful:
-                    self._useful = True
-                    self._serves()
-                    self._trouble(None)
-                self._arrived(response)
-                while self._full() and not self._stopping:
-                    self._room.clear()
+                paused = await self._life.bridge.call_trio(self._deliver, response)
+                while paused:
                     await self._room.wait()
+                    self._room.clear()
+                    paused = await self._life.bridge.call_trio(self._pause_if_full)
         except grpc.aio.AioRpcError as error:
             return failure_of(error)
         except asyncio.CancelledError:
@@ -175,9 +177,22 @@ class Reader:
         await call.initial_metadata()
         await asyncio.sleep(_REFUSAL)
         if not call.done():
-            self._serves()
+            await self._life.bridge.call_trio(self._serves)
             await asyncio.sleep(_LASTS)
+            await self._life.bridge.call_trio(self._trouble, None)
+
+    def _deliver(self, response: Any) -> bool:
+        """Pass a response to the link, and return whether reading must pause."""
+        if not self._useful:
+            self._useful = True
+            self._serves()
             self._trouble(None)
+        self._arrived(response)
+        return self._pause_if_full()
+
+    def _pause_if_full(self) -> bool:
+        self._paused = self._full() and not self._stopping
+        return self._paused
 
     def _serves(self) -> None:
         self._served = min(self._served, trio.current_time())

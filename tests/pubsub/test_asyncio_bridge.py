@@ -1,108 +1,207 @@
-"""One asyncio loop for all brokers: whoever comes first brings it, a program may bring its own, and it ends in time."""
+"""The asyncio loop that all brokers share, hosted by trio-asyncio and in a thread."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
+import math
 import sys
 import threading
-import time
-from collections.abc import Generator
 from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
-pytest.importorskip("trio_asyncio", reason="trio-asyncio is not installed")
-
-from trio_asyncio import open_loop
-
 from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken
-from links.pubsub import PubSubBroker
-from links.pubsub.hub import hub
-from tests.support.pubsub_kit import PROJECT, Handler, make, new_name
+from links.pubsub import EmbeddedPubSub, PubSubBroker, link
+from links.pubsub.asyncio_bridge import open_bridge
+from links.pubsub.embedded.backlog import KeptBacklog
+from links.pubsub.embedded.timetable import Timetable
+from links.pubsub.holdings import Holdings
+from settlement import Retry
+from tests.faults.schedule import sized
+from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
 
-pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
+pytestmark = pytest.mark.pubsub
 
+WAIT = 60.0
 
-SERVICE = """
-import trio
-from links.pubsub import EmbeddedPubSub
+PROGRAM = """
+import asyncio, sys, trio
 
-async def main():
-    async with EmbeddedPubSub().serve() as address:
-        print(address, flush=True)
-        await trio.sleep(120)
+async def loop_type():
+    return type(asyncio.get_running_loop())
 
-trio.run(main)
+before = asyncio.run(loop_type())
+from links.pubsub import EmbeddedPubSub, PubSubBroker
+assert asyncio.run(loop_type()) is before
+
+async def connect():
+    async with EmbeddedPubSub().serve() as address, PubSubBroker("shop", emulator=address).connect():
+        pass
+
+sys.path.insert(0, sys.argv[1])
+trio.run(connect)
+assert asyncio.run(loop_type()) is before
+del sys.path[0]
+trio.run(connect)
+assert ("trio_asyncio" in sys.modules) == (sys.version_info < (3, 14))
 """
 
 
-@pytest.fixture
-def address() -> Generator[str, None, None]:
-    """Of a service in a process of its own: it uses no loop and no thread of ours."""
-    with subprocess.Popen([sys.executable, "-c", SERVICE], stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        yield process.stdout.readline().strip()
-        process.kill()
+@pytest.mark.servers
+async def test_trio_asyncio_is_imported_on_connect_and_only_used_if_it_runs(tmp_path: Path) -> None:
+    """The first connection finds a trio-asyncio that fails as it does on Python 3.14."""
+    (tmp_path / "trio_asyncio.py").write_text("raise AttributeError('BaseDefaultEventLoopPolicy')")
+    with trio.fail_after(120):
+        await trio.run_process([sys.executable, "-c", PROGRAM, tmp_path], cwd=Path(__file__).parents[2])
 
 
-async def test_they_share_one_and_come_and_go_as_they_like() -> None:
-    """Who came first may leave first; the last one waits for the loop's end, and who comes then has another."""
+async def test_users_share_one_loop_and_the_last_closes_it(bridge_mode: str) -> None:
     async with AsyncExitStack() as first, AsyncExitStack() as second:
-        before = await first.enter_async_context(hub(5.0))
-        loop = before.loop
-        assert await second.enter_async_context(hub(5.0)) is before
+        before = await first.enter_async_context(open_bridge(WAIT))
+        assert await second.enter_async_context(open_bridge(WAIT)) is before
         await first.aclose()
-        assert await before.run(asyncio.sleep(0, "works still")) == "works still"
-        await second.aclose()
-        assert loop.is_closed()
-        async with hub(5.0) as after:
-            assert after.loop is not loop
+        assert await before.run(asyncio.sleep(0, "still works")) == "still works"
+    assert before.loop.is_closed()
+    with pytest.raises(ConnectionBroken, match="was closed"):
+        await before.run(asyncio.sleep(0))
 
 
-async def test_a_loop_that_runs_around_is_taken_and_left_open() -> None:
-    async with open_loop() as around:
-        for _ in range(2):
-            async with hub(5.0) as shared:
-                assert shared.loop is around
-        assert not around.is_closed()
+async def test_a_new_user_waits_for_a_closing_loop(bridge_mode: str) -> None:
+    async with open_bridge(0.0) as before:
+        pass
+    async with open_bridge(WAIT) as after:
+        assert before.loop.is_closed()
+        assert not after.loop.is_closed()
 
 
-async def test_a_loop_that_its_program_has_ended_is_left_alone() -> None:
-    """Who still stands on it is told, and who comes next has another."""
-    async with AsyncExitStack() as theirs, AsyncExitStack() as ours:
-        await theirs.enter_async_context(open_loop())
-        shared = await ours.enter_async_context(hub(5.0))
-        await theirs.aclose()
+async def test_results_and_errors_cross_in_both_directions(bridge_mode: str) -> None:
+    async with open_bridge(WAIT) as bridge:
+        threads = list[int]()
+        bridge.notify_asyncio(lambda: threads.append(threading.get_ident()))
+        assert await bridge.run(bridge.call_trio(threading.get_ident)) == threading.get_ident()
+        assert (threads[0] != threading.get_ident()) == (bridge_mode == "thread")
+        with pytest.raises(ValueError, match="not a number"):
+            await bridge.run(bridge.call_trio(int, "not a number"))
+
+
+@pytest.mark.parametrize("completes", [False, True])
+async def test_cancellation_waits_for_the_coroutine_and_loses_no_result(bridge_mode: str, completes: bool) -> None:
+    steps = list[str]()
+
+    async def work() -> str:
+        try:
+            await bridge.call_trio(scope.cancel)
+            await asyncio.sleep(WAIT)
+        except asyncio.CancelledError:
+            await bridge.call_trio(steps.append, "cleanup")
+            if not completes:
+                raise
+        return "result"
+
+    async with open_bridge(WAIT) as bridge:
+        with trio.CancelScope() as scope:
+            steps.append(await bridge.run(work()))
+        assert steps == (["cleanup", "result"] if completes else ["cleanup"])
+        assert scope.cancelled_caught != completes
+
+
+@pytest.mark.parametrize("bridge_mode", ["thread"], indirect=True)
+async def test_a_failed_thread_wakes_its_callers(bridge_mode: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Trio is blocked while the loop ends, so the call is submitted before trio learns of the failure."""
+    async with open_bridge(WAIT) as bridge:
+        closed, close = threading.Event(), bridge.loop.close
+        bridge.loop.close = lambda: (close(), closed.set())
+        bridge.notify_asyncio(sys.exit)
+        assert closed.wait(WAIT)
         with pytest.raises(ConnectionBroken, match="was closed"):
-            await shared.run(asyncio.sleep(0))
-        async with hub(5.0) as after:
-            assert after is not shared
+            await bridge.run(asyncio.sleep(0))
+        async with open_bridge(WAIT) as after:
+            assert await after.run(asyncio.sleep(0, "works")) == "works"
+    assert "has failed" in caplog.text
 
 
-async def test_a_hundred_subscriptions_need_four_threads_and_end_in_a_second(address: str) -> None:
-    """Each has handled a message. The shortest of three ends: a machine that is busy with others takes its time."""
+if sys.version_info < (3, 14):
+
+    @pytest.fixture
+    def open_loop() -> Any:
+        return pytest.importorskip("trio_asyncio").open_loop
+
+    async def test_an_enclosing_loop_is_used_and_left_open(open_loop: Any) -> None:
+        async with open_loop() as enclosing:
+            for _ in range(2):
+                async with open_bridge(WAIT) as bridge:
+                    assert bridge.loop is enclosing
+            assert not enclosing.is_closed()
+
+    async def test_a_loop_that_the_program_closed_is_replaced(open_loop: Any) -> None:
+        async with AsyncExitStack() as theirs, AsyncExitStack() as ours:
+            await theirs.enter_async_context(open_loop())
+            bridge = await ours.enter_async_context(open_bridge(WAIT))
+            await theirs.aclose()
+            with pytest.raises(ConnectionBroken, match="was closed"):
+                await bridge.run(asyncio.sleep(0))
+            async with open_bridge(WAIT) as after:
+                assert after is not bridge
+
+
+@pytest.mark.servers
+async def test_state_is_touched_only_by_the_thread_that_owns_it(
+    bridge_mode: str, embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Reading pauses and resumes, a timer fires and a stream ends. In debug mode asyncio refuses foreign threads."""
+    threads = set[int]()
+
+    def watch(owner: type, method: str) -> None:
+        original = getattr(owner, method)
+        monkeypatch.setattr(owner, method, lambda *args: threads.add(threading.get_ident()) or original(*args))
+
+    for method in ("add", "take", "modify", "acknowledge"):
+        watch(KeptBacklog, method)
+    watch(Timetable, "tick")
+    watch(Holdings, "arrived")
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler({b"a": [Retry()]})
+    async with broker.connect():
+        broker.life.bridge.loop.set_debug(bridge_mode == "thread")
+        backoff = {"nanos": 100_000_000}
+        await make(broker, name, retry_policy={"minimum_backoff": backoff, "maximum_backoff": backoff})
+        async with open_runtime(Subscription(broker.subscription(name, max_outstanding=1), handler)):
+            for body in (b"a", b"b"):
+                await broker.publisher(name).publish(body)
+                await until(lambda: embedded.size(full("subscription", name)) == 0)
+                embedded.end_streams()
+    assert handler.bodies == [b"a", b"a", b"b"]
+    assert threads == {threading.get_ident()}
+
+
+@pytest.mark.servers
+async def test_a_port_in_use_is_an_os_error(bridge_mode: str, address: str) -> None:
+    with pytest.raises(OSError, match="cannot listen"):
+        async with EmbeddedPubSub().serve(int(address.split(":")[1])):
+            pass
+
+
+@pytest.mark.servers
+async def test_subscriptions_need_no_threads_and_close_without_a_timeout(
+    bridge_mode: str, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A close that waited for one of its timeouts would hang here."""
+    monkeypatch.setattr(link, "_UNREAD", math.inf)
     before = threading.active_count()
-    handler, names = Handler(), [new_name() for _ in range(100)]
+    handler, names = Handler(), [new_name() for _ in range(sized(fast=20, full=20, long=100))]
     broker = PubSubBroker(PROJECT, emulator=address)
-    took: list[float] = []
     async with broker.connect():
         for name in names:
             await make(broker, name)
-        while min(took, default=1.0) >= 1.0 and len(took) < 3:
-            for name in names:
-                await broker.publisher(name).publish(name.encode())
-            subscriptions = [Subscription(broker.subscription(name), handler) for name in names]
-            async with open_runtime(*subscriptions, goodbye=60.0) as runtime:
-                await handler.sees(len(names) * (len(took) + 1))
-                assert threading.active_count() - before <= 4
-                began, used = trio.current_time(), time.process_time()
-                runtime.drain()
+            await broker.publisher(name).publish(name.encode())
+        subscriptions = [Subscription(broker.subscription(name), handler) for name in names]
+        async with open_runtime(*subscriptions, goodbye=6 * WAIT) as runtime:
+            await handler.sees(len(names))
+            assert threading.active_count() - before <= 4
+            runtime.drain()
+            with trio.fail_after(WAIT):
                 await runtime.finished()
-                left, used = trio.current_time() - began, time.process_time() - used
-            assert left < 15.0  # a goodbye that waits for its bound takes 20
-            took.append(min(left, used))
-    assert sorted(handler.bodies) == sorted(list(map(str.encode, names)) * len(took))
-    assert min(took) < 1.0
+    assert sorted(handler.bodies) == sorted(map(str.encode, names))

@@ -19,9 +19,9 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded.service import Service
 from links.pubsub.embedded.weather import Weather
-from links.pubsub.hub import hub
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -64,7 +64,8 @@ async def secured(authority: trustme.CA) -> AsyncGenerator[tuple[str, Noting], N
     """An embedded service behind TLS."""
     certificate = authority.issue_cert("localhost")
     (chain, *_), key = certificate.cert_chain_pems, certificate.private_key_pem
-    noting = Noting(Service(Weather()))
+    service = Service(Weather())
+    noting = Noting(service)
 
     async def start() -> tuple[Any, int]:
         server = grpc.aio.server()
@@ -73,10 +74,11 @@ async def secured(authority: trustme.CA) -> AsyncGenerator[tuple[str, Noting], N
         await server.start()
         return server, port
 
-    async with hub(5.0) as loop:
-        server, port = await loop.run(start())
+    async with open_bridge(5.0) as bridge:
+        service.bridge = bridge
+        server, port = await bridge.run(start())
         yield f"localhost:{port}", noting
-        await loop.run(server.stop(None))
+        await bridge.run(server.stop(None))
 
 
 @pytest.fixture

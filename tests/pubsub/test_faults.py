@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import trio
@@ -13,6 +13,7 @@ import trio
 from actors import Runtime, Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.answers import Failure
+from links.pubsub.asyncio_bridge import AsyncioBridge
 from links.pubsub.connection_life import ConnectionLife
 from links.pubsub.reader import Reader
 from settlement import Ack, Delivery, Outcome, RetryAfter
@@ -316,7 +317,7 @@ async def test_no_stream_is_opened_behind_a_drain() -> None:
     """It comes between two streams: the next one would bring messages that are nacked, each with a try counted."""
     streams = 0
 
-    class Hub:
+    class Unavailable(AsyncioBridge):
         async def run(self, reading: Coroutine[Any, Any, object]) -> Failure:
             nonlocal streams
             streams += 1
@@ -329,7 +330,7 @@ async def test_no_stream_is_opened_behind_a_drain() -> None:
         reader.stop()
 
     reader = Reader(
-        ConnectionLife(cast("Any", Hub()), None, "away"),
+        ConnectionLife(Unavailable(), None, "away"),
         "orders",
         lambda: None,
         arrived=lambda _: None,

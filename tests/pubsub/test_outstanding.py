@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-pytest.importorskip("trio_asyncio", reason="trio-asyncio is not installed")
+pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
 from links.pubsub.holdings import Holdings
 from links.pubsub.wire import raw

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import pytest
 import trio
-from trio_asyncio import open_loop
 
 from links.pubsub import EmbeddedPubSub, PubSubBroker
+from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
 from settlement import Ack, Delivery, Outcome
 from tests.servers import shared
@@ -134,7 +134,7 @@ async def until(true: Callable[[], object], within: float = 20.0) -> None:
 
 
 class Restarting:
-    """An embedded service that may be taken away and come back at the same address; `open_loop` runs around."""
+    """An embedded service that may be taken away and come back at the same address."""
 
     def __init__(self, embedded: EmbeddedPubSub) -> None:
         self._embedded = embedded
@@ -169,7 +169,7 @@ class Restarting:
 @asynccontextmanager
 async def restarting(embedded: EmbeddedPubSub) -> AsyncGenerator[tuple[str, Restarting], None]:
     """Its address, and who takes it away."""
-    async with open_loop(), trio.open_nursery() as nursery:
+    async with open_bridge(5.0), trio.open_nursery() as nursery:
         made = Restarting(embedded)
         yield await nursery.start(made.run), made
         nursery.cancel_scope.cancel()

@@ -21,9 +21,9 @@ from typing import Any, Final
 import grpc
 import trio
 
+from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded.service import Service
 from links.pubsub.embedded.weather import Weather
-from links.pubsub.hub import hub
 
 __all__ = ["EmbeddedPubSub"]
 
@@ -54,13 +54,14 @@ class EmbeddedPubSub:
 
         Raises `OSError` where the port is taken. Cancellation: as the end of the block, which cuts the connections.
         """
-        async with hub(5.0) as loop:
-            server, port = await loop.run(_started(self.service, port))
+        async with open_bridge(5.0) as bridge:
+            self.service.bridge = bridge
+            server, port = await bridge.run(_started(self.service, port))
             try:
                 yield f"127.0.0.1:{port}"
             finally:
                 with trio.move_on_after(5.0, shield=True):
-                    await loop.run(server.stop(None))
+                    await bridge.run(server.stop(None))
                 self.service.close()
 
     def end_streams(self) -> None:
@@ -79,8 +80,9 @@ class EmbeddedPubSub:
 async def _started(service: Service, port: int) -> tuple[Any, int]:
     server = grpc.aio.server(options=_OPTIONS)
     server.add_generic_rpc_handlers(service.handlers())
-    bound = server.add_insecure_port(f"127.0.0.1:{port}")
-    if not bound:
-        raise OSError(f"port {port} is taken")
+    try:
+        bound = server.add_insecure_port(f"127.0.0.1:{port}")
+    except RuntimeError as error:
+        raise OSError(f"cannot listen on port {port}; choose another, or 0 for any free port") from error
     await server.start()
     return server, bound

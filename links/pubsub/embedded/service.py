@@ -1,5 +1,8 @@
 """The embedded service's methods, of asyncio: what a client of gRPC meets.
 
+The asyncio loop may run in another thread. The store is touched only in trio's thread, so trio code can read and change
+it at any time. Events and timers are touched only in the loop's thread.
+
 https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1
 """
 
@@ -19,6 +22,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMissingTypeStubs]
 
 from links.pubsub.answers import MAX_IDS
+from links.pubsub.asyncio_bridge import AsyncioBridge
 from links.pubsub.embedded.backlog import Copy, Taker
 from links.pubsub.embedded.refusal import ServiceError
 from links.pubsub.embedded.store import Store
@@ -41,10 +45,13 @@ class Service:
     def __init__(self, weather: Weather) -> None:
         self.weather = weather
         self.store = Store(self._changed)
+        self.bridge = AsyncioBridge()
+        """Replaced by the bridge whose loop runs the gRPC server."""
         self._ending: dict[asyncio.Event, bool] = {}
         """Of each stream that is open, by what wakes it: is it to end?"""
         self._waiting: defaultdict[str, set[asyncio.Event]] = defaultdict(set)
         self._ticking: asyncio.TimerHandle | None = None
+        self._tick_tasks: set[asyncio.Task[None]] = set()
 
     def handlers(self) -> Sequence[grpc.GenericRpcHandler]:
         """For a server of gRPC."""
@@ -104,11 +111,7 @@ class Service:
         if fault is not None and not fault.carried_out:
             await _abort(context, ServiceError(fault.code, f"{name} fails, as the weather has it"))
         try:
-            self._tick()
-            answer: Any = method(request)
-            if name == "Pull":
-                answer = await answer
-            self._tick()
+            answer = await (method(request) if name == "Pull" else self.bridge.call_trio(self._apply, method, request))
         except ServiceError as error:
             await _abort(context, error)  # noqa: ASYNC120 -- it says that error
             raise AssertionError("unreachable: abort raises") from error
@@ -116,24 +119,40 @@ class Service:
             await _abort(context, ServiceError(fault.code, f"the answer of {name} is lost, as the weather has it"))
         return answer
 
+    def _apply(self, method: Callable[[Any], Any], request: Any) -> Any:
+        """Apply a request to the store, after expiring what is due, and schedule the deadlines that it sets."""
+        self._tick()
+        answer = method(request)
+        self._tick()
+        return answer
+
     # --- time
 
     def _tick(self) -> None:
         """Let happen what is due, and come again when something else is."""
         self.store.timetable.tick(time.time())
+        self.bridge.notify_asyncio(self._set_timer, self.store.timetable.next_time())
+
+    def _set_timer(self, due: float | None) -> None:
         if self._ticking is not None:
             self._ticking.cancel()
             self._ticking = None
-        due = self.store.timetable.next_time()
         if due is not None:
-            self._ticking = asyncio.get_running_loop().call_later(max(due - time.time(), 0.0) + 0.001, self._tick)
+            self._ticking = asyncio.get_running_loop().call_later(max(due - time.time(), 0.0) + 0.001, self._on_timer)
+
+    def _on_timer(self) -> None:
+        task = asyncio.ensure_future(self.bridge.call_trio(self._tick))
+        self._tick_tasks.add(task)  # asyncio holds only weak references to tasks
+        task.add_done_callback(self._tick_tasks.discard)
 
     def close(self) -> None:
         """No more time passes."""
-        if self._ticking is not None:
-            self._ticking.cancel()
+        self.bridge.notify_asyncio(self._set_timer, None)
 
     def _changed(self, subscription: str) -> None:
+        self.bridge.notify_asyncio(self._wake, subscription)
+
+    def _wake(self, subscription: str) -> None:
         for event in self._waiting[subscription]:
             event.set()
 
@@ -184,22 +203,26 @@ class Service:
         return Empty()
 
     async def _pull(self, asked: Any) -> Any:
-        kept = self.store.subscription(asked.subscription)
         event = asyncio.Event()
+        deadline = asyncio.get_running_loop().time() + 1.0
         self._waiting[asked.subscription].add(event)
         try:
-            async with asyncio.timeout(1.0):
-                while True:
-                    event.clear()
-                    taker = Taker(asked.max_messages, math.inf)
-                    copies = kept.take(asked.max_messages, kept.config.ack_deadline_seconds, taker, time.time())
-                    if copies or asked.return_immediately:
-                        break
+            while True:
+                event.clear()
+                response = await self.bridge.call_trio(self._apply, self._pull_now, asked)
+                if response.received_messages or asked.return_immediately:
+                    return response
+                async with asyncio.timeout_at(deadline):
                     await event.wait()
         except TimeoutError:
-            copies = []
+            return raw("PullResponse")()
         finally:
             self._waiting[asked.subscription].discard(event)
+
+    def _pull_now(self, asked: Any) -> Any:
+        kept = self.store.subscription(asked.subscription)
+        taker = Taker(asked.max_messages, math.inf)
+        copies = kept.take(asked.max_messages, kept.config.ack_deadline_seconds, taker, time.time())
         return raw("PullResponse")(received_messages=_received(kept.config, copies))
 
     # --- the stream
@@ -211,6 +234,9 @@ class Service:
 
     def end_streams(self) -> None:
         """End each, as the service does now and then."""
+        self.bridge.notify_asyncio(self._end_streams)
+
+    def _end_streams(self) -> None:
         for event in self._ending:
             self._ending[event] = True
             event.set()
@@ -228,7 +254,7 @@ class Service:
 
     async def _deliver(self, first: Any, context: Any) -> None:
         name, seconds = first.subscription, first.stream_ack_deadline_seconds
-        self.store.subscription(name)
+        await self.bridge.call_trio(self.store.subscription, name)
         if seconds not in _DEADLINES:
             raise ServiceError("INVALID_ARGUMENT", f"a stream's deadline of {seconds} s, of 10 to 600")
         taker = Taker(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
@@ -242,11 +268,9 @@ class Service:
         try:
             while not hearing.done():
                 event.clear()
-                kept = self.store.subscription(name)
-                copies = kept.take(self.weather.per_response, seconds, taker, time.time())
-                if copies or confirmations:
-                    self._tick()
-                    await context.write(self._response(kept.config, copies, confirmations))
+                response = await self.bridge.call_trio(self._next_response, name, seconds, taker, confirmations)
+                if response is not None:
+                    await context.write(response)
                     continue
                 if self._ending[event] or time.time() >= ends:
                     raise ServiceError("UNAVAILABLE", "the stream has lived long enough")
@@ -262,29 +286,35 @@ class Service:
         """What the client says on the stream, until it has said all."""
         try:
             while (request := await context.read()) is not grpc.aio.EOF:
-                kept, now = self.store.subscription(name), time.time()
-                exact = kept.config.enable_exactly_once_delivery
-                if request.ack_ids:
-                    refused = kept.acknowledge(request.ack_ids, now)
-                    if exact:
-                        good = [each for each in request.ack_ids if each not in refused]
-                        confirmations.append(
-                            _RESPONSE.AcknowledgeConfirmation(ack_ids=good, invalid_ack_ids=list(refused))
-                        )
-                for ack_id, seconds in zip(
-                    request.modify_deadline_ack_ids, request.modify_deadline_seconds, strict=True
-                ):
-                    refused = kept.modify([ack_id], seconds, now)
-                    if exact:
-                        good = [] if refused else [ack_id]
-                        confirmations.append(
-                            _RESPONSE.ModifyAckDeadlineConfirmation(ack_ids=good, invalid_ack_ids=list(refused))
-                        )
-                self._changed(name)
+                await self.bridge.call_trio(self._apply_stream_request, name, request, confirmations)
         finally:
             event.set()
 
-    def _response(self, config: Any, copies: Sequence[Copy], confirmations: list[Any]) -> Any:
+    def _apply_stream_request(self, name: str, request: Any, confirmations: list[Any]) -> None:
+        kept, now = self.store.subscription(name), time.time()
+        exact = kept.config.enable_exactly_once_delivery
+        if request.ack_ids:
+            refused = kept.acknowledge(request.ack_ids, now)
+            if exact:
+                good = [each for each in request.ack_ids if each not in refused]
+                confirmations.append(_RESPONSE.AcknowledgeConfirmation(ack_ids=good, invalid_ack_ids=list(refused)))
+        for ack_id, seconds in zip(request.modify_deadline_ack_ids, request.modify_deadline_seconds, strict=True):
+            refused = kept.modify([ack_id], seconds, now)
+            if exact:
+                good = [] if refused else [ack_id]
+                confirmations.append(
+                    _RESPONSE.ModifyAckDeadlineConfirmation(ack_ids=good, invalid_ack_ids=list(refused))
+                )
+        self._changed(name)
+
+    def _next_response(self, name: str, seconds: int, taker: Taker, confirmations: list[Any]) -> Any:
+        """Lease the next messages to a stream and return its response, or None if there is nothing to send."""
+        kept = self.store.subscription(name)
+        copies = kept.take(self.weather.per_response, seconds, taker, time.time())
+        if not copies and not confirmations:
+            return None
+        self._tick()
+        config = kept.config
         response = _RESPONSE(
             received_messages=_received(config, copies),
             subscription_properties=_PROPERTIES(
