@@ -17,7 +17,7 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "amqp": ("python-qpid-proton>=0.40,<0.41",),
     "postgres": ("psycopg[binary]>=3.2,<3.4",),
     "mysql": ("pymysql[rsa]>=1.1,<1.3",),
-    "pubsub": ("google-cloud-pubsub>=2.30,<3", "trio-asyncio>=0.16,<0.17"),
+    "pubsub": ("google-cloud-pubsub>=2.30,<3", "trio-asyncio>=0.16,<0.17; python_version < '3.14'"),
 }
 """The extras of pyproject.toml; a test keeps the two equal. Package metadata does not exist in a plain checkout."""
 

@@ -1,12 +1,11 @@
 """Google Pub/Sub, over gRPC. Needs google-cloud-pubsub (the extra `pubsub`)."""
 
+from links import extras as _extras
+
 try:
     import google.pubsub_v1  # noqa: F401  # pyright: ignore[reportUnusedImport] -- what is missing is called by its name
 except ModuleNotFoundError as missing:
-    raise ImportError(
-        'links.pubsub needs google-cloud-pubsub and trio-asyncio: pip install "trio-settlement[pubsub]"',
-        name=missing.name,
-    ) from missing
+    raise _extras.missing_extra("pubsub", "links.pubsub", missing) from missing
 
 from links.pubsub.broker import PubSubBroker as PubSubBroker
 from links.pubsub.embedded.server import EmbeddedPubSub as EmbeddedPubSub
