@@ -39,7 +39,9 @@ CREATE TABLE sales (number INTEGER PRIMARY KEY, article TEXT NOT NULL);
 CREATE TABLE shipments (sale INTEGER NOT NULL REFERENCES sales);
 """
 
-RECORDS = OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at", processed_at="processed_at")
+RECORDS = OutboxTable(
+    "outbox", id="id", name="name", payload="payload", sent_at="sent_at", headers="headers", processed_at="processed_at"
+)
 
 
 def an_outbox(path: Path, amqp: AmqpBroker) -> Outbox:

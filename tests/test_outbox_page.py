@@ -6,6 +6,7 @@ import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pymysql
 import pytest
@@ -16,7 +17,7 @@ from links.abc import Source
 from links.memory import MemoryBroker
 from links.sql import insert
 from settlement import Ack, Delivery, Outcome, Retry
-from tests.support.outbox_kit import BOTH, RecordTables, made
+from tests.support.outbox_kit import BOTH, FINGERPRINT, RecordTables, made
 from tests.support.sqlite_kit import until
 
 PAGE = (Path(__file__).parent.parent / "docs" / "outbox.md").read_text()
@@ -107,7 +108,7 @@ async def test_the_programs_of_the_page(tables: RecordTables) -> None:
         await until(lambda: [done for *_, done in tables.rows()] == [True, True])
         await names["tell"](outbox, memory.publisher("news"))
         (news,) = memory.store("news").ready()
-        assert dict(news.headers) == {"x-ruststream-outbox-id": b"3"}
+        assert dict(news.headers) == {"x-ruststream-outbox-id": b"3", FINGERPRINT: ANY}
         nursery.cancel_scope.cancel()
     assert sorted(seen) == [(b"a hat was sold", 1), (b"a hat was sold", 2), *[(b"never", n) for n in range(1, 6)]]
     assert len(memory.store("dead").ready()) == 1

@@ -30,6 +30,7 @@ from links.sql.loans import Leased, Loans
 from links.sql.passed_over import PassedOver, note_unreadable
 from links.sql.patience import PATIENCE, Patience
 from links.sql.rows import RowReader
+from links.sql.transaction import run_callbacks
 from links.sql.wakes import Tell, Wakes, wake_for
 from settlement.sql import Finish
 
@@ -210,8 +211,11 @@ class LeaseLink(Link[R]):
                     why = f"an extension was still under way after {patience.waited:.1f} s"
                     return [NotApplied(f"settlement of {self._subscription!r}: {why}") for _ in settlements]
             if self._loans:
-                return await self._loans.settle(settlements, partial(self._say_all, patience))
-            return await self._say_all(patience, settlements)
+                verdicts = await self._loans.settle(settlements, partial(self._say_all, patience))
+            else:
+                verdicts = await self._say_all(patience, settlements)
+            await run_callbacks(settlements, verdicts, patience)
+            return verdicts
         finally:
             self._settling.difference_update(settling)
 

@@ -19,6 +19,7 @@ from links.abc import Received, Settlement, Verdict
 from links.errors import LeaseLost, NotApplied, TransactionHeld
 from links.sql.holdings import Holdings
 from links.sql.lender import Lender, Loan
+from links.sql.transaction import Callbacks
 from settlement.delivery import Delivery
 from settlement.ledger import Line
 from settlement.sql import Verb
@@ -33,10 +34,11 @@ _LATE = "its COMMIT was not reached in time; what the handler wrote is rolled ba
 class Leased:
     """One claim of a row, the handle of its delivery: a later claim of the same row is another one."""
 
-    __slots__ = ("_loans", "key")
+    __slots__ = ("_loans", "callbacks", "key")
 
     def __init__(self, loans: Loans, key: Any) -> None:
         self._loans, self.key = loans, key
+        self.callbacks: Callbacks | None = None
 
     async def lend(self, delivery: Delivery[Any]) -> Any:
         """As `Lends.lend`."""

@@ -21,13 +21,13 @@ from links.abc import Publisher
 from links.errors import CallBroken, ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from links.errors import PublishNotAccepted as NotAccepted
 from links.sql.broker import SqlBroker
-from links.sql.headers import load
 from links.sql.inserting import Awaited, Blocking, Style, Written, written
 from links.sql.letters import span
 from links.sql.outbox_publisher import OutboxPublisher
 from links.sql.outbox_table import OutboxTable
+from links.sql.receipts import RecordContent
 from links.sql.records import Record, Turn
-from links.sql.rows import body_of, name_of
+from links.sql.rows import name_of
 from links.sql.tracking import Tracking, check_name
 from settlement.delivery import NO_HEADERS, Delivery, Letter, check_letter
 from settlement.outcomes import Outcome, seconds
@@ -43,6 +43,8 @@ OUTBOX_ID: Final = "x-ruststream-outbox-id"
 
 _PAGE: Final = 100
 """Records that are in memory at once, when they are sent again."""
+_NO_RECORD: Final = b"-"
+"""The fingerprint of a record that was deleted before its message was sent. It matches nothing."""
 _PAUSE: Final = 0.1
 """Seconds between two looks whether another instance is done."""
 
@@ -72,7 +74,7 @@ class Outbox:
         self._records = broker.database.dialect.records(table)
         self._ask = broker.database.ask
         self._publishers: dict[str, OutboxPublisher] = {}
-        self._tracking = Tracking(broker.database, self._records, table.table, header, self._publishers)
+        self._tracking = Tracking(broker.database, self._records, table, header, self._publishers)
 
     def __repr__(self) -> str:
         return f"<Outbox {self.table.table!r} on {self.broker.name}>"
@@ -93,7 +95,7 @@ class Outbox:
             raise TypeError(f"to must be a publisher of a broker, not {to!r}")
         if name in self._publishers:
             raise ValueError(f"name must be registered once, and {name!r} is already, for {self._publishers[name]!r}")
-        publisher = self._publishers[name] = OutboxPublisher(name, to, self._add, self.header)
+        publisher = self._publishers[name] = OutboxPublisher(name, to, self._add, self._fingerprint, self.header)
         return publisher
 
     def _publisher(self, name: str) -> OutboxPublisher:
@@ -206,19 +208,31 @@ class Outbox:
             raise ValueError(f"key must be the id of a record, a whole number, not {key!r}")
         where = f"record {key} of table {self.table.table!r}"
         found = await self._ask(self._records.one(key), where)
-        if found is None:
+        if found is None or found.processed:
             return False
-        publisher = self._publisher(name_of(found[1]))
-        await publisher.send_record(found[0], self._letter(found))
+        await self._send_stored(self._publisher(name_of(found.name)), found)
         return True
 
-    def _letter(self, record: Record) -> Letter:
-        """The message of a record. Raises `PublishNotAccepted` where it cannot be read."""
-        key, _, payload, headers, partition = record
+    async def _send_stored(self, publisher: OutboxPublisher, record: Record) -> None:
+        """Cancellation: sent or not."""
+        content = self._content(record)
+        message = Letter(content.body, content.headers, None if record.key is None else name_of(record.key))
+        await publisher.send_record(record.id, message, content.fingerprint)
+
+    def _content(self, record: Record) -> RecordContent:
+        """Parse a record. Raises `PublishNotAccepted` if it cannot be read."""
         try:
-            return Letter(body_of(payload), load(headers), None if partition is None else name_of(partition))
+            return RecordContent(record, self.header)
         except Exception as error:
-            raise NotAccepted(f"record {key} of table {self.table.table!r} cannot be read: {error}") from error
+            raise NotAccepted(f"record {record.id} of table {self.table.table!r} cannot be read: {error}") from error
+
+    async def _fingerprint(self, key: int) -> bytes:
+        """Read a record back, since the database may have reformatted it. Cancellation: no effect."""
+        try:
+            found = await self._ask(self._records.one(key), f"record {key} of table {self.table.table!r}")
+        except (CallBroken, LinkRefused) as error:
+            raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
+        return _NO_RECORD if found is None else self._content(found).fingerprint
 
     async def republish(
         self, names: str | Collection[str] | None = None, *, min_age: float | timedelta | None = None
@@ -257,7 +271,7 @@ class Outbox:
                 first = first or next(iter(errors), None)
                 if len(page) < _PAGE:
                     break
-                after = page[-1][0]
+                after = page[-1].id
         if first is not None:
             raise NotAccepted(f"{where}: {count} were sent, and {refused} not, first: {first}") from first
         return count
@@ -268,19 +282,19 @@ class Outbox:
         refused: list[Exception] = []
         failure: Exception | None = None
         for record in page:
-            publisher = self._publishers.get(name_of(record[1]))
+            publisher = self._publishers.get(name_of(record.name))
             if publisher is None:  # a name that the column takes for another one, such as by NOCASE
                 continue
             try:
-                await publisher.send_record(record[0], self._letter(record))
+                await self._send_stored(publisher, record)
             except NotAccepted as error:
-                _log.warning("%s: record %d is not accepted: %s", where, record[0], error)
+                _log.warning("%s: record %d is not accepted: %s", where, record.id, error)
                 refused.append(error)
             except Exception as error:  # noqa: BLE001 -- raised below
                 failure = error
                 break
             else:
-                sent.append(record[0])
+                sent.append(record.id)
         if sent:
             try:
                 await self._ask(self._records.sent(sent), where)
@@ -307,23 +321,36 @@ class Outbox:
     # --- consuming ---------------------------------------------------------------------------------------------------
 
     def tracked(
-        self, handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], *, name: str | None = None
+        self,
+        handler: Callable[[Delivery[T]], Awaitable[Outcome | None]],
+        *,
+        name: str | None = None,
+        consumer: str | None = None,
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
-        """The handler, for a subscription of any transport: its outcome marks the record of each message.
+        """Wrap a handler, of any transport, so that it marks records and skips duplicates. Not for batch handlers.
 
-        Before the handler the record is looked up: where it is processed already the answer is `Ack`, where that fails
-        `Retry`, each without calling the handler. `Ack`, `Drop` and None mark the record before the message is
-        settled; where that fails a warning tells, and the outcome stays. `Retry`, `RetryAfter` and exceptions leave it;
-        what a policy makes of them, a dead letter among it, is marked by `observe`.
+        A message is acknowledged without the handler only if this consumer has already acknowledged this record. If
+        the record cannot be looked up, the outcome is `Retry`, also without the handler. A message that has no record
+        of this name in this outbox is handled as if there were no outbox.
 
-        `name`: of the records; None: the delivery's source, where that is registered. A delivery of another name,
-        without the header, with one that is no number, or whose record is not there, is handled as without an outbox.
+        `Ack`, `Drop` and None mark the record: before the settlement or, if the handler used `transaction`, after the
+        settlement has committed. A failure to mark is logged and does not change the outcome. `Retry`, `RetryAfter`
+        and exceptions leave the record; if a policy then ends the message, `observe` marks it.
 
-        Raises `TypeError` for a handler that is no async function. Not for the handler of a batch.
+        Args:
+            handler: An async function from a delivery to an outcome.
+            name: The records' name. None: the delivery's source, if that is registered.
+            consumer: A name shared by all handlers, in any process, of which only one needs to handle each message.
+                None: the source's name and the handler's qualified name; on an AMQP topic or raw address, the link too.
 
-        Cancellation of the handler: the record is marked or not, the message is unsettled.
+        Raises:
+            TypeError: `handler` is not an async function.
+            ValueError: `name` or `consumer` is not a non-empty string.
+
+        Cancellation of the handler: the message is unsettled. The record may be marked only if the handler had
+        finished without a transaction.
         """
-        return self._tracking.tracked(handler, name)
+        return self._tracking.tracked(handler, name, consumer)
 
     def observe(self, event: object) -> None:
         """An observer for `open_runtime(…, observers=[outbox.observe])`: it hears how each delivery has ended.

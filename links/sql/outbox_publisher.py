@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from links.abc import Publisher
+from links.sql.receipts import RECEIPTS, fingerprint_header
 from settlement.delivery import Letter
 
 __all__ = ["OutboxPublisher"]
@@ -13,11 +14,18 @@ __all__ = ["OutboxPublisher"]
 class OutboxPublisher(Publisher):
     """Records each message, then sends it by the publisher that was registered; made by `Outbox.register`."""
 
-    def __init__(self, name: str, to: Publisher, record: Callable[[str, Letter], Awaitable[int]], header: str) -> None:
+    def __init__(
+        self,
+        name: str,
+        to: Publisher,
+        record: Callable[[str, Letter], Awaitable[int]],
+        fingerprint: Callable[[int], Awaitable[bytes]],
+        header: str,
+    ) -> None:
         self.broker, self.name = to.broker, name
         self.to = to
         """Who sends it."""
-        self._record, self._header = record, header
+        self._record, self._fingerprint, self._header = record, fingerprint, header
 
     def __repr__(self) -> str:
         return f"<OutboxPublisher of {self.name!r} to {self.to.name!r} on {self.broker.name}>"
@@ -39,7 +47,12 @@ class OutboxPublisher(Publisher):
             error.add_note(f"record {key} of the outbox stays, and is sent when it is republished")
             raise
 
-    async def send_record(self, key: int, letter: Letter) -> None:
-        """Send the letter of this record. Raises as `Publisher.publish`. Cancellation: sent or not."""
-        headers = {**letter.headers, self._header: str(key).encode()}
-        await self.to.send(Letter(letter.body, headers, letter.key, None, letter.original))
+    async def send_record(self, key: int, letter: Letter, fingerprint: bytes | None = None) -> None:
+        """Send a record's message durably. The record is read for its fingerprint unless that is given.
+
+        Raises as `Publisher.publish`. Cancellation: sent or not.
+        """
+        headers = {name: value for name, value in letter.headers.items() if name != RECEIPTS}
+        headers[self._header] = str(key).encode()
+        headers[fingerprint_header(self._header)] = fingerprint or await self._fingerprint(key)
+        await self.to.send(Letter(letter.body, headers, letter.key, None, letter.original, durable=True))

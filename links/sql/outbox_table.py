@@ -29,7 +29,8 @@ class OutboxTable:
         sent_at: When it was recorded, and, once it was sent again, when that was: the age of a record counts from it.
             A time, NOT NULL, the default now: on SQLite REAL (Unix seconds), INTEGER (Unix microseconds) or TEXT (ISO
             8601 in UTC), on PostgreSQL timestamptz, on MySQL and MariaDB DATETIME(6), which holds UTC, or TIMESTAMP(6).
-        headers: A JSON object, as in a queue table. None, the default: a message with headers is not accepted.
+        headers: A JSON object, as in a queue table; it also stores which consumers have completed the record. None,
+            the default: a message with headers is not accepted, and duplicates are recognized only within a process.
         partition_key: The message's key. None, the default: a message with a key is not accepted.
         processed_at: Set when a consumer has finished with the message, a time. None, the default: the record is
             deleted then, so that nobody can tell a message that comes twice.

@@ -27,6 +27,7 @@ from links.sql.patience import Patience
 from links.sql.pin import PinForm
 from links.sql.rows import Row, RowReader, UnreadableHeaders
 from links.sql.slot import Claimed, Order, Slot
+from links.sql.transaction import run_callbacks
 from links.sql.wakes import Tell, Wakes, wake_for
 from settlement.ledger import Line
 from settlement.sql import Verb
@@ -173,7 +174,9 @@ class PinnedLink(Link[R]):
             slot.give_up()
             why = f"{self.subscription!r}: the database has not answered within {patience.waited:.1f} s"
             verdicts.update({received: SettlementUnknown(why) for received in order.verbs})
-        return [self._verdict(each.received, each.plan.verb, verdicts) for each in settlements]
+        results = [self._verdict(each.received, each.plan.verb, verdicts) for each in settlements]
+        await run_callbacks(settlements, results, patience)
+        return results
 
     def _verdict(self, received: Received[Any], verb: Verb | None, verdicts: dict[Received[Any], Verdict]) -> Verdict:
         if received not in verdicts:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from links.sql.inserting import Style, Written
 from links.sql.jobs import Call
@@ -11,8 +11,27 @@ from settlement.delivery import Letter
 
 __all__ = ["Record", "Records", "Turn"]
 
-Record: TypeAlias = tuple[int, str, Any, Any, Any]
-"""A record as it is stored: id, name, payload, headers, key."""
+
+class Record(NamedTuple):
+    """A record as it is stored.
+
+    Attributes:
+        id: The primary key.
+        name: The registered name.
+        payload: Bytes or text.
+        headers: JSON text, or None.
+        key: The partition key, or None.
+        processed: Non-zero if the record is marked.
+        origin: Identifies the table, whatever URL was used to reach it.
+    """
+
+    id: int
+    name: str
+    payload: Any
+    headers: Any
+    key: Any
+    processed: int
+    origin: str
 
 
 class Turn(Protocol):
@@ -52,12 +71,8 @@ class Records(Protocol):
         """Write a record; its id. Raises `PublishNotAccepted`."""
         ...
 
-    def is_processed(self, name: str, key: int) -> Call[bool | None]:
-        """Was it? None: there is no such record."""
-        ...
-
     def one(self, key: int) -> Call[Record | None]:
-        """This record, unless it is processed; None: there is none."""
+        """Read a record, marked or not; None if there is none."""
         ...
 
     def page(self, names: Sequence[str], until: Any, after: int | None, room: int) -> Call[list[Record]]:
@@ -73,6 +88,13 @@ class Records(Protocol):
 
     def mark(self, name: str, key: int) -> Call[None]:
         """It is processed now, or deleted; a record that is there no more is left alone."""
+        ...
+
+    def mark_with_headers(self, name: str, key: int, old: Any, new: str) -> Call[bool]:
+        """Mark a record and replace its headers, provided that they are still `old`; tell whether they were.
+
+        An earlier `processed_at` is kept. The table must have both roles.
+        """
         ...
 
     def record(self, connection: Any, what: Written) -> int | Awaitable[int]:

@@ -33,6 +33,7 @@ from links.errors import (
 from links.sql.jobs import Passing
 from links.sql.pin import Pin
 from links.sql.rows import Row
+from links.sql.transaction import Callbacks
 from settlement.delivery import Delivery
 from settlement.sql import Verb
 
@@ -66,10 +67,11 @@ class Order:
 class Claimed:
     """One claim of a slot, the handle of its deliveries: a later claim of the same row is another one."""
 
-    __slots__ = ("slot",)
+    __slots__ = ("callbacks", "slot")
 
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
+        self.callbacks: Callbacks | None = None
 
     async def lend(self, delivery: Delivery[Any]) -> Any:
         """As `Slot.lend`, while this claim lasts."""

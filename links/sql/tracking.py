@@ -1,6 +1,6 @@
-"""The consumer's side of an outbox: which message has which record, and when that is finished with.
+"""The consumer's side of an outbox: skip what this consumer has completed, and mark records.
 
-Owns what observers have told and is not marked yet. Plain calls, but for those that ask the database.
+A record is never marked before the handler's transaction has ended. In any doubt the handler runs again.
 """
 
 from __future__ import annotations
@@ -8,15 +8,21 @@ from __future__ import annotations
 import inspect
 import logging
 import re
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
 
 import trio
 
-from links.errors import LinkError, NotConnected
+from links.errors import CallBroken, LinkError, NotConnected
 from links.sql.database import Database
+from links.sql.outbox_table import OutboxTable
+from links.sql.receipts import RecordContent, fingerprint_header, receipt_for
 from links.sql.records import Records
-from settlement.delivery import Delivery
+from links.sql.rows import name_of
+from links.sql.transaction import after_transaction
+from settlement.delivery import Delivery, Letter
 from settlement.ledger import Ended, Line
 from settlement.outcomes import Ack, Drop, Outcome, Retry
 
@@ -27,15 +33,17 @@ _log = logging.getLogger("trio_settlement")
 T = TypeVar("T")
 
 _REMEMBERED: Final = 10_000
-"""Deliveries, at most, that observers have told of and that are not marked yet; or that are marked and in hand."""
+"""The size limit of each collection that `Tracking` keeps in memory."""
+_RECEIPT_TRIES: Final = 16
+"""Attempts to add a receipt while other consumers add theirs."""
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
 _FINISHED: Final = (Line.ACKED, Line.DROPPED, Line.DEAD_LETTERED)
 
 
-def check_name(name: object) -> None:
-    """Raise `ValueError` unless it is a name."""
+def check_name(name: object, what: str = "name") -> None:
+    """Raise `ValueError` unless `name` is a non-empty string."""
     if not isinstance(name, str) or not name:
-        raise ValueError(f"name must be a text of 1 character or more, not {name!r}")
+        raise ValueError(f"{what} must be a text of 1 character or more, not {name!r}")
 
 
 def _is_async(handler: object) -> bool:
@@ -43,104 +51,242 @@ def _is_async(handler: object) -> bool:
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(called)
 
 
+def _qualified_name(handler: Callable[..., object]) -> str:
+    """Return a name for the handler that is the same in every process that runs the program."""
+    if isinstance(handler, partial):
+        return _qualified_name(handler.func)
+    return f"{handler.__module__}.{getattr(handler, '__qualname__', type(handler).__qualname__)}"
+
+
+def _default_receipt(delivery: Delivery[Any], handler_name: str) -> bytes:
+    """Identify a consumer by source and handler, and by its link where each link may receive every message."""
+    handle = delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the transport's own handle
+    return receipt_for(delivery.source, handler_name, getattr(handle, "subscriber", ""))
+
+
+class _Reference(NamedTuple):
+    """The record that a message claims to belong to."""
+
+    name: str
+    id: int
+
+
 class Tracking:
-    """Of one outbox; `table`: its name, for logs; `registered`: the names that it sends."""
+    """Tracks the deliveries of one outbox. `registered`: the record names that the outbox sends."""
 
     def __init__(
-        self, database: Database, records: Records, table: str, header: str, registered: Container[str]
+        self, database: Database, records: Records, table: OutboxTable, header: str, registered: Container[str]
     ) -> None:
         self._ask, self._records, self._table = database.ask, records, table
         self._header, self._registered = header, registered
         self._names: set[str] = set()
-        """Those that a handler was tracked for, registered or not."""
+        """The record names given to `tracked`, registered or not."""
         self._named: dict[str, str] = {}
-        """Under which name the deliveries of a source are tracked, where that is another one."""
+        """The record name of each source for which one was given."""
+        self._unstored: OrderedDict[bytes, frozenset[bytes]] = OrderedDict()
+        """The latest receipts that the table could not store, by the record's fingerprint."""
+        self._warned = False
         self._observing = False
-        self._marked: set[tuple[str, int]] = set()
-        """Those that are in hand, and whose records are marked; kept where there is an observer, who empties it."""
-        self._told: dict[tuple[str, int], None] = {}
-        """Those that have ended, and whose records are not marked yet."""
+        self._marked: set[tuple[str, str, _Reference]] = set()
+        """Deliveries in flight whose records are marked. Filled only if there is an observer, which empties it."""
+        self._pending: dict[Letter, _Reference] = {}
+        """Messages that the observer saw end, and whose records are not marked yet."""
         self.news = trio.Event()
-        """An observer has told of one."""
+        """Set when `_pending` grows."""
 
     def tracked(
-        self, handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], name: str | None
+        self, handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], name: str | None, consumer: str | None
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
         """As `Outbox.tracked`."""
         if not _is_async(handler):
             raise TypeError(f"handler must be an async function (async def), not {handler!r}")
+        if consumer is not None:
+            check_name(consumer, "consumer")
         if name is not None:
             check_name(name)
             self._names.add(name)
+        handler_name = _qualified_name(handler)
 
         async def tracked(delivery: Delivery[T]) -> Outcome | None:
             if name is not None:
                 self._named[delivery.source] = name
-            record = self._record_of(delivery)
-            if record is None:
+            reference = self._reference(delivery)
+            if reference is None:
                 return await handler(delivery)
-            try:
-                processed = await self._ask(self._records.is_processed(*record), self._where(record))
-            except NotConnected:
-                raise
-            except LinkError as error:
-                _log.warning("%s: not looked up, so it is retried: %s", self._where(record), error)
-                return Retry()
-            if processed:
-                return Ack()
-            outcome = await handler(delivery)
-            await trio.lowlevel.checkpoint_if_cancelled()  # who swallowed `Cancelled` has answered nothing
-            if processed is not None and (outcome is None or isinstance(outcome, Ack | Drop)):
-                if self._observing and len(self._marked) < _REMEMBERED:  # beyond, it is marked twice
-                    self._marked.add(record)
-                await self._mark(record)
-            return outcome
+            receipt = _default_receipt(delivery, handler_name) if consumer is None else receipt_for(consumer)
+            return await self._handle(handler, delivery, reference, receipt)
 
         return tracked
 
-    def _where(self, record: tuple[str, int]) -> str:
-        return f"record {record[1]} of {record[0]!r}, table {self._table!r}"
+    async def _handle(
+        self,
+        handler: Callable[[Delivery[T]], Awaitable[Outcome | None]],
+        delivery: Delivery[T],
+        reference: _Reference,
+        receipt: bytes,
+    ) -> Outcome | None:
+        """Cancellation: the record is marked only if the handler had finished without a transaction."""
+        try:
+            content = await self._find(reference, delivery)
+        except NotConnected:
+            raise
+        except LinkError as error:
+            _log.warning("%s: not looked up, so it is retried: %s", self._where(reference), error)
+            return Retry()
+        if content is None:
+            return await handler(delivery)
+        # Another body under the record's headers may be a new message, published by a handler that copied them.
+        unchanged = content.has_body(delivery.body)
+        if unchanged and self._completed(content, receipt):
+            self._note_marked(delivery, reference)
+            return Ack()
+        outcome = await handler(delivery)
+        await trio.lowlevel.checkpoint_if_cancelled()  # a handler that swallowed `Cancelled` has no outcome
+        if outcome is not None and not isinstance(outcome, Ack | Drop):
+            return outcome
+        intended = Line.DROPPED if isinstance(outcome, Drop) else Line.ACKED
 
-    def _record_of(self, delivery: Delivery[Any]) -> tuple[str, int] | None:
-        """Name and id; None: it is not tracked."""
+        async def mark(status: Line) -> None:
+            # A dropped message earns no receipt: its broker may keep it as a dead letter, to be replayed.
+            earned = receipt if unchanged and status is intended is Line.ACKED else None
+            if status in _FINISHED and await self._mark(reference, delivery, content, earned):
+                self._note_marked(delivery, reference)
+
+        if not after_transaction(delivery, mark, f"{self._where(reference)}: not marked, so it may be sent again"):
+            await mark(intended)
+        return outcome
+
+    def _where(self, reference: _Reference) -> str:
+        return f"record {reference.id} of {reference.name!r}, table {self._table.table!r}"
+
+    def _reference(self, delivery: Delivery[Any]) -> _Reference | None:
+        """Return None if the delivery is not tracked."""
         name = self._named.get(delivery.source, delivery.source)
         value = delivery.headers.get(self._header)
         if value is None or not (name in self._registered or name in self._names) or not _NUMBER.fullmatch(value):
             return None
         key = int(value)
-        return (name, key) if -(2**63) <= key < 2**63 else None
+        return _Reference(name, key) if -(2**63) <= key < 2**63 else None
 
-    async def _mark(self, record: tuple[str, int]) -> None:
-        """Cancellation: marked or not."""
+    async def _find(self, reference: _Reference, message: Delivery[Any] | Letter) -> RecordContent | None:
+        """Read the message's record; None if this outbox has none. Raises `LinkError`. Cancellation: no effect."""
+        record = await self._ask(self._records.one(reference.id), self._where(reference))
+        # The name column may ignore case. The statements that mark apply its real collation.
+        if record is None or name_of(record.name).casefold() != reference.name.casefold():
+            return None
         try:
-            await self._ask(self._records.mark(*record), self._where(record))
+            content = RecordContent(record, self._header)
+        except ValueError:  # `republish` reports unreadable records
+            return None
+        matches = content.matches(message.body, message.headers, reads_headers=self._table.headers is not None)
+        return content if matches else None
+
+    def _completed(self, content: RecordContent, receipt: bytes) -> bool:
+        """Tell whether the consumer with this receipt has completed the record."""
+        if not content.record.processed:
+            self._unstored.pop(content.fingerprint, None)
+            return False
+        if receipt in content.receipts or receipt in self._unstored.get(content.fingerprint, ()):
+            return True
+        if self._table.headers is None:
+            self._warn_unstored("its OutboxTable names no headers column")
+        return False
+
+    async def _mark(
+        self,
+        reference: _Reference,
+        message: Delivery[Any] | Letter,
+        content: RecordContent | None = None,
+        receipt: bytes | None = None,
+    ) -> bool:
+        """Mark the message's record, which is read unless `content` is given. On failure, warn and return False.
+
+        Cancellation: marked or not.
+        """
+        try:
+            content = content or await self._find(reference, message)
+            if content is None:
+                return True
+            refusal: CallBroken | None = None
+            if self._table.headers and self._table.processed_at:
+                try:
+                    if await self._mark_with_receipt(reference, message, content, receipt):
+                        return True
+                except CallBroken as error:  # such as a column that is too short, or may not be updated
+                    refusal = error
+            await self._ask(self._records.mark(*reference), self._where(reference))
         except LinkError as error:
-            _log.warning("%s: not marked, so it may be sent again: %s", self._where(record), error)
+            _log.warning("%s: not marked, so it may be sent again: %s", self._where(reference), error)
+            return False
+        if refusal is not None:
+            self._warn_unstored(str(refusal))
+        if receipt is not None and self._table.processed_at:
+            self._unstored[content.fingerprint] = self._unstored.get(content.fingerprint, frozenset()) | {receipt}
+            if len(self._unstored) > _REMEMBERED:
+                self._unstored.popitem(last=False)
+        return True
+
+    async def _mark_with_receipt(
+        self, reference: _Reference, message: Delivery[Any] | Letter, content: RecordContent, receipt: bytes | None
+    ) -> bool:
+        """Mark the record and update its receipts by compare-and-set. Return False if it still needs a plain mark.
+
+        Cancellation: both are written, or neither.
+        """
+        for _ in range(_RECEIPT_TRIES):
+            receipts = content.receipts_after(receipt)
+            if receipts == content.receipts:
+                break
+            call = self._records.mark_with_headers(*reference, content.record.headers, content.headers_with(receipts))
+            if await self._ask(call, self._where(reference)):
+                return True
+            current = await self._find(reference, message)
+            if current is None:
+                return True
+            content = current
+        return False
+
+    def _warn_unstored(self, reason: str) -> None:
+        if not self._warned:
+            self._warned = True
+            _log.warning(
+                "outbox table %r cannot store which consumer completed a record (%s), so a duplicate is handled again "
+                "after a restart or by another process; give the table a headers column that consumers may update",
+                self._table.table,
+                reason,
+            )
+
+    def _note_marked(self, delivery: Delivery[Any], reference: _Reference) -> None:
+        if self._observing and len(self._marked) < _REMEMBERED:  # beyond the limit, the record is marked twice
+            self._marked.add((delivery.source, delivery.id, reference))
 
     def observe(self, event: object) -> None:
-        """As `Outbox.observe`: an event that books the end of deliveries, by its `entry` and its `deliveries`."""
+        """As `Outbox.observe`. The end of deliveries is recognized by the event's `entry` and `deliveries`."""
         entry, deliveries = getattr(event, "entry", None), getattr(event, "deliveries", ())
         self._observing = True
         if not isinstance(entry, Ended):
             return
         for delivery in deliveries:
-            record = self._record_of(delivery)
-            if record is None:
+            reference = self._reference(delivery)
+            if reference is None:
                 continue
-            known = record in self._marked
-            self._marked.discard(record)
-            if known or entry.line not in _FINISHED:
-                continue
-            if len(self._told) >= _REMEMBERED:
-                _log.warning("%s: not marked, so it is sent again: too many wait for that", self._where(record))
-                continue
-            self._told[record] = None
-            self.news.set()
+            if (key := (delivery.source, delivery.id, reference)) in self._marked:
+                self._marked.remove(key)
+            elif entry.line in _FINISHED:
+                self._mark_later(delivery, reference)
+
+    def _mark_later(self, delivery: Delivery[Any], reference: _Reference) -> None:
+        if len(self._pending) >= _REMEMBERED:
+            _log.warning("%s: not marked, so it is sent again: too many wait for that", self._where(reference))
+            return
+        body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed
+        self._pending[Letter(body, dict(delivery.headers))] = reference
+        self.news.set()
 
     async def mark_observed(self) -> None:
         """As `Outbox.mark_observed`."""
-        if self.news.is_set():  # else somebody may wait for this very one
+        if self.news.is_set():  # otherwise a task may be waiting for this event
             self.news = trio.Event()
-        for record in list(self._told):
-            await self._mark(record)
-            self._told.pop(record, None)
+        for message, reference in list(self._pending.items()):
+            await self._mark(reference, message)
+            self._pending.pop(message, None)

@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 
+import trio
+
+from links.abc import Settlement, Verdict
+from links.sql.patience import Patience
 from settlement.delivery import Delivery
+from settlement.ledger import Line
 
-__all__ = ["Lends", "transaction"]
+__all__ = ["Callbacks", "Lends", "after_transaction", "run_callbacks", "transaction"]
+
+_log = logging.getLogger("trio_settlement")
+
+Callbacks: TypeAlias = list[tuple[Callable[[Line], Awaitable[None]], str]]
+"""The callbacks given to `after_transaction`, each with its warning."""
 
 
 @runtime_checkable
 class Lends(Protocol):
     """The handle of a delivery that has a transaction."""
+
+    callbacks: Callbacks | None
+    """None until the handler begins its transaction."""
 
     async def lend(self, delivery: Delivery[Any]) -> Any:
         """The connection, for its handler. Raises `TransactionHeld`; `ValueError`, `CallBroken` where there is none.
@@ -56,11 +70,60 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
 
     Cancellation: what was written is undone with the delivery.
     """
-    handle = delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the transport's own handle
+    handle = _handle(delivery)
     if not isinstance(handle, Lends):
         raise ValueError(f"delivery {delivery.id} of {delivery.source!r} has no transaction: it is no row of a table")
     connection = await handle.lend(delivery)
+    handle.callbacks = handle.callbacks or []
     try:
         yield connection
     finally:
         handle.take_back()
+
+
+def after_transaction(delivery: Delivery[Any], callback: Callable[[Line], Awaitable[None]], warning: str) -> bool:
+    """Arrange for `callback` to get the delivery's final status once its settlement is known to have committed.
+
+    The callback must not raise; `warning` is logged if it times out. Returns False, and arranges nothing, if the
+    handler has begun no transaction.
+    """
+    handle = _handle(delivery)
+    if not isinstance(handle, Lends) or handle.callbacks is None:
+        return False
+    handle.callbacks.append((callback, warning))
+    return True
+
+
+async def run_callbacks(settlements: Sequence[Settlement], verdicts: Sequence[Verdict], deadline: Patience) -> None:
+    """Run the `after_transaction` callbacks of the committed settlements, in the time that the settlement has left.
+
+    Cancellation: shielded within `deadline`, like the settlement, so that the caller can still report its verdicts.
+    """
+    for settlement, verdict in zip(settlements, verdicts, strict=True):
+        callbacks: Callbacks | None = _handle(settlement.received.delivery).callbacks
+        while callbacks and verdict is None:
+            callback, warning = callbacks.pop()
+            if not await _run_shielded(callback, settlement.plan.line, deadline):
+                _log.warning("%s: the database did not answer within %.1f s", warning, deadline.waited)
+
+
+async def _run_shielded(callback: Callable[[Line], Awaitable[None]], status: Line, deadline: Patience) -> bool:
+    """Tell whether the callback finished before the deadline. Cancellation: as `Patience.until`."""
+    done, scope = trio.Event(), trio.CancelScope(shield=True)
+
+    async def run() -> None:
+        with scope:
+            await callback(status)
+            done.set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run)
+        try:
+            await deadline.until(done)
+        finally:
+            scope.cancel()
+    return done.is_set()
+
+
+def _handle(delivery: Delivery[Any]) -> Any:
+    return delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the transport's own handle

@@ -21,7 +21,7 @@ from settlement.delivery import Letter
 from tests.servers.mysql import KINDS
 from tests.support.mysql_kit import connect
 
-__all__ = ["BOTH", "RECORDS", "RecordTables", "Sent", "a_delivery", "answering", "made"]
+__all__ = ["BOTH", "FINGERPRINT", "RECORDS", "RecordTables", "Sent", "a_delivery", "answering", "made"]
 
 BOTH = [
     pytest.param("sqlite", marks=pytest.mark.sqlite),
@@ -30,6 +30,8 @@ BOTH = [
     pytest.param("mysql", marks=[pytest.mark.mysql, pytest.mark.servers]),
 ]
 """Parameters of a test."""
+
+FINGERPRINT = "x-ruststream-outbox-id-fingerprint"
 
 RECORDS = OutboxTable(
     "outbox",
@@ -93,6 +95,11 @@ class RecordTables:
         text = "\n".join(line for line in self.outbox(table).ddl().splitlines() if not line.strip().startswith("--"))
         self.run(*filter(str.strip, text.split(";")))
         return self
+
+    def fill(self, count: int) -> None:
+        """Insert records for "orders" whose payloads count from 0, in one statement."""
+        values = ", ".join(f"('orders', '{number}')" for number in range(count))
+        self.run(f"INSERT INTO outbox (name, payload) VALUES {values}")  # noqa: S608 -- our own
 
     def age(self) -> None:
         """All records are old."""
@@ -158,9 +165,10 @@ def answering(*outcomes: Any) -> Any:
     return handler
 
 
-def a_delivery(key: int | bytes | None, source: str = "orders") -> Delivery[bytes]:
+def a_delivery(key: int | bytes | None, source: str = "orders", body: bytes = b"a") -> Delivery[bytes]:
+    """Return a delivery with an id and no fingerprint."""
     value = key if isinstance(key, bytes) else str(key).encode()
     headers = {} if key is None else {OUTBOX_ID: value}
     return Delivery(
-        body=b"a", message=b"a", headers=headers, attempt=1, redelivery_count=None, source=source, id="1", key=None
+        body=body, message=body, headers=headers, attempt=1, redelivery_count=None, source=source, id="1", key=None
     )

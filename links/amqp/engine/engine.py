@@ -16,6 +16,7 @@ Not thread-safe; whoever owns it calls it from one task at a time. Each order ma
 from __future__ import annotations
 
 import struct
+import uuid
 from collections.abc import Iterable, Mapping
 
 from links.amqp.engine.binding import ffi, lib, put_condition, put_map
@@ -244,6 +245,8 @@ class Engine:
         make = lib.pn_sender if is_sender else lib.pn_receiver
         pointer = make(session.pointer, name.encode())
         link = self._reader.add_link(pointer, session, name, is_sender=is_sender, presettled=presettled)
+        if not is_sender and "queue" not in ends[0].capabilities:
+            link.subscriber = uuid.uuid4().hex
         self._echoes.attaching(link)
         put_terminus(lib.pn_link_source(pointer), ends[0])
         put_terminus(lib.pn_link_target(pointer), ends[1])

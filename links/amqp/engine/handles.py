@@ -52,6 +52,7 @@ class LinkHandle:
         "pointer",
         "presettled",
         "session",
+        "subscriber",
     )
 
     def __init__(self, pointer: Any, session: SessionHandle, name: str, *, is_sender: bool, presettled: bool) -> None:
@@ -61,6 +62,8 @@ class LinkHandle:
         self.is_sender = is_sender
         self.presettled = presettled
         """A sender that sends everything settled: no outcome comes."""
+        self.subscriber = ""
+        """A unique id of a receiver that may get its own copy of every message; empty on a queue."""
         self.alive = True
         self.attached = False
         self.draining = False
@@ -98,6 +101,11 @@ class Arrival:
         """The encoded message, a copy."""
         self.settled = settled
         """The sender sent it settled: nothing can be said of it."""
+
+    @property
+    def subscriber(self) -> str:
+        """As `LinkHandle.subscriber`. An outbox tells the subscribers of one topic apart by it."""
+        return self.link.subscriber
 
     @property
     def is_open(self) -> bool:

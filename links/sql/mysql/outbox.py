@@ -48,6 +48,8 @@ class MysqlRecords:
         self._open = f" AND {quote(done)} IS NULL" if done else ""
         columns = (table.id, table.name, table.payload, table.headers, table.partition_key)
         self._row = ", ".join(quote(column) if column else "NULL" for column in columns)
+        self._row += f", {quote(done)} IS NOT NULL" if done else ", 0"
+        self._row += ", DATABASE()"
 
     def ddl(self) -> str:
         """As `Records.ddl`."""
@@ -128,26 +130,19 @@ class MysqlRecords:
         inserter.insert(session, letter, None, once=False)
         return int(session.say("SELECT LAST_INSERT_ID()")[0].rows[0][0])
 
-    def is_processed(self, name: str, key: int) -> Call[bool | None]:
-        """As `Records.is_processed`."""
-        done = self.table.processed_at
-        state = f"{quote(done)} IS NOT NULL" if done else "0"
-        text = f"SELECT {state} FROM {self._name} WHERE {self._id} = %(id)s AND {self._for} = %(name)s"
-
-        def call(session: MysqlSession, _: None) -> bool | None:
-            found = self._said(session, text, {"id": key, "name": name}).rows
-            return bool(found[0][0]) if found else None
-
-        return call
+    def _record(self, row: Sequence[Any]) -> Record:
+        """Identify the table by schema and name: server ids differ between the nodes of one cluster."""
+        *columns, database = row
+        schema, table = (database, *split(self.table.table))[-2:]
+        return Record._make((*columns, f"{schema}/{table}".lower()))
 
     def one(self, key: int) -> Call[Record | None]:
         """As `Records.one`."""
-        text = f"SELECT {self._row} FROM {self._name} WHERE {self._id} = %(id)s{self._open}"
+        text = f"SELECT {self._row} FROM {self._name} WHERE {self._id} = %(id)s"
 
         def call(session: MysqlSession, _: None) -> Record | None:
             found: Any = self._said(session, text, {"id": key}).rows
-            row: Record | None = found[0] if found else None
-            return row
+            return self._record(found[0]) if found else None
 
         return call
 
@@ -163,8 +158,7 @@ class MysqlRecords:
 
         def call(session: MysqlSession, _: None) -> list[Record]:
             rows: Any = self._said(session, text, values).rows
-            found: list[Record] = [*rows]
-            return found
+            return [self._record(row) for row in rows]
 
         return call
 
@@ -189,6 +183,19 @@ class MysqlRecords:
 
         def call(session: MysqlSession, _: None) -> None:
             self._said(session, text, {"id": key, "name": name})
+
+        return call
+
+    def mark_with_headers(self, name: str, key: int, old: Any, new: str) -> Call[bool]:
+        """As `Records.mark_with_headers`."""
+        done, headers = quote(self.table.processed_at or ""), quote(self.table.headers or "")
+        text = (
+            f"UPDATE {self._name} SET {done} = COALESCE({done}, {NOW}), {headers} = %(new)s "
+            f"WHERE {self._id} = %(id)s AND {self._for} = %(name)s AND CAST({headers} AS CHAR) <=> %(old)s"
+        )
+
+        def call(session: MysqlSession, _: None) -> bool:
+            return self._said(session, text, {"id": key, "name": name, "old": old, "new": new}).touched > 0
 
         return call
 

@@ -48,6 +48,7 @@ class PostgresRecords:
         self._letters = table.letters
         self._schema: PostgresSchema | None = None
         self._name, self._id, self._for = quote_table(table.table), f"j.{quote(table.id)}", f"j.{quote(table.name)}"
+        self._regclass = ".".join(map(plain, split(table.table)))
         done = table.processed_at
         self._open = f" AND j.{quote(done)} IS NULL" if done else ""
 
@@ -172,32 +173,25 @@ class PostgresRecords:
             raise PublishNotAccepted(str(error)) from error
         return _key_of(await cursor.fetchone())
 
-    def is_processed(self, name: str, key: int) -> Call[bool | None]:
-        """As `Records.is_processed`."""
-        done = self.table.processed_at
-        state = f"j.{quote(done)} IS NOT NULL" if done else "false"
-        text = f"SELECT {state} FROM {self._name} j WHERE {self._id} = %(id)s::int8 AND {self._for} = %(name)s"
-
-        async def call(connection: TrioConnection, _: None) -> bool | None:
-            found = await (await self._said(connection, text, {"id": key, "name": name})).fetchone()
-            return None if found is None else bool(found[0])
-
-        return call
-
     def _row(self, schema: PostgresSchema) -> str:
+        """Select a `Record`. The table is identified by its database's name and its OID, which a standby shares."""
         table = self.table
-        read = (schema.read(each, "j") if each else "NULL" for each in (table.payload, table.headers))
-        partition = f"j.{quote(table.partition_key)}" if table.partition_key else "NULL"
-        return f"SELECT {self._id}::int8, {self._for}::text, {', '.join(read)}, {partition} FROM {self._name} j"
+        read = (
+            "NULL" if each is None else schema.read(each, "j") if each in schema else f"j.{quote(each)}"
+            for each in (table.payload, table.headers, table.partition_key)
+        )
+        processed = f"j.{quote(table.processed_at)} IS NOT NULL" if table.processed_at else "false"
+        origin = "current_database() || '/' || to_regclass(%(table)s)::oid"
+        columns = ", ".join([f"{self._id}::int8", f"{self._for}::text", *read, processed, origin])
+        return f"SELECT {columns} FROM {self._name} j"
 
     def one(self, key: int) -> Call[Record | None]:
         """As `Records.one`."""
 
         async def call(connection: TrioConnection, _: None) -> Record | None:
-            text = f"{self._row(await self._known(connection))} WHERE {self._id} = %(id)s::int8{self._open}"
-            found: Any = await (await self._said(connection, text, {"id": key})).fetchone()
-            row: Record | None = found
-            return row
+            text = f"{self._row(await self._known(connection))} WHERE {self._id} = %(id)s::int8"
+            found: Any = await (await self._said(connection, text, {"id": key, "table": self._regclass})).fetchone()
+            return None if found is None else Record._make(found)
 
         return call
 
@@ -209,13 +203,12 @@ class PostgresRecords:
             f"WHERE {self._for} = ANY(%(names)s::text[]){self._open}{beyond} "
             f"AND ({at} IS NULL OR {at} <= %(until)s::timestamptz) ORDER BY {self._id} LIMIT %(room)s"
         )
-        values = {"names": [*names], "until": until, "after": after, "room": room}
+        values = {"names": [*names], "until": until, "after": after, "room": room, "table": self._regclass}
 
         async def call(connection: TrioConnection, _: None) -> list[Record]:
             text = f"{self._row(await self._known(connection))} {where}"
             rows: Any = await (await self._said(connection, text, values)).fetchall()
-            found: list[Record] = rows
-            return found
+            return [Record._make(row) for row in rows]
 
         return call
 
@@ -243,6 +236,20 @@ class PostgresRecords:
 
         async def call(connection: TrioConnection, _: None) -> None:
             await self._said(connection, text, {"id": key, "name": name})
+
+        return call
+
+    def mark_with_headers(self, name: str, key: int, old: Any, new: str) -> Call[bool]:
+        """As `Records.mark_with_headers`."""
+        done, headers = quote(self.table.processed_at or ""), quote(self.table.headers or "")
+        text = (
+            f"UPDATE {self._name} j SET {done} = COALESCE(j.{done}, clock_timestamp()), {headers} = %(new)s "
+            f"WHERE {self._id} = %(id)s::int8 AND {self._for} = %(name)s "
+            f"AND j.{headers}::text IS NOT DISTINCT FROM %(old)s"
+        )
+
+        async def call(connection: TrioConnection, _: None) -> bool:
+            return (await self._said(connection, text, {"id": key, "name": name, "old": old, "new": new})).rowcount > 0
 
         return call
 

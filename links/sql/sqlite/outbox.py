@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from links.errors import LinkRefused, PublishNotAccepted
+from links.errors import CallBroken, LinkRefused, PublishNotAccepted
 from links.sql.inserting import Style, Written
 from links.sql.jobs import Call
 from links.sql.outbox_table import OutboxTable
@@ -49,6 +49,7 @@ class SqliteRecords:
         self._open = f" AND {quote(done)} IS NULL" if done else ""
         columns = (table.id, table.name, table.payload, table.headers, table.partition_key)
         self._row = ", ".join(quote(column) if column else "NULL" for column in columns)
+        self._row += f", {quote(done)} IS NOT NULL" if done else ", 0"
 
     def ddl(self) -> str:
         """As `Records.ddl`."""
@@ -134,25 +135,21 @@ class SqliteRecords:
         (key,) = connection.execute("SELECT last_insert_rowid()").fetchone()
         return int(key)
 
-    def is_processed(self, name: str, key: int) -> Call[bool | None]:
-        """As `Records.is_processed`."""
-        done = self.table.processed_at
-        state = f"{quote(done)} IS NOT NULL" if done else "0"
-        text = f"SELECT {state} FROM {self._name} WHERE {self._id} = ? AND {self._for} = ?"
-
-        def call(connection: sqlite3.Connection, _: int) -> bool | None:
-            found = connection.execute(text, (key, name)).fetchone()
-            return None if found is None else bool(found[0])
-
-        return call
+    def _origin(self) -> str:
+        """Identify the file by its inode, since its path differs between mounts."""
+        try:
+            inode = self._path.stat().st_ino
+        except OSError as error:
+            raise CallBroken(f"cannot access the database file: {error}") from error
+        return f"{inode}/{split(self.table.table)[-1].lower()}"
 
     def one(self, key: int) -> Call[Record | None]:
         """As `Records.one`."""
-        text = f"SELECT {self._row} FROM {self._name} WHERE {self._id} = ?{self._open}"
+        text = f"SELECT {self._row} FROM {self._name} WHERE {self._id} = ?"
 
         def call(connection: sqlite3.Connection, _: int) -> Record | None:
-            found: Record | None = connection.execute(text, (key,)).fetchone()
-            return found
+            found = connection.execute(text, (key,)).fetchone()
+            return None if found is None else Record._make((*found, self._origin()))
 
         return call
 
@@ -174,7 +171,8 @@ class SqliteRecords:
         )
         values: dict[str, Any] = {f"n{number}": name for number, name in enumerate(names)}
         values |= {"until": schema.encoder(column)(until), "after": after, "room": room}
-        return connection.execute(text, values).fetchall()
+        origin = self._origin()
+        return [Record._make((*row, origin)) for row in connection.execute(text, values)]
 
     def sent(self, keys: Sequence[int]) -> Call[None]:
         """As `Records.sent`."""
@@ -199,6 +197,20 @@ class SqliteRecords:
         def call(connection: sqlite3.Connection, moment: int) -> None:
             at = self._schema(connection).encoder(done)(moment)
             connection.execute(text, {"id": key, "name": name, "at": at})
+
+        return call
+
+    def mark_with_headers(self, name: str, key: int, old: Any, new: str) -> Call[bool]:
+        """As `Records.mark_with_headers`."""
+        done, headers = quote(self.table.processed_at or ""), quote(self.table.headers or "")
+        text = (
+            f"UPDATE {self._name} SET {done} = COALESCE({done}, :at), {headers} = :new "
+            f"WHERE {self._id} = :id AND {self._for} = :name AND {headers} IS :old"
+        )
+
+        def call(connection: sqlite3.Connection, moment: int) -> bool:
+            at = self._schema(connection).encoder(self.table.processed_at)(moment)
+            return connection.execute(text, {"id": key, "name": name, "at": at, "old": old, "new": new}).rowcount > 0
 
         return call
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import attrs
 import pytest
@@ -17,7 +18,7 @@ from links.sql import OUTBOX_ID, Outbox, OutboxTable, transaction
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.delivery import Letter
 from settlement.ledger import Ended, Line
-from tests.support.outbox_kit import BOTH, RECORDS, RecordTables, Sent, a_delivery, answering, made
+from tests.support.outbox_kit import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, a_delivery, answering, made
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_kit import until
 
@@ -40,8 +41,12 @@ async def test_the_record_comes_first_and_the_message_carries_its_id(tables: Rec
 
     assert tables.rows() == [(1, "orders", b"a", False), (2, "orders", b"b", False)]
     (a, b) = to.letters
-    assert (a.body, dict(a.headers), a.key) == (b"a", {"x": b"\xff", "x-ruststream-outbox-id": b"1"}, "lane 1")
-    assert (b.body, dict(b.headers), b.key) == (b"b", {"x-ruststream-outbox-id": b"2"}, None)
+    assert (a.body, dict(a.headers), a.key) == (
+        b"a",
+        {"x": b"\xff", "x-ruststream-outbox-id": b"1", FINGERPRINT: ANY},
+        "lane 1",
+    )
+    assert (b.body, dict(b.headers), b.key) == (b"b", {"x-ruststream-outbox-id": b"2", FINGERPRINT: ANY}, None)
 
 
 async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) -> None:
@@ -115,7 +120,7 @@ async def test_recorded_in_the_users_own_transaction(tables: RecordTables) -> No
 
     (letter,) = to.letters
     assert (letter.body, letter.key) == (b"a", "lane")
-    assert dict(letter.headers) == {"x": b"\xff", OUTBOX_ID: str(key).encode()}
+    assert dict(letter.headers) == {"x": b"\xff", OUTBOX_ID: str(key).encode(), FINGERPRINT: ANY}
 
 
 @pytest.mark.postgres
@@ -184,7 +189,8 @@ async def test_the_statement_for_another_driver(tables: RecordTables) -> None:
 async def test_the_outcome_marks_the_record_or_leaves_it(
     tables: RecordTables, outcome: Outcome | None, marked: bool
 ) -> None:
-    """S-14.3; and K-97: what is marked comes to no handler again."""
+    """S-14.3; and K-97: what was acknowledged does not reach the handler again."""
+    skipped = outcome in (Ack(), None)
     outbox = tables.outbox()
     orders = outbox.register("orders", Sent())
     handler = answering(outcome)
@@ -193,8 +199,8 @@ async def test_the_outcome_marks_the_record_or_leaves_it(
         await orders.publish(b"a")
         assert await tracked(a_delivery(1)) == outcome
         assert tables.rows() == [(1, "orders", b"a", marked)]
-        assert await tracked(a_delivery(1)) == (Ack() if marked else outcome)
-    assert len(handler.calls) == (1 if marked else 2)
+        assert await tracked(a_delivery(1)) == (Ack() if skipped else outcome)
+    assert len(handler.calls) == (1 if skipped else 2)
 
 
 async def test_without_processed_at_the_record_is_deleted(tables: RecordTables) -> None:
@@ -212,18 +218,17 @@ async def test_without_processed_at_the_record_is_deleted(tables: RecordTables) 
     assert len(handler.calls) == 2
 
 
-@pytest.mark.parametrize(
-    "key", [None, b"", b"one", b"1.0", b" 1", b"1\n", "١".encode(), b"9" * 19, b"9" * 40, b"\xff", 7], ids=repr
-)
-async def test_what_has_no_record_passes_untracked(tables: RecordTables, key: int | bytes | None) -> None:
+async def test_what_has_no_record_passes_untracked(tables: RecordTables) -> None:
     """S-14.6: without the header, with one that is no number, or that nobody wrote."""
     outbox = tables.outbox()
     orders = outbox.register("orders", Sent())
-    handler = answering(Ack())
     async with outbox.broker.connect():
         await orders.publish(b"a")
-        assert await outbox.tracked(handler)(a_delivery(key)) == Ack()
-    assert (handler.calls, tables.rows()) == ([b"a"], [(1, "orders", b"a", False)])
+        for key in (None, b"", b"one", b"1.0", b" 1", b"1\n", "١".encode(), b"9" * 19, b"9" * 40, b"\xff", 7):
+            handler = answering(Ack())
+            assert await outbox.tracked(handler)(a_delivery(key)) == Ack(), key
+            assert handler.calls == [b"a"], key
+    assert tables.rows() == [(1, "orders", b"a", False)]
 
 
 async def test_another_name_is_another_record(tables: RecordTables) -> None:
@@ -276,6 +281,7 @@ async def test_a_handler_that_swallows_its_cancellation_marks_nothing(tables: Re
     orders = outbox.register("orders", Sent())
 
     async def handler(_: Delivery[bytes]) -> Outcome:
+        scope.cancel()
         try:
             await trio.sleep_forever()
         except trio.Cancelled:  # noqa: ASYNC103 -- the mistake
@@ -283,7 +289,7 @@ async def test_a_handler_that_swallows_its_cancellation_marks_nothing(tables: Re
 
     async with outbox.broker.connect():
         await orders.publish(b"a")
-        with trio.move_on_after(0.05) as scope:
+        with trio.CancelScope() as scope:
             await outbox.tracked(handler)(a_delivery(1))
         assert scope.cancelled_caught
     assert tables.rows() == [(1, "orders", b"a", False)]
@@ -309,7 +315,7 @@ async def test_what_a_policy_ends_is_marked_by_the_observer(tables: RecordTables
         async with trio.open_nursery() as nursery:
             await nursery.start(outbox.run)
             await orders.publish(b"a")
-            await until(lambda: tables.rows()[0][3] and not outbox._tracking._told)
+            await until(lambda: tables.rows()[0][3] and not outbox._tracking._pending)
             nursery.cancel_scope.cancel()
         assert getattr(runtime.ledger("orders"), line.name.lower()) == 1
 
@@ -330,13 +336,13 @@ async def test_what_is_observed_is_bounded_and_marked_once(tables: RecordTables,
 
     async with outbox.broker.connect():
         outbox.observe(Told(None))
-        for body in (b"a", b"b", b"c", b"d"):
-            await orders.publish(body)
+        for _ in range(4):
+            await orders.publish(b"a")
         first = a_delivery(1)
         await outbox.tracked(answering(Ack()))(first)
-        assert outbox._tracking._marked == {("orders", 1)}
+        assert outbox._tracking._marked == {("orders", "1", ("orders", 1))}
         outbox.observe(Told(Ended(Line.ACKED), (first,)))
-        assert (outbox._tracking._marked, outbox._tracking._told) == (set(), {})
+        assert (outbox._tracking._marked, outbox._tracking._pending) == (set(), {})
         outbox.observe(Told(Ended(Line.RETRIED), (a_delivery(2),)))
         outbox.observe(Told(Ended(Line.DEAD_LETTERED, 3), tuple(map(a_delivery, (2, 3, 4)))))
         assert [record.getMessage() for record in caplog.records] == [

@@ -65,8 +65,8 @@ async def test_cancelled_at_every_step(dialect: str, tmp_path: Path, request: py
             async with outbox.broker.connect():
                 await outbox.republish()
                 again = outbox.tracked(answering(Ack()))
-                for key in set(to.ids):
-                    assert await again(a_delivery(key)) == Ack()
+                for key, body in set(zip(to.ids, to.bodies, strict=True)):
+                    assert await again(a_delivery(key, body=body)) == Ack()
         rows = tables.rows()
         assert {key for key, *_ in rows} == set(to.ids), at  # each record's message, and no message without a record
         assert all(done for *_, done in rows), at

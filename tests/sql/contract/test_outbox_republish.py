@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -19,7 +20,7 @@ from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import OUTBOX_ID
 from settlement import Ack
 from settlement.delivery import Letter
-from tests.support.outbox_kit import BOTH, RecordTables, Sent, a_delivery, answering, made
+from tests.support.outbox_kit import BOTH, FINGERPRINT, RecordTables, Sent, a_delivery, answering, made
 from tests.support.sqlite_kit import until
 
 ROOT = Path(__file__).parents[3]
@@ -303,7 +304,7 @@ def test_a_letter_is_sent_again_as_it_was(letters: list[tuple[bytes, dict[str, b
         to = trio.run(main)
     for sent in (to.letters[: len(letters)], to.letters[len(letters) :]):
         assert [(each.body, dict(each.headers), each.key) for each in sent] == [
-            (body, {**headers, OUTBOX_ID: str(number).encode()}, key)
+            (body, {**headers, OUTBOX_ID: str(number).encode(), FINGERPRINT: ANY}, key)
             for number, (body, headers, key) in enumerate(letters, 1)
         ]
 

@@ -1,0 +1,125 @@
+"""A tracked handler that uses `transaction`: its record is marked only after the commit, with every claim strategy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from actors import Subscription, open_runtime
+from links.sql import Outbox, transaction
+from settlement import Ack, Delivery, Drop, Outcome, Retry
+from tests.support.forms_kit import FORMS, Place, serving
+from tests.support.outbox_kit import RECORDS, RecordTables
+from tests.support.sqlite_kit import Database, until
+
+
+class Shop:
+    """A queue table, an outbox that feeds it and a table of shipments, all in one database."""
+
+    def __init__(self, place: Place) -> None:
+        self.place, self.broker = place, place.broker()
+        url = f"sqlite:///{place.tables.path}" if isinstance(place.tables, Database) else place.tables.url
+        self.tables = RecordTables(url).create()
+        place.run("CREATE TABLE shipments (n integer)")
+        self.queue = self.broker.queue(place.table(), claim=place.claim)
+        self.outbox = Outbox(RECORDS, self.broker, min_age=0)
+        self.orders = self.outbox.register("jobs", self.broker.publisher(place.table()))
+
+    async def order(self, *, duplicates: int = 0) -> None:
+        async with self.broker.connect():
+            await self.orders.publish(b"a")
+            for _ in range(duplicates):
+                await self.outbox.republish()
+
+    def state(self) -> tuple[int, bool]:
+        """Return the number of shipments, and whether the record is marked."""
+        return len(self.place.run("SELECT n FROM shipments")), self.tables.rows()[0][3]
+
+
+@pytest.fixture(params=FORMS)
+def shop(request: pytest.FixtureRequest) -> Shop:
+    return Shop(Place.of(request.param, 1, request).create())
+
+
+async def ship(delivery: Delivery[bytes]) -> Outcome:
+    async with transaction(delivery) as connection:
+        await connection.execute("INSERT INTO shipments VALUES (1)")
+    return Ack()
+
+
+async def test_only_a_commit_marks_and_the_duplicate_is_skipped(shop: Shop) -> None:
+    await shop.order(duplicates=1)
+    tracked, states = shop.outbox.tracked(ship), list[tuple[int, bool]]()
+
+    async def overrules_the_first_ack(delivery: Delivery[bytes]) -> Outcome | None:
+        outcome = await tracked(delivery)
+        states.append(shop.state())
+        return Retry() if len(states) == 1 else outcome
+
+    async with serving(shop.place, overrules_the_first_ack, queue=shop.queue) as (_, ledger):
+        await until(lambda: ledger().acked == 2, 30)
+    assert states == [(0, False), (0, False), (1, True)]
+    assert shop.state() == (1, True)
+
+
+async def test_a_failed_commit_leaves_the_record_open(shop: Shop) -> None:
+    await shop.order()
+    place, calls = shop.place, list[int]()
+    place.run("CREATE TABLE once (n integer UNIQUE" + (" DEFERRABLE INITIALLY DEFERRED)" if place.postgres else ")"))
+
+    async def handler(delivery: Delivery[bytes]) -> Outcome:
+        calls.append(delivery.attempt)
+        await ship(delivery)
+        if len(calls) == 1:
+            async with transaction(delivery) as connection:
+                if place.postgres:
+                    await connection.execute("INSERT INTO once VALUES (1), (1)")
+                elif place.mysql:
+                    ((session,),) = await connection.execute("SELECT CONNECTION_ID()")
+                    place.run(f"KILL {session}")
+                else:
+                    with pytest.raises(Exception, match="UNIQUE"):
+                        await connection.execute("INSERT OR ROLLBACK INTO once VALUES (1), (1)")
+            runtime.drain()
+        return Ack()
+
+    async with serving(place, shop.outbox.tracked(handler), queue=shop.queue) as (runtime, ledger):
+        await runtime.finished()
+    assert (ledger().acked, shop.state()) == (0, (0, False))
+    async with serving(place, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
+        await until(lambda: ledger().acked == 1, 30)
+    assert shop.state() == (1, True)
+
+
+async def test_a_drop_marks_after_the_rollback(shop: Shop) -> None:
+    await shop.order()
+
+    async def handler(delivery: Delivery[bytes]) -> Outcome:
+        await ship(delivery)
+        return Drop()
+
+    async with serving(shop.place, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
+        await until(lambda: ledger().dropped == 1, 30)
+    assert shop.state() == (0, True)
+
+
+@pytest.mark.sqlite
+@pytest.mark.slow
+async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = Shop(Place.of("sqlite lease", 1, request).create())
+    await shop.order()
+
+    async def cancel_and_hang(*_: Any) -> None:
+        scope.cancel()
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(shop.outbox._tracking, "_mark", cancel_and_hang)
+    with trio.CancelScope() as scope:
+        async with open_runtime(Subscription(shop.queue, shop.outbox.tracked(ship)), goodbye=10.0) as runtime:
+            await trio.sleep_forever()
+    assert (runtime.ledger("jobs").acked, shop.state()) == (1, (1, False))
+    assert "not marked, so it may be sent again: the database did not answer" in caplog.text
