@@ -84,11 +84,12 @@ class RecordTables:
     def run(self, *statements: str) -> list[tuple[Any, ...]]:
         """Each in a transaction of its own; the rows of the last one, where it gives some."""
         rows: list[tuple[Any, ...]] = []
-        for statement in statements:
-            with self.connection() as connection:
+        with self.connection() as connection:
+            for statement in statements:
                 cursor = connection.cursor()
                 cursor.execute(statement)
                 rows = list(cursor.fetchall()) if cursor.description else []
+                connection.commit()
         return rows
 
     def create(self, table: OutboxTable = RECORDS) -> RecordTables:

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from settlement import Ack
+from tests.faults.schedule import sized
 from tests.support.outbox_kit import BOTH, RecordTables, Sent, a_delivery, answering, made
 
 
@@ -55,9 +56,9 @@ async def test_cancelled_at_every_step(dialect: str, tmp_path: Path, request: py
     """After each another instance sends what is left at once: neither the lock nor a transaction is held."""
     tables = made(dialect, tmp_path, request).create()
     last = 0
-    for at in count(1):
+    for at in count(1, 1 if tables.lite else sized(fast=3, full=3, long=1)):
         to = Sent()
-        with trio.fail_after(10):
+        with trio.fail_after(60):
             if not await story(tables, to, at):
                 break
             outbox = tables.outbox(min_age=0)

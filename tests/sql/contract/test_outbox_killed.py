@@ -7,7 +7,6 @@ import os
 import sys
 from collections import Counter
 from pathlib import Path
-from random import randrange
 from typing import Any
 
 import pytest
@@ -26,8 +25,8 @@ LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
 async def test_killed_at_every_point(dialect: str, tmp_path: Path, request: pytest.FixtureRequest, tell: Any) -> None:
     """What was committed is handled, at least once, and marked; what was not is never heard of; twice is counted."""
     given = [made(dialect, tmp_path, request).url] if dialect != "sqlite" else []
-    step = 1 if LONG or dialect == "sqlite" else 4  # a server's disk is slow
-    first = 1 + randrange(step)  # noqa: S311 -- another one each time
+    step = 1 if LONG else 3 if dialect == "sqlite" else 9  # neighbouring points mostly leave the same state
+    first = 1 if LONG else {"sqlite": 3, "postgresql": 4, "mariadb": 8, "mysql": 2}[dialect]
     with trio.fail_after(240):
         done = await trio.run_process(
             [

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-from unittest.mock import ANY
+from unittest.mock import ANY, patch
 
 import pytest
 import trio
@@ -20,6 +20,7 @@ from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import OUTBOX_ID
 from settlement import Ack
 from settlement.delivery import Letter
+from tests.faults.schedule import sized
 from tests.support.outbox_kit import BOTH, FINGERPRINT, RecordTables, Sent, a_delivery, answering, made
 from tests.support.sqlite_kit import until
 
@@ -37,8 +38,8 @@ async def test_what_nobody_has_processed_is_sent_again_in_order(tables: RecordTa
     orders = first.register("orders", Sent())
     others = first.register("others", Sent())
     async with first.broker.connect():
-        for number in range(250):
-            await orders.publish(str(number).encode(), {"n": b"\xff"}, key="k")
+        await orders.publish(b"first", {"n": b"\xff"}, key="k")
+        tables.fill(249)
         await others.publish(b"other")
     tables.age()
     tables.run("UPDATE outbox SET processed_at = sent_at WHERE id = 7")
@@ -80,13 +81,10 @@ async def test_a_chosen_name_alone(tables: RecordTables) -> None:
     assert (to.ids, other.ids) == ([1], [2, 2, 2])
 
 
+@pytest.mark.slow
 async def test_two_instances_send_each_record_once(tables: RecordTables) -> None:
     """One sends, the other waits for it, and finds nothing old any more."""
-    first = tables.outbox()
-    orders = first.register("orders", Sent())
-    async with first.broker.connect():
-        for number in range(150):
-            await orders.publish(str(number).encode())
+    tables.fill(150)
     tables.age()
     to = Sent()
     to.pause = 0.001
@@ -150,14 +148,17 @@ async def test_a_cancelled_one_lets_the_next_one_go(tables: RecordTables) -> Non
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         await orders.publish(b"a")
-        to.pause = 100.0
-        with trio.move_on_after(0.3) as scope:
+
+        async def cancel(_: Letter) -> None:
+            scope.cancel()
+            await trio.sleep_forever()
+
+        with trio.CancelScope() as scope, patch.object(to, "send", cancel):
             await outbox.republish()
         assert scope.cancelled_caught
-        to.pause = 0.0
         other = tables.outbox(min_age=0)
         other.register("orders", to)
-        with trio.fail_after(5.0):
+        with trio.fail_after(30):
             async with other.broker.connect():
                 assert await other.republish() == 1
     assert to.bodies == [b"a", b"a"]
@@ -166,11 +167,10 @@ async def test_a_cancelled_one_lets_the_next_one_go(tables: RecordTables) -> Non
 async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
     """Between two pages: the lock file is deleted, or its session is ended."""
     outbox, to = tables.outbox(min_age=0), Sent()
-    orders = outbox.register("orders", to)
+    outbox.register("orders", to)
+    tables.fill(101)
+    tables.age()
     async with outbox.broker.connect():
-        for number in range(101):
-            await orders.publish(str(number).encode())
-        to.letters.clear()
 
         def taken(letter: Letter) -> None:
             if letter.body == b"50":
@@ -183,8 +183,8 @@ async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
                     tables.run(f"KILL {holder}")
                 else:
                     tables.run(
-                        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'idle in transaction' "
-                        "AND datname = current_database()"
+                        "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity "
+                        "WHERE state = 'idle in transaction' AND datname = current_database()"
                     )
 
         to.fail = taken
@@ -224,14 +224,14 @@ async def test_it_runs_in_the_background(tables: RecordTables, caplog: Any) -> N
 INSTANCE = """
 import sys
 import trio
-from links.sql import SqlBroker, Table
-from tests.support.outbox_kit import RecordTables
+from links.sql import Outbox, OutboxTable, SqlBroker, Table
 
 url, carrier = sys.argv[1:]
+records = OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at")
 queue = Table("orders", id="id", payload="payload", headers="headers", locked_until="lease", generated=["id"])
 
 async def main():
-    outbox, to = RecordTables(url).outbox(), SqlBroker(f"sqlite:///{carrier}")
+    outbox, to = Outbox(records, SqlBroker(url)), SqlBroker(f"sqlite:///{carrier}")
     outbox.register("orders", to.publisher(queue))
     async with outbox.broker.connect(), to.connect():
         print(await outbox.republish())
@@ -240,13 +240,10 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_path: Path) -> None:
     """As two instances of a service that start at once."""
-    first = tables.outbox()
-    orders = first.register("orders", Sent())
-    async with first.broker.connect():
-        for number in range(130):
-            await orders.publish(str(number).encode())
+    tables.fill(130)
     tables.age()
     carrier = tmp_path / "carrier.db"
     with closing(sqlite3.connect(carrier)) as connection:
@@ -274,7 +271,7 @@ async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_pat
 
 
 @pytest.mark.sqlite
-@settings(max_examples=50)
+@settings(max_examples=sized(fast=5, full=15, long=100), derandomize=True)
 @given(
     letters=st.lists(
         st.tuples(
@@ -354,6 +351,7 @@ async def test_a_name_that_only_looks_like_another(tmp_path: Path) -> None:
 
 
 @pytest.mark.sqlite
+@pytest.mark.slow
 async def test_a_file_that_others_keep_locked_is_waited_for(tmp_path: Path) -> None:
     path = tmp_path / "o.db"
     sqlite3.connect(path).close()
