@@ -2,19 +2,23 @@
 
 What leaves it is a plain Python value, copied out of proton's memory: a binary of proton is a memoryview of memory that
 the next decode overwrites.
+
+proton does not document `cproton`, so importing this module checks that every name in use exists.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias, cast
+from operator import attrgetter
+from typing import Any, Final, TypeAlias, cast
 
 import cproton  # type: ignore[import-untyped]  # pyright: ignore[reportMissingTypeStubs]
 import proton
 
 from links.amqp.engine.events import Condition
 from links.amqp.wire.values import Timestamp
+from links.extras import unsupported_version
 
 __all__ = [
     "Pointer",
@@ -37,6 +41,49 @@ Pointer: TypeAlias = Any
 
 _proton: Any = proton
 _cproton: Any = cproton
+
+_SUPPORTED: Final = ">=0.40,<0.41"
+"""The releases known to work. Any other release that passes the check is accepted too."""
+_IN_CPROTON: Final = """
+    ffi lib pn_condition_set_description pn_condition_set_name pn_record_def_py pn_record_set_py
+    pn_transport_set_pytracer
+"""
+_IN_LIB: Final = """
+    PN_CONNECTION_REMOTE_CLOSE PN_CONNECTION_REMOTE_OPEN PN_DELIVERY PN_LINK_FLOW PN_LINK_REMOTE_CLOSE
+    PN_LINK_REMOTE_DETACH PN_LINK_REMOTE_OPEN PN_LOCAL_CLOSED PN_SASL_OK PN_SESSION_REMOTE_CLOSE PN_SESSION_REMOTE_OPEN
+    PN_SND_SETTLED PN_SND_UNSETTLED PN_TRANSPORT_ERROR PN_UNSPECIFIED pn_collector pn_collector_free pn_collector_peek
+    pn_collector_pop pn_condition_get_description pn_condition_get_name pn_condition_is_set pn_connection
+    pn_connection_close pn_connection_collect pn_connection_condition pn_connection_desired_capabilities
+    pn_connection_offered_capabilities pn_connection_open pn_connection_properties pn_connection_remote_condition
+    pn_connection_remote_container pn_connection_remote_hostname pn_connection_remote_offered_capabilities
+    pn_connection_remote_properties pn_connection_set_container pn_connection_set_hostname pn_connection_set_password
+    pn_connection_set_user pn_decref pn_delivery pn_delivery_link pn_delivery_local pn_delivery_partial
+    pn_delivery_pending pn_delivery_remote pn_delivery_remote_state pn_delivery_settle pn_delivery_settled
+    pn_delivery_update pn_delivery_updated pn_disposition_annotations pn_disposition_condition pn_disposition_is_failed
+    pn_disposition_is_undeliverable pn_disposition_set_failed pn_disposition_set_undeliverable pn_event_delivery
+    pn_event_link pn_event_session pn_event_type pn_link_advance pn_link_close pn_link_condition pn_link_credit
+    pn_link_current pn_link_drain pn_link_drained pn_link_flow pn_link_free pn_link_get_drain pn_link_is_sender
+    pn_link_name pn_link_open pn_link_properties pn_link_queued pn_link_recv pn_link_remote_condition
+    pn_link_remote_max_message_size pn_link_remote_properties pn_link_remote_snd_settle_mode pn_link_remote_source
+    pn_link_remote_target pn_link_send pn_link_session pn_link_set_max_message_size pn_link_set_snd_settle_mode
+    pn_link_source pn_link_state pn_link_target pn_link_unsettled pn_receiver pn_sasl pn_sasl_allowed_mechs
+    pn_sasl_outcome pn_sasl_set_allow_insecure_mechs pn_sender pn_session pn_session_close pn_session_condition
+    pn_session_free pn_session_open pn_session_remote_condition pn_terminus_capabilities pn_terminus_get_address
+    pn_terminus_get_type pn_terminus_is_dynamic pn_terminus_set_address pn_terminus_set_dynamic pn_terminus_set_type
+    pn_transport pn_transport_attachments pn_transport_bind pn_transport_capacity pn_transport_close_tail
+    pn_transport_condition pn_transport_get_frames_input pn_transport_get_remote_max_frame pn_transport_peek
+    pn_transport_pending pn_transport_pop pn_transport_push pn_transport_remote_channel_max
+    pn_transport_set_idle_timeout pn_transport_set_max_frame pn_transport_set_server pn_transport_tick
+"""
+"""The C functions and constants that the engine uses; a test compares this list with the source."""
+
+try:
+    attrgetter(*_IN_CPROTON.split())(_cproton)
+    attrgetter(*_IN_LIB.split())(_cproton.lib)
+except AttributeError as missing:
+    _installed = ".".join(map(str, _proton.VERSION))
+    raise unsupported_version("python-qpid-proton", _installed, str(missing), _SUPPORTED) from missing
+
 ffi: Any = _cproton.ffi
 lib: Any = _cproton.lib
 
