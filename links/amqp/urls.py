@@ -30,6 +30,8 @@ _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _LABEL = r"[A-Za-z0-9_-]{1,63}"
 _PLACE = re.compile(rf"(?:\[([0-9A-Fa-f:.]+)\]|({_LABEL}(?:\.{_LABEL})*\.?))(?::([0-9]{{1,5}}))?(?=[/?#]|\Z)")
 """Host and port. A name has no other letters: one beyond ASCII is written as DNS has it, `xn--…`."""
+_AT_IN_PARAMETER = re.compile(r"[?&;]\w+=.*@", re.DOTALL)
+"""In `?password=a@b`, what follows the '@' is not a host."""
 _STRAY_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
@@ -153,7 +155,7 @@ def _place(text: str) -> tuple[str, int | None] | None:
 def _showable(rest: str) -> str:
     """What may be shown of a URL that is malformed."""
     place = rest.rpartition("@")[2]
-    if rest.count("@") > 1 or _place(place) is None:
+    if rest.count("@") > 1 or _AT_IN_PARAMETER.search(rest) or _place(place) is None:
         return "…"
     return re.split("[/?#]", place, maxsplit=1)[0] + "…"
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import partial
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pymysql
 
@@ -20,8 +19,10 @@ from links.sql.mysql.lease import MysqlLease
 from links.sql.mysql.lender import MysqlLender
 from links.sql.mysql.looked import Looked
 from links.sql.mysql.outbox import MysqlRecords
+from links.sql.mysql.pymysql_internals import check_unix_socket_support
 from links.sql.mysql.row_lock import MysqlRowLock
 from links.sql.mysql.session import MysqlSession
+from links.sql.mysql.url import parse
 from links.sql.mysql.work import MysqlWork
 from links.sql.outbox_table import OutboxTable
 from links.sql.table import Table, split
@@ -31,10 +32,6 @@ from settlement.sql import AdvisoryLock, ClaimForm, Lease, RowLock
 
 __all__ = ["MysqlDialect"]
 
-_LEGAL: Final = "'mysql://user:password@host:3306/database' (or mariadb://…)"
-_PORT: Final = 3306
-_FLAGS: Final = ("ssl_verify_cert", "ssl_verify_identity", "ssl_disabled")
-_OPTIONS: Final = ("unix_socket", "ssl_ca", "ssl_cert", "ssl_key", *_FLAGS)
 _MARK: Final = "trio_settlement"
 
 
@@ -52,32 +49,15 @@ class MysqlDialect:
                 f"{what} for MySQL and MariaDB, whose server tells other processes nothing: they look each "
                 "poll_interval, so make that shorter"
             )
-        try:
-            parts = urlsplit(url)
-            port = parts.port
-        except ValueError:
-            raise ValueError(f"url must be {_LEGAL}") from None
-        self.database = unquote(parts.path.lstrip("/"))
-        if not self.database:
-            raise ValueError(f"url must be {_LEGAL}: it names no database")
-        options = _options(parts.query)
-        host, port = parts.hostname or "localhost", port or _PORT
-        self._address: str | tuple[str, int] = options.pop("unix_socket", None) or (host, port)
-        self._arguments: Mapping[str, Any] = {
-            "user": unquote(parts.username or ""),
-            "password": unquote(parts.password or "").encode(),
-            "database": self.database,
-            "host": host,
-            "port": port,
-            **options,
-        }
-        where = parts.netloc.rpartition("@")[2]
-        self.name = f"{parts.scheme}://{where}/{quote(self.database)}"
-        self.where = (self._address, self.database)
+        self._url = parsed = parse(url)
+        if parsed.unix_socket is not None:
+            check_unix_socket_support()
+        self.name, self.database = parsed.name, parsed.database
+        self.where = (parsed.unix_socket or (parsed.host, parsed.port), self.database)
 
     def new(self) -> MysqlSession:
         """A session that is not open yet."""
-        return MysqlSession(self._arguments, self._address, self.name)
+        return MysqlSession(self._url)
 
     def life(self, wake: Tell, *, first: bool) -> Life:  # noqa: ARG002 -- the server tells nobody
         """A new life, not yet begun."""
@@ -169,17 +149,6 @@ class MysqlDialect:
                 return bool(holder == here.server.number)
         except (ConnectionBroken, LinkRefused, pymysql.MySQLError):
             return False
-
-
-def _options(query: str) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for name, value in parse_qsl(query, keep_blank_values=True):
-        if name not in _OPTIONS:
-            raise ValueError(f"url must be {_LEGAL}, with {', '.join(_OPTIONS)} behind a '?', not {name!r}")
-        if name in _FLAGS and value not in ("0", "1"):
-            raise ValueError(f"{name} in the url must be 1 or 0")
-        found[name] = value == "1" if name in _FLAGS else value
-    return found
 
 
 def _check_room(session: MysqlSession, job: Look) -> None:

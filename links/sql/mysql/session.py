@@ -14,9 +14,10 @@ import contextlib
 import datetime as dt
 import select
 import socket
+import ssl
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import Any, Final, cast
 
 import attrs
 import pymysql
@@ -26,13 +27,10 @@ from pymysql.converters import conversions, escape_item, escape_string
 from links.errors import ConnectionBroken, LinkRefused
 from links.extras import install_command
 from links.sql.mysql.codes import TOO_LARGE, first_line, is_refusal
-
-if TYPE_CHECKING:
-    from pymysql.cursors import Cursor
-
-    _Base = pymysql.Connection[Cursor]
-else:
-    _Base = pymysql.Connection
+from links.sql.mysql.pymysql_internals import mark_as_unix_socket
+from links.sql.mysql.tls import peek_greeting
+from links.sql.mysql.url import MysqlUrl
+from links.sql.urls import HIDDEN_DETAILS
 
 __all__ = ["Answer", "MysqlSession", "Raw", "Server", "text_of"]
 
@@ -144,27 +142,32 @@ class Server:
     theirs: str
 
 
-class _Connection(_Base):
-    """PyMySQL's. Where TLS checks nobody, all connections share what it is set up with: each one would read all of the
-    machine's certificates, which takes as long as many messages do.
-    """
-
-    _anybody: ClassVar[Any] = None
-
-    def _create_ssl_ctx(self, sslp: Mapping[str, Any]) -> Any:
-        create = cast("Any", super())._create_ssl_ctx  # noqa: SLF001 -- and if it goes, each makes its own
-        if sslp:
-            return create(sslp)
-        if _Connection._anybody is None:
-            _Connection._anybody = create(sslp)
-        return _Connection._anybody
+def _connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionBroken:
+    """Classify a failure to connect as permanent or transient, and describe it without credentials."""
+    kind: type[LinkRefused | ConnectionBroken] = LinkRefused
+    if isinstance(error.__context__, ssl.SSLCertVerificationError):
+        reason = (
+            f"the server's TLS certificate was rejected ({error.__context__.verify_message}). No credentials were "
+            "sent. Check that ssl_ca names the authority that signed it and, with ssl_verify_identity=1, that it was "
+            "issued for the URL's host"
+        )
+    elif isinstance(error, pymysql.MySQLError | OSError):
+        kind, reason = LinkRefused if is_refusal(error) else ConnectionBroken, first_line(error)
+    elif isinstance(error, RuntimeError) and "cryptography" in str(error):
+        reason = (
+            "logging in to this server without TLS needs the cryptography package. Connect with TLS, or install it "
+            f"with: {install_command('mysql')}"
+        )
+    else:
+        reason = f"what answers there is no MySQL server: {error!r}"
+    return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else reason}")
 
 
 class MysqlSession:
-    """One connection; not open yet. `arguments`: PyMySQL's; `address`: a path, or host and port; `name`: for errors."""
+    """One connection to the database at `url`; not open yet."""
 
-    def __init__(self, arguments: Mapping[str, Any], address: str | tuple[str, int], name: str) -> None:
-        self._arguments, self._address, self.name = arguments, address, name
+    def __init__(self, url: MysqlUrl) -> None:
+        self._url, self.name = url, url.name
         self._connection: pymysql.Connection[Any] | None = None
         self._watched: socket.socket | None = None
         self.closed = False
@@ -187,38 +190,32 @@ class MysqlSession:
         except (LinkRefused, ConnectionBroken):
             self.close()
             raise
-        except pymysql.MySQLError as error:
-            self.close()
-            kind = LinkRefused if is_refusal(error) else ConnectionBroken
-            raise kind(f"{self.name}: {first_line(error)}") from None
-        except OSError as error:
-            self.close()
-            raise ConnectionBroken(f"{self.name}: {error}") from None
-        except Exception as error:  # noqa: BLE001 -- what is read by no rule of the protocol
-            self.close()
-            if isinstance(error, RuntimeError) and "cryptography" in str(error):
-                raise LinkRefused(
-                    f"{self.name}: logging in to this server without TLS needs the cryptography package. Connect with "
-                    f"TLS, or install it with: {install_command('mysql')}"
-                ) from None
-            raise LinkRefused(f"{self.name}: what answers there is no MySQL server: {error!r}") from None
+        except Exception as error:  # noqa: BLE001 -- PyMySQL can raise anything if the peer speaks another protocol
+            failure = _connect_error(error, self._url)
+        else:
+            return
+        self.close()
+        raise failure  # outside the except block, so that the driver's error is not chained
 
     def _connect(self) -> None:
-        if isinstance(self._address, str):
-            link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        url = self._url
+        if url.unix_socket is not None:
+            self._watched = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             link.settimeout(CONNECT)
-            try:
-                link.connect(self._address)
-            except OSError:
-                link.close()
-                raise
+            link.connect(url.unix_socket)
         else:
-            link = socket.create_connection(self._address, CONNECT)
+            self._watched = link = socket.create_connection((url.host, url.port), CONNECT)
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        self._watched = link.dup()  # TLS takes the other one
-        self._connection = _Connection(
-            **self._arguments,
+        context = url.tls.context_for(peek_greeting(link, ANSWER, lambda: self.closed), self.name)
+        self._connection = connection = pymysql.Connection(
+            host=url.host,
+            port=url.port,
+            user=url.user,
+            password=url.password,
+            database=url.database,
+            ssl=context,
+            ssl_disabled=context is None,
             defer_connect=True,
             charset="utf8mb4",
             conv={**_CONVERSIONS},
@@ -227,7 +224,9 @@ class MysqlSession:
             write_timeout=ANSWER,
             program_name="trio-settlement",
         )
-        self._connection.connect(link)
+        if url.unix_socket is not None:
+            mark_as_unix_socket(connection)
+        connection.connect(link.dup())  # TLS takes over the socket that it is given
         if self.closed:
             raise ConnectionBroken(f"{self.name} was closed")
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Any
-from urllib.parse import quote, unquote, urlsplit
 
 import psycopg
 import trio
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.conninfo import make_conninfo
 
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql.dialect import refuse_fifo
@@ -19,15 +18,16 @@ from links.sql.postgres.listener import Listener
 from links.sql.postgres.outbox import PostgresRecords
 from links.sql.postgres.session import begin, is_pooled
 from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.url import URL_FORM, parse
 from links.sql.postgres.values import tolerate
 from links.sql.postgres.writer import STATEMENT, PostgresWriter
 from links.sql.table import Table, split
+from links.sql.urls import HIDDEN_DETAILS
 from links.sql.wakes import Tell
 from settlement.sql import AdvisoryLock, ClaimForm, Lease, RowLock
 
 __all__ = ["PostgresDialect"]
 
-_LEGAL = "'postgresql://user:password@host:5432/database'"
 _OLDEST = 120000
 """PostgreSQL 12: MATERIALIZED."""
 _ONE = 5
@@ -45,22 +45,15 @@ class PostgresDialect:
         self._listen = listen_notify
         self.direct = None if direct_url is None else _direct(direct_url)
         """The same database, without a pooler; None: as this."""
-        parts = urlsplit(url)
-        try:
-            given = conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
-        except psycopg.ProgrammingError:
-            raise ValueError(f"url must be {_LEGAL}, with the parameters of libpq behind a '?'") from None
-        if not given.get("dbname"):
-            raise ValueError(f"url must be {_LEGAL}: it names no database")
-        self._given = {key: str(value) for key, value in given.items()}
-        self.where = tuple(self._given.get(key) for key in ("host", "hostaddr", "port", "dbname"))
-        where = parts.netloc.rpartition("@")[2]
-        self.name = f"postgresql://{where}/{quote(unquote(parts.path.lstrip('/')) or self._given['dbname'])}"
+        self._url = parse(url)
+        self.where = tuple(self._url.parameters.get(key) for key in ("host", "hostaddr", "port", "dbname"))
+        self.name = self._url.name
 
     @property
     def conninfo(self) -> str:
         """For libpq; it holds the password."""
-        return make_conninfo("", **{"application_name": "trio-settlement", **self._given, "client_encoding": "UTF8"})
+        parameters = {"application_name": "trio-settlement", **self._url.parameters, "client_encoding": "UTF8"}
+        return make_conninfo("", **parameters)
 
     def life(self, wake: Tell, *, first: bool) -> Life:
         """A new life, not yet begun."""
@@ -77,13 +70,7 @@ class PostgresDialect:
         Raises `LinkRefused` where the server says no, is too old or takes no writes; `ConnectionBroken` else.
         Cancellation: there is none.
         """
-        try:
-            connection = await TrioConnection.open(self.conninfo)
-        except psycopg.OperationalError as error:
-            why = f"{self.name}: {' '.join(str(error).split())}"
-            if is_refusal(error):
-                raise LinkRefused(why) from None
-            raise ConnectionBroken(why) from None
+        connection = await self._open()
         try:
             with trio.fail_after(STATEMENT):
                 await self._check(connection)
@@ -95,6 +82,14 @@ class PostgresDialect:
             raise
         tolerate(connection)
         return connection
+
+    async def _open(self) -> TrioConnection:
+        try:
+            return await TrioConnection.open(self.conninfo)
+        except psycopg.OperationalError as error:
+            kind = LinkRefused if is_refusal(error) else ConnectionBroken
+            reason = HIDDEN_DETAILS if self._url.ambiguous else " ".join(str(error).split())
+        raise kind(f"{self.name}: {reason}")  # outside the except block, so that the driver's error is not chained
 
     async def session(self) -> TrioConnection:
         """A connection whose session of the server is ours alone, by `direct_url` where there is one.
@@ -184,7 +179,7 @@ class PostgresDialect:
 def _direct(url: str) -> PostgresDialect:
     """Of `direct_url`. Raises `ValueError`."""
     if not isinstance(url, str) or url.partition("://")[0] not in {"postgresql", "postgres"}:
-        raise ValueError(f"direct_url must be {_LEGAL}, of the same database as url")
+        raise ValueError(f"direct_url must be {URL_FORM}, of the same database as url")
     try:
         return PostgresDialect(url)
     except ValueError as wrong:

@@ -69,7 +69,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
                         return await cls._try(make_conninfo("", **attempt), _connect_timeout(attempt))
                     except errors.OperationalError as failed:
                         error = failed
-            except OSError as unknown:
+            except (OSError, UnicodeError) as unknown:
                 error = errors.OperationalError(f"host {host['host']!r} cannot be found: {unknown}")
         raise error
 

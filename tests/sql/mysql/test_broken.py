@@ -11,7 +11,6 @@ import warnings
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
-from urllib.parse import urlsplit
 
 import pymysql
 import pytest
@@ -23,6 +22,7 @@ from links.sql import AdvisoryLock, Lease, RowLock
 from links.sql.mysql.lease import MysqlLease
 from links.sql.mysql.row_lock import RowLockPin
 from links.sql.mysql.session import MysqlSession
+from links.sql.mysql.url import parse
 from links.sql.rows import Token
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimForm, Finish
@@ -256,10 +256,7 @@ async def test_advisory_keys_beyond_the_servers_names(mysql_database: str) -> No
 
 def test_a_call_that_is_interrupted_before_its_tls_handshake(mysqls: Mysqls, monkeypatch: pytest.MonkeyPatch) -> None:
     """As a cancellation does it, at any moment: Python's ssl forgets a socket that is not connected any more."""
-    parts = urlsplit(mysqls.url("mysql"))
-    server = parts.hostname or "", parts.port or 3306
-    arguments = {"host": server[0], "user": parts.username, "password": parts.password}  # what raced in is still read
-    session = MysqlSession(arguments, server, "here")
+    session = MysqlSession(parse(mysqls.url("mysql") + "mysql"))
     wrap: Any = ssl.SSLContext.wrap_socket
 
     def interrupted(context: Any, link: Any, **names: Any) -> Any:
