@@ -53,4 +53,4 @@ def _command(*requirements: str) -> str:
     python = shlex.quote(sys.executable or "python")
     # An environment created by uv has no pip.
     installer = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
-    return f"{installer} {shlex.join(requirements)}"
+    return installer + "".join(f' "{requirement}"' for requirement in requirements)
