@@ -89,7 +89,7 @@ def forwardings(subscriptions: Collection[AnySubscription]) -> list[Subscription
     found: dict[Hashable, Subscription[Any]] = {}
     for source in [subscription.source for subscription in subscriptions]:
         store = source.store
-        if store is None:
+        if not isinstance(store, Source):  # None, or an older transport's own attribute of this name
             continue
         if (other := found.get(store.place)) is None:
             name = _free(f"{store.name} (stored)", taken)

@@ -16,6 +16,7 @@ from typing import Any
 import attrs
 import trio
 
+from actors.attach import attach
 from actors.backlog import Backlog
 from actors.batch_worker import BatchWorker
 from actors.before_steps import BeforeSteps
@@ -78,8 +79,9 @@ class LinkLife:
         source, subscription = self.subscription.source, self.subscription
         self._size = subscription.size if isinstance(subscription, BatchSubscription) else 1
         rest = Line.REFUSED if source.at_most_once else Line.UNSETTLED
+        held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
         self.in_flight = InFlight(
-            source.limit(subscription.concurrency, self._size), self.books, self.copies, rest, source.held
+            source.limit(subscription.concurrency, self._size), self.books, self.copies, rest, held
         )
         if source.lease is not None:
             self._keeper = LeaseKeeper(subscription.name, source.lease, source.renewal, self.in_flight)
@@ -95,8 +97,14 @@ class LinkLife:
         `worked` is called when the link has done one thing, or has stood for a minute with nothing to do.
         """
         name, source = self.subscription.name, self.subscription.source
-        async with source.attach(
-            name, self._lost, self.drain.exit, self.subscription.policy, limit=self.in_flight.limit, size=self._size
+        async with attach(
+            source,
+            name,
+            self._lost,
+            self.drain.exit,
+            self.subscription.policy,
+            limit=self.in_flight.limit,
+            size=self._size,
         ) as self._link:
             self.in_flight.proves, self.in_flight.forget = self._link.proves, self._link.forget
             self._link.degraded = partial(self.books.heard, self._link)
@@ -215,7 +223,7 @@ class LinkLife:
         finally:
             self._walks.remove(steps)
 
-    def _lost(self, received: Received[Any], line: Line) -> None:
+    def _lost(self, received: Received[Any], line: Line = Line.UNSETTLED) -> None:
         """As `links.abc.Lost`."""
         self.in_flight.lose(line, received)
 

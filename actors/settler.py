@@ -85,7 +85,7 @@ class Settler:
             if received not in opened:  # superseded while it waited here
                 in_flight.leave(received)
             elif settlement.plan.verb is None:
-                self._link.forget(received)
+                self._link.let_go(received)
                 self._done(settlement, ended)
             else:
                 opened[received] = settlement
@@ -137,7 +137,7 @@ class Settler:
             if settlement.plan.after:
                 self._in_flight.owe(settlement)
         else:
-            line = _LINES[type(verdict)]
+            line = _LINES.get(type(verdict), self._in_flight.rest)
             self._in_flight.release(settlement.received)
         lines.setdefault(line, []).append(settlement.received)
         log.warning("%s: %s is %s: %s", which, settlement.plan.verb, line.value, verdict)

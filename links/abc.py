@@ -6,11 +6,12 @@ deadline: its goodbye, the giving back of a half-taken `receive`, and a SQL sett
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Generator, Hashable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from enum import Enum
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 
 import attrs
@@ -18,6 +19,7 @@ import trio
 
 from links.beside import beside
 from links.errors import NotConnected, SettlementError
+from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, Letter
 from settlement.ledger import Line
 from settlement.plans import Plan, Publish
@@ -27,6 +29,7 @@ __all__ = [
     "Broker",
     "Link",
     "Lost",
+    "Order",
     "Presence",
     "Publisher",
     "Received",
@@ -86,12 +89,40 @@ class Settlement:
     plan: Plan[Any]
 
 
+Order = Settlement
+"""The earlier name of `Settlement`."""
+
 Verdict: TypeAlias = SettlementError | None
 """None: the verb was said. Else why not."""
 
 Lost: TypeAlias = Callable[[Received[Any], Line], None]
 """How a link tells that a delivery is no longer ours, and in which line it ends: `UNSETTLED` where its own connection
-broke, `SUPERSEDED` where the other side took it back. A plain call; nothing happens where it has ended already."""
+broke, `SUPERSEDED` where the other side took it back. A plain call; nothing happens where it has ended already.
+The runtime's function may be called without the line, which means `UNSETTLED`."""
+
+_Settle: TypeAlias = Callable[[Any, Sequence[Settlement]], Coroutine[Any, Any, Sequence[Verdict]]]
+
+
+def accepting_line(lost: Callable[..., None]) -> Lost:
+    """Adapt a `lost` function of the earlier form, `lost(received)`; return any other unchanged."""
+    if argument_problem(lost, "received", "line"):
+        return lambda received, _: lost(received)
+    return lost
+
+
+def _with_either_keyword(settle: _Settle) -> _Settle:
+    """Let `settle` take its argument as `orders=` or `settlements=`: both names were released.
+
+    Type checkers see a positional parameter, so they accept either name in an override.
+    """
+
+    @wraps(settle)
+    async def wrapper(self: object, *arguments: Any, **keywords: Any) -> Sequence[Verdict]:
+        if keywords:
+            arguments += tuple(keywords.pop(name) for name in ("orders", "settlements") if name in keywords)
+        return await settle(self, *arguments, **keywords)
+
+    return wrapper
 
 
 def _unheard(what: str, why: str | None) -> None: ...
@@ -111,6 +142,12 @@ class Link(ABC, Generic[R]):
     proves: bool = False
     degraded: Callable[[str, str | None], None] = staticmethod(_unheard)
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        settle = vars(cls).get("settle")
+        if inspect.isfunction(settle):
+            cls.settle = _with_either_keyword(settle)  # type: ignore[method-assign]
+
     @abstractmethod
     async def receive(self, room: int) -> Sequence[Received[R]]:
         """Wait for messages and hand over between 1 and `room` of them.
@@ -125,10 +162,12 @@ class Link(ABC, Generic[R]):
         """Take nothing more: a drain has begun. `receive` is not called again."""
 
     @abstractmethod
-    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+    @_with_either_keyword
+    async def settle(self, orders: Sequence[Settlement]) -> Sequence[Verdict]:
         """Say the verb of each settlement, in this order, and give one verdict for each.
 
-        Two calls may be under way at once, for different deliveries.
+        Two calls may be under way at once, for different deliveries. Every link accepts the argument by position, as
+        `orders=` and as `settlements=`.
 
         Raises `LinkBroken` or `ConnectionBroken` only where the life is over; then every one is unknown.
 
@@ -147,6 +186,10 @@ class Link(ABC, Generic[R]):
         Raises as `settle`. Cancellation: nobody knows.
         """
         raise NotImplementedError("a link that proves knows how")
+
+    def let_go(self, received: Received[R]) -> None:
+        """Release a delivery that needs no settlement (at most once) after its handler; calls `forget` by default."""
+        self.forget(received)
 
     def forget(self, received: Received[R]) -> None:
         """Nothing is said for this one, now or later: it was superseded, given up, or settled on arrival. A plain call.
@@ -228,7 +271,8 @@ class Source(ABC, Generic[R]):
     ) -> AbstractAsyncContextManager[Link[R]]:
         """Attach a link for one life; on the way out it detaches and gives back what is unsettled, within `goodbye`.
 
-        `limit`: how many deliveries may be unsettled at once, 1 or more; `size`: how many a handler takes at once.
+        `limit`: how many deliveries may be unsettled at once, 1 or more; `size`: how many a handler takes at once. An
+        override that does not declare these two is called without them.
 
         What the policy will ask of this transport is looked at here: a dead-letter table that is not there is refused.
 

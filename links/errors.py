@@ -26,6 +26,7 @@ __all__ = [
     "CallBroken",
     "ConnectionBroken",
     "LeaseLost",
+    "LetGo",
     "LinkBroken",
     "LinkError",
     "LinkRefused",
@@ -79,6 +80,10 @@ class LeaseLost(SettlementError):
 
 class AlreadySettled(SettlementError):
     """The message came settled, although at least once was asked for: nothing can be said of it, and it is gone."""
+
+
+LetGo = AlreadySettled
+"""The earlier name of `AlreadySettled`."""
 
 
 class NotApplied(SettlementError):

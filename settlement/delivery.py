@@ -73,7 +73,10 @@ def made(  # noqa: PLR0917 -- by position, since keywords would cost more than t
 ) -> Delivery[T]:
     """As `Delivery(...)`, for links, which make one for each message: at a third of its price."""
     delivery: Delivery[T] = _Draft(body, message, headers, attempt, redelivery_count, source, id, key, handle)
-    delivery.__class__ = Delivery
+    try:
+        delivery.__class__ = Delivery
+    except TypeError:  # Python refuses unless both classes have the same slots, which attrs does not promise
+        return Delivery(**{field.alias: getattr(delivery, field.name) for field in attrs.fields(Delivery)})
     return delivery
 
 

@@ -87,6 +87,7 @@ def is_outcome(value: object) -> TypeGuard[Outcome]:
     return type(value) in _OUTCOMES
 
 
-def no_outcome(value: object, name: str) -> TypeError:
+def no_outcome(value: object, name: str | None = None) -> TypeError:
     """A handler's mistake, answered like an exception of its own. `name`: the subscription's, or the handler's."""
-    return TypeError(f"{name}: a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {value!r}")
+    prefix = "" if name is None else f"{name}: "
+    return TypeError(f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {value!r}")

@@ -25,6 +25,7 @@ __all__ = [
     "Publish",
     "Step",
     "TooLong",
+    "Unsaid",
     "Unsayable",
     "Wait",
 ]
@@ -153,6 +154,10 @@ class Unsayable:
 
     def __str__(self) -> str:
         return f"{self.outcome} cannot be said to a delivery that was settled on arrival (at most once)"
+
+
+Unsaid = Unsayable
+"""The earlier name of `Unsayable`."""
 
 
 @attrs.frozen

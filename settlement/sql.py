@@ -35,6 +35,7 @@ from settlement.policy import DeadLetter, Ending, Policy, Turn
 __all__ = [
     "EVENTS",
     "AdvisoryLock",
+    "Claim",
     "ClaimForm",
     "Column",
     "Custom",
@@ -146,6 +147,9 @@ class AdvisoryLock:
 
 
 ClaimForm: TypeAlias = RowLock | Lease | AdvisoryLock
+
+Claim: TypeAlias = ClaimForm
+"""The earlier name of `ClaimForm`."""
 
 
 def lease_of(claim: ClaimForm) -> float:

@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Verdict
+from links.abc import Link, Lost, Received, Settlement, Verdict, accepting_line
 from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, RELEASED
 from links.amqp.engine.handles import Arrival
@@ -67,7 +67,7 @@ class AmqpLink(Link[bytes]):
         self._echoes = echoes
         self._numbers = 0
         self._stopped = False
-        self._lost = lost
+        self._lost = accepting_line(lost)
         self._held: dict[Arrival, Received[bytes]] = {}
         """What was handed over at least once, and was neither settled nor forgotten."""
         receiver.superseded = self._superseded

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Settles, Verdict
+from links.abc import Link, Lost, Received, Settlement, Settles, Verdict, accepting_line
 from links.errors import CallBroken, LeaseLost, LinkError, NotApplied, SettlementUnknown
 from links.memory.log import Delivered, Said, Unsaid
 from links.memory.store import MemoryMessage, MemoryStore
@@ -30,7 +30,7 @@ class MemoryLink(Link[bytes]):
 
     def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: Settles) -> None:
         self.store = store
-        self.lost = lost
+        self.lost = accepting_line(lost)
         self.lease = lease
         self.settles = settles
         self.unsettled: dict[Received[bytes], MemoryMessage] = {}

@@ -177,3 +177,7 @@ class SqlBroker(Broker):
         Cancellation: what was deleted is deleted.
         """
         return await purge(self._database, table, older_than, group=group, dead_since=dead_since)
+
+    def wake(self, table: str, group: str | None) -> None:
+        """Make this broker's queue on that table and group poll at once; with None, its queues on every group."""
+        self._database.wake(table, group)

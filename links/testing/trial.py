@@ -19,6 +19,7 @@ import trio
 import trio.testing
 
 from actors import Subscription, open_runtime
+from actors.attach import attach
 from links.abc import Broker, Link, Received, Settlement, Source
 from links.testing.harness import Capabilities, Harness
 from settlement import Ack, Delivery, Outcome, Policy
@@ -142,7 +143,7 @@ class Trial:
     ) -> AsyncGenerator[tuple[Source[Any], Link[Any]], None]:
         """A link on this queue, for checks of a link itself."""
         source = self.harness.source(broker, name, lease=lease)
-        async with source.attach("conformance", _lost, GOODBYE, limit=limit) as link:
+        async with attach(source, "conformance", _lost, GOODBYE, Policy(), limit=limit) as link:
             yield source, link
 
     async def take(self, link: Link[Any], number: int, room: int | None = None) -> list[Received[Any]]:
@@ -268,7 +269,7 @@ def numbered(number: int, prefix: str = "m") -> list[bytes]:
     return [f"{prefix}{each}".encode() for each in range(number)]
 
 
-def _lost(received: Received[Any], line: Line) -> None:
+def _lost(received: Received[Any], line: Line = Line.UNSETTLED) -> None:
     """Heard when the own connection of a delivery broke; a check that minds sees it by the verdict."""
 
 

@@ -91,6 +91,20 @@ def test_a_decoded_delivery_is_the_same_with_another_message(make: Callable[...,
     assert first.message == "hi"
 
 
+def test_the_constructor_is_used_if_the_slot_layouts_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("settlement.delivery._Draft", attrs.make_class("WithoutSlots", [*VALUES, "_handle"]))
+    result = made(**VALUES, handle=PLACE)
+
+    assert type(result) is Delivery
+    assert fields(result) == {**VALUES, "_handle": PLACE}
+
+
+def test_the_fast_path_works_with_the_installed_attrs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Delivery, "__init__", None)
+
+    assert type(made(**VALUES)) is Delivery
+
+
 def test_a_handle_is_nobodys_business() -> None:
     """DESIGN 3.8: a transport's handle is private: no repr shows it, and a delivery of a test has none."""
     assert "PLACE" not in repr(delivery(handle="PLACE"))
