@@ -24,7 +24,7 @@ import trio
 from actors import Runtime, Subscription, connected
 from examples.orders import ATTEMPTS, CONCURRENCY, Equation, Order, decode, fulfil, report
 from links.amqp import AmqpBroker, EmbeddedBroker
-from settlement import Hold, Ledger, Policy
+from settlement import FailFast, Hold, Ledger, Policy
 
 QUEUE, DEAD = "example.orders", "example.orders.dead"
 MOVES_WITHIN = 5.0
@@ -65,7 +65,7 @@ def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription
         policy=Policy(max_attempts=ATTEMPTS, dead_letter=DEAD),
         concurrency=CONCURRENCY,
     )
-    return orders, Subscription(broker.queue(DEAD), report)
+    return orders, Subscription(broker.queue(DEAD), report, policy=Policy(on_undecodable=FailFast()))
 
 
 async def serve(

@@ -240,7 +240,8 @@ class Source(ABC, Generic[R]):
         copies: How many copies may wait for their time at once; 0: no plan of this source has a step after its verb.
         store: Where its delayed copies wait (`Stored`): the runtime publishes what is due there, as `forwarded` says,
             by a subscription of its own; one for all sources whose stores are one `place`.
-        decodes: The source itself converts messages to a class of the user's, which can fail as a decoder can.
+        decodes: The source can find a valid message undecodable, so the runtime warns of a default drop as it does
+            for a subscription with a decoder.
     """
 
     name: str

@@ -61,6 +61,7 @@ class AmqpSource(Source[bytes]):
             raise ValueError(f"count must be 'broker' or 'copies', not {count!r}")
         self.broker = self._broker = broker
         self.name = address.name
+        self.decodes = True  # a body such as an amqp-value map is undecodable even without a decoder
         self.at_most_once = settle is AT_MOST_ONCE
         after = delays if isinstance(delays, Copies) else Copies() if self.at_most_once else None
         self.copies = 0 if after is None else after.max_waiting

@@ -115,7 +115,9 @@ async def test_what_has_no_body_is_refused_by_rabbitmq(place: Place, clock: Cloc
 # --- what cannot
 
 
-async def test_what_cannot_be_read_is_dropped(place: Place, clock: Clock | None) -> None:
+async def test_what_cannot_be_read_is_dropped(
+    place: Place, clock: Clock | None, caplog: pytest.LogCaptureFixture
+) -> None:
     """A-7.3, A-7.4, C-6.3: without the handler, and the link goes on; the broker's own dead letter has it as it was."""
     dead = await place.queue()
     name, broker, handler = await place.queue(dead), place.broker(), Handler()
@@ -126,6 +128,7 @@ async def test_what_cannot_be_read_is_dropped(place: Place, clock: Clock | None)
         await handler.has(b"behind")
     assert handler.bodies == [b"behind"]
     assert watch.answers == [Drop()] * len(cases)
+    assert caplog.text.count("messages that cannot be decoded will be dropped") == 1
     assert (runtime.ledger(name).dropped, runtime.ledger(name).acked) == (len(cases), 1)
     async with broker.connect():
         found = await take(broker, dead, len(cases))

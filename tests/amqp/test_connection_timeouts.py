@@ -17,7 +17,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.amqp.engine.events import Condition
 from links.amqp.wire.frames import BEGIN, Frames
 from links.errors import PublishNotAccepted
-from settlement import Delivery
+from settlement import Delivery, FailFast, Policy
 
 pytestmark = pytest.mark.amqp
 
@@ -43,7 +43,10 @@ async def test_a_mute_management_is_waited_for_once(
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     async with embedded.running():
         began = trio.current_time()
-        subscriptions = [Subscription(broker.queue(name), handler) for name in ("a", "b", "c")]
+        subscriptions = [
+            Subscription(broker.queue(name), handler, policy=Policy(on_undecodable=FailFast()))
+            for name in ("a", "b", "c")
+        ]
         async with open_runtime(*subscriptions):
             assert 10.0 <= trio.current_time() - began < 11.0
     said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]

@@ -17,7 +17,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.amqp.connection_life import ConnectionLife
 from links.amqp.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
-from settlement import Copies, Delivery, Native, Policy, Retry
+from settlement import Copies, Delivery, FailFast, Native, Policy, Retry
 from settlement.delays import Hold
 from tests.support.amqp_kit import Handler, until
 from tests.support.rabbit_kit import Rabbit, shapes
@@ -193,7 +193,10 @@ async def test_one_warning_says_that_it_is_asked_again(
 ) -> None:
     """However long the management is mute."""
     embedded, broker = rabbitmq()
-    async with embedded.running(), open_runtime(Subscription(broker.queue("orders"), handler)):
+    async with (
+        embedded.running(),
+        open_runtime(Subscription(broker.queue("orders"), handler, policy=Policy(on_undecodable=FailFast()))),
+    ):
         await trio.sleep(300.0)
     said = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(said) == 1
