@@ -32,6 +32,8 @@ ACCEPTED = {
         "links.sql.SqlQueue: new required parameter custom",
     },
     "3d93e6e": {
+        # None publishes as False did, except that a message which replaces a removed one is durable.
+        "links.amqp.AmqpBroker: default of durable changed from False to None",
         # Both keywords work, as above.
         "links.abc.Link.settle: parameter settlements removed or moved",
         "links.abc.Link.settle: new required parameter orders",

@@ -80,7 +80,7 @@ def to_table(of: Delivery[bytes], header: bytes, deliver_after: float) -> Publis
 
 
 def to_dead(of: Delivery[bytes]) -> Publish:
-    return Publish(Letter(b"body", of.headers, "customer", None, of), "orders.dead")
+    return Publish(Letter(b"body", of.headers, "customer", None, of, durable=True), "orders.dead")
 
 
 class Row(NamedTuple):
@@ -148,7 +148,12 @@ AT_LEAST_ONCE_TABLE = [
         Plan(
             Line.DEAD_LETTERED,
             Accepted(),
-            (Publish(Letter(b"body", {"trace": b"7", HEADER: b"3"}, "customer", None, LAST), Elsewhere("audit")),),
+            (
+                Publish(
+                    Letter(b"body", {"trace": b"7", HEADER: b"3"}, "customer", None, LAST, durable=True),
+                    Elsewhere("audit"),
+                ),
+            ),
             (),
             Modified(),
             CapReached(4, "audit"),

@@ -61,7 +61,7 @@ DISCARDED = Plan[Verb](Line.DROPPED, Reject(), notice=CapReached(3, None))
 
 
 def dead(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
-    letter = Letter(b"body", of.headers, "customer", None, of)
+    letter = Letter(b"body", of.headers, "customer", None, of, durable=True)
     return Plan(Line.DEAD_LETTERED, Accept(), (Publish(letter, "dead"),), (), PutBack(0.0), notice)
 
 
@@ -108,7 +108,12 @@ TABLE = [
         Plan(
             Line.DEAD_LETTERED,
             Accept(),
-            (Publish(Letter(b"body", {"trace": b"7", HEADER: b"1"}, "customer", None, LAST), Elsewhere("audit")),),
+            (
+                Publish(
+                    Letter(b"body", {"trace": b"7", HEADER: b"1"}, "customer", None, LAST, durable=True),
+                    Elsewhere("audit"),
+                ),
+            ),
             (),
             PutBack(0.0),
             CapReached(3, "audit"),

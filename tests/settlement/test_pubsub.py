@@ -66,7 +66,7 @@ def held(seconds: float, notice: Outlived | None = None) -> Plan[Verb]:
 
 
 def dead(of: Delivery[bytes]) -> Plan[Verb]:
-    letter = Letter(b"body", {"trace": b"7"}, "customer", None, of)
+    letter = Letter(b"body", {"trace": b"7"}, "customer", None, of, durable=True)
     return Plan(Line.DEAD_LETTERED, Acknowledge(), (Publish(letter, "orders-dead"),), (), Nack())
 
 

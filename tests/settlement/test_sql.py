@@ -84,7 +84,7 @@ def moved(verb: Verb, attempt: int) -> Plan[Verb]:
 
 
 def elsewhere(of: Delivery[bytes], instead: Verb, notice: CapReached | None) -> Plan[Verb]:
-    letter = Letter(b"body", {"trace": b"7"}, None, None, of)
+    letter = Letter(b"body", {"trace": b"7"}, None, None, of, durable=True)
     return Plan(Line.DEAD_LETTERED, Finish(), (Publish(letter, Elsewhere("audit")),), (), instead, notice)
 
 
