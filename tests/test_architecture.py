@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
+from tests.support.source_code import PATHS, imports_and_docstrings, name_of
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ROOMS: dict[str, set[str]] = {
@@ -37,11 +37,8 @@ FOLDERS: dict[str, set[str]] = {
 }
 """Folders of a room, and which others of this room each may import; what stands at the room's top may import all."""
 
-MODULES = sorted(path for top in ("settlement", "actors", "links") for path in (ROOT / top).rglob("*.py"))
-
-
-def name_of(path: Path) -> str:
-    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+NAMES = {name_of(path) for path in PATHS}
+STANDARD = (sys.stdlib_module_names | {"annotationlib"}) - {"asyncio"}  # annotationlib is new in 3.14
 
 
 def within(module: str, room: str) -> bool:
@@ -59,7 +56,7 @@ def folder_of(module: str) -> str | None:
 def imports(path: Path) -> Iterator[str]:
     """All that the file imports, anywhere in it, a name behind its module: `from links import abc` is links.abc."""
     package = name_of(path).split(".") if path.stem == "__init__" else name_of(path).split(".")[:-1]
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in imports_and_docstrings(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -68,12 +65,12 @@ def imports(path: Path) -> Iterator[str]:
             yield from (f"{origin}.{alias.name}" for alias in node.names)
 
 
-@pytest.mark.parametrize("path", MODULES, ids=name_of)
+@pytest.mark.parametrize("path", PATHS, ids=name_of)
 def test_a_module_imports_only_what_its_room_may(path: Path) -> None:
     """Every import of a module is its own room, the standard library without asyncio, or in its room's row."""
     room = room_of(name_of(path))
     assert room, f"{name_of(path)} is in no room"
-    standard = sys.stdlib_module_names - {"asyncio"} - (IMPURE if room == "settlement" else set())
+    standard = STANDARD - (IMPURE if room == "settlement" else set())
     strangers = {
         module
         for module in imports(path)
@@ -84,7 +81,7 @@ def test_a_module_imports_only_what_its_room_may(path: Path) -> None:
     assert not strangers
 
 
-@pytest.mark.parametrize("path", [path for path in MODULES if folder_of(name_of(path))], ids=name_of)
+@pytest.mark.parametrize("path", [path for path in PATHS if folder_of(name_of(path))], ids=name_of)
 def test_a_folder_imports_only_the_folders_below_it(path: Path) -> None:
     """Within a room imports go one way: from its top to the folder that knows least."""
     folder = folder_of(name_of(path))
@@ -96,15 +93,14 @@ def test_a_folder_imports_only_the_folders_below_it(path: Path) -> None:
 
 def test_no_modules_import_each_other_in_a_circle() -> None:
     """Every import of ours counts, also one inside a function, or for a type checker alone."""
-    names = {name_of(path) for path in MODULES}
     graph = {
         name_of(path): {
             module
             for name in imports(path)
-            for module in [name if name in names else name.rpartition(".")[0]]
-            if module in names
+            for module in [name if name in NAMES else name.rpartition(".")[0]]
+            if module in NAMES
         }
-        for path in MODULES
+        for path in PATHS
     }
     try:
         TopologicalSorter(graph).prepare()
@@ -112,7 +108,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
         pytest.fail(" -> ".join(error.args[1]))
 
 
-@pytest.mark.parametrize("path", [path for path in MODULES if within(name_of(path), "settlement")], ids=name_of)
+@pytest.mark.parametrize("path", [path for path in PATHS if within(name_of(path), "settlement")], ids=name_of)
 def test_settlement_never_awaits(path: Path) -> None:
     """A decision is a plain function: nothing in settlement is async."""
     waits = (ast.AsyncFunctionDef, ast.Await, ast.AsyncFor, ast.AsyncWith)
@@ -121,27 +117,26 @@ def test_settlement_never_awaits(path: Path) -> None:
 
 def imported(path: Path) -> set[str]:
     """The modules of this project that the file imports, also for the eyes of a type checker alone."""
-    known = {name_of(each) for each in MODULES}
     found: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in imports_and_docstrings(path):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:
             found |= {f"{node.module}.{alias.name}" for alias in node.names} | {node.module}
-    return (found & known) - {name_of(path)}
+    return (found & NAMES) - {name_of(path)}
 
 
 @pytest.mark.parametrize("room", ["links.sql"])
 def test_no_import_goes_in_a_circle(room: str) -> None:
     """Within the room every module can be read before those that import it: also what only a type checker imports."""
-    waiting = {name_of(path): imported(path) for path in MODULES if within(name_of(path), room)}
+    waiting = {name_of(path): imported(path) for path in PATHS if within(name_of(path), room)}
     waiting = {module: {each for each in others if each in waiting} for module, others in waiting.items()}
     while ready := {module for module, others in waiting.items() if not others & waiting.keys()}:
         waiting = {module: others for module, others in waiting.items() if module not in ready}
     assert not waiting
 
 
-@pytest.mark.parametrize("path", [path for path in MODULES if within(name_of(path), "links.sql")], ids=name_of)
+@pytest.mark.parametrize("path", [path for path in PATHS if within(name_of(path), "links.sql")], ids=name_of)
 def test_a_dialect_stands_behind_its_door(path: Path) -> None:
     """Only the folder of a dialect knows its driver and its modules; `Table.ddl` alone asks for its text."""
     inside = within(name_of(path), "links.sql.sqlite")

@@ -20,31 +20,21 @@ import actors.testing
 import links.abc
 import links.memory
 from settlement import Delivery, Hold, Ledger, Letter, Plan, Policy
-
-ROOT = Path(__file__).parent.parent
+from tests.support.source_code import PATHS, imports_and_docstrings, name_of
 
 RULE = re.compile(r"\b(?:[A-Z]-[0-9]+(?:\.[0-9]+)?|DESIGN|CORE|SPEC)\b|(?<=\s)\([0-9]\.[0-9]+\)")
 """The number of a rule, or the name of a page that is not delivered: C-1.2, K-50, DESIGN 3.4, (3.6)."""
 
 
-def name_of(path: Path) -> str:
-    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-
-
-MODULES = {
-    name_of(path): path for top in ("settlement", "actors", "links") for path in sorted((ROOT / top).rglob("*.py"))
-}
+MODULES = {name_of(path): path for path in PATHS}
 
 
 def docstrings(path: Path) -> Iterator[tuple[int, str]]:
     """Every text that stands where a docstring may: of a module, a class, a function, or below a field."""
-    for node in ast.walk(ast.parse(path.read_text())):
-        for statement in getattr(node, "body", ()) if isinstance(getattr(node, "body", ()), list) else ():
-            match statement:
-                case ast.Expr(value=ast.Constant(value=str(text))):
-                    yield statement.lineno, text
-                case _:
-                    pass
+    for statement in imports_and_docstrings(path):
+        match statement:
+            case ast.Expr(value=ast.Constant(value=str(text))):
+                yield statement.lineno, text
 
 
 def values() -> list[type[Any]]:
@@ -57,10 +47,9 @@ def values() -> list[type[Any]]:
     return found
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_no_docstring_cites_a_rule(module: str) -> None:
+def test_no_docstring_cites_a_rule() -> None:
     """A docstring says what holds; the number of a rule stands in a comment or in a test."""
-    assert not [(line, text) for line, text in docstrings(MODULES[module]) if RULE.search(text)]
+    assert not [(name_of(path), line, text) for path in PATHS for line, text in docstrings(path) if RULE.search(text)]
 
 
 @pytest.mark.parametrize("text", ["said so (C-1.2).", "K-1 to K-9", "as DESIGN 3 has it", "stops the line (3.6)"])

@@ -13,6 +13,7 @@ from links.abc import Settles
 from links.memory import MemoryBroker, Returned
 from settlement import Ack, Copies, Delivery, FailFast, Policy, Retry, RetryAfter
 from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
+from tests.faults.schedule import sized
 
 
 @pytest.mark.parametrize("hanging", ["settling", "extending", "detaching", "publishing", "closing", "all"])
@@ -55,7 +56,7 @@ async def test_the_order_of_goodbyes(autojump_clock: Clock) -> None:
     assert (books.owed, books.published) == (books.unknown, books.unknown)
 
 
-@pytest.mark.parametrize("again", range(25))
+@pytest.mark.parametrize("again", range(sized(fast=5, full=25, long=25)))
 async def test_a_cancel_at_any_moment_of_a_busy_service(again: int, autojump_clock: Clock) -> None:
     """DESIGN 0.6: whenever a cancel comes, every message is accepted, in a queue, or published again: none is gone."""
     broker = MemoryBroker()

@@ -12,6 +12,7 @@ from links.errors import ConnectionBroken
 from links.memory import MemoryBroker
 from settlement import Delivery
 from tests.actors.scenery import Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.faults.schedule import sized
 
 
 async def test_a_broken_connection_brings_all_links_back(autojump_clock: Clock) -> None:
@@ -36,14 +37,14 @@ async def test_a_broken_connection_brings_all_links_back(autojump_clock: Clock) 
 
 async def test_many_breaks_that_are_far_apart(autojump_clock: Clock) -> None:
     """DESIGN 4: a connection that breaks every minute for a day is weather, not an end; links do not count it."""
-    broker = MemoryBroker()
+    broker, breaks = MemoryBroker(), sized(fast=30, full=80, long=300)
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
-        for number in range(300):
+        for number in range(breaks):
             await trio.sleep(15.0)
             broker.sever_connection()
             broker.fill("q", [b"%d" % number])
             await broker.until_empty("q")
-    assert acked(runtime) == 300
+    assert acked(runtime) == breaks
 
 
 async def test_a_flapping_connection_gives_up_once(autojump_clock: Clock) -> None:

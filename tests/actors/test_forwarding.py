@@ -17,6 +17,7 @@ from links.memory.source import MemoryQueue
 from settlement import Delivery, Letter
 from settlement.plans import Publish
 from tests.actors.scenery import HANGS, Clock, answers, bodies, lines, stored
+from tests.faults.schedule import sized
 
 
 def storing(broker: MemoryBroker, name: str, store: MemoryQueue) -> MemoryQueue:
@@ -74,7 +75,11 @@ async def test_a_queue_that_refuses_is_tried_again_without_end(autojump_clock: C
 
     queue = storing(broker, "q", beside.queue("late"))
     async with open_runtime(Subscription(queue, answers()), observers=[observer]) as runtime:
-        await trio.sleep(86_400.0)
+        retries = sized(fast=30, full=1_030, long=1_440)  # 2.0 ** attempt overflows from 1,024
+        while len(times) <= retries:
+            before = len(times)
+            await trio.sleep(600.0)
+            assert len(times) > before
         (degraded,) = runtime.statistics()["late (stored)"].degraded
         assert degraded.startswith("forwarding to q: ")
         assert stored(beside, "late") == [b"1"]
@@ -83,7 +88,6 @@ async def test_a_queue_that_refuses_is_tried_again_without_end(autojump_clock: C
         assert runtime.statistics()["late (stored)"].degraded == ()
     waits = [later - earlier for earlier, later in pairwise(times)]
     most = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, *[60.0] * (len(waits) - 6)]
-    assert len(waits) > 1_000
     assert [wait for wait, limit in zip(waits, most, strict=True) if not limit / 2 <= wait <= limit + 0.001] == []
     assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
 

@@ -30,6 +30,7 @@ from tests.actors.scenery import (
     numbered,
     stored,
 )
+from tests.faults.schedule import sized
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,7 @@ def test_margin(lease: float, expected: float) -> None:
     assert margin(lease) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("again", range(12))
+@pytest.mark.parametrize("again", range(sized(fast=1, full=4, long=12)))
 async def test_a_lease_is_kept_for_as_long_as_the_handler_runs(again: int, autojump_clock: Clock) -> None:
     """DESIGN 3.4: leases are renewed at a third, however long the handler takes, also one that was there at the
     start.

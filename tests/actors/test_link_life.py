@@ -18,6 +18,7 @@ from links.errors import CallBroken, ConnectionBroken, LinkBroken
 from links.memory import MemoryBroker, MemoryLink, MemoryQueue
 from settlement import Delivery
 from tests.actors.scenery import Clock, StageBroker, StageLink, StageQueue, acked, answers, lines, numbered
+from tests.faults.schedule import sized
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
@@ -26,7 +27,7 @@ async def test_a_break_while_much_is_in_hand(what: str, concurrency: int, autoju
     """DESIGN 4, trap 'a break while several tasks wait to hand over': no closed channel is met, the next life goes
     on.
     """
-    for again in range(10):
+    for again in range(0, 10, sized(fast=4, full=1, long=1)):
         broker = MemoryBroker()
         broker.fill("q", numbered(50))
         broker.slow_settlements("q", 0.3)

@@ -15,6 +15,7 @@ from links.errors import LinkBroken, NotConnected
 from links.memory import MemoryBroker
 from settlement import Ack, DeadLetter, Delivery, Drop, FailFast, Policy, Retry, RetryAfter
 from tests.actors.scenery import Clock, acked, answers, lines, numbered, stored
+from tests.faults.schedule import sized
 
 
 class Oops(Exception):
@@ -343,7 +344,7 @@ async def test_the_body_is_cancelled_when_the_runtime_fails(autojump_clock: Cloc
     assert trio.current_time() == 2.0
 
 
-@pytest.mark.parametrize("again", range(20))
+@pytest.mark.parametrize("again", range(sized(fast=4, full=10, long=20)))
 async def test_finished_is_cancelled_with_the_body_on_failure(again: int, autojump_clock: Clock) -> None:
     """DESIGN 2: on failure `finished()` is cancelled with the body, so that a line after it means success."""
     broker = MemoryBroker()

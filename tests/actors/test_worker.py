@@ -17,6 +17,7 @@ from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ended
 from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.faults.schedule import sized
 
 
 @pytest.mark.parametrize("concurrency", [1, 3, 16])
@@ -80,7 +81,7 @@ async def test_the_sources_limit_is_never_passed(
     assert acked(runtime) == 100
 
 
-@pytest.mark.parametrize("again", range(30))
+@pytest.mark.parametrize("again", range(sized(fast=3, full=10, long=30)))
 async def test_arrival_order_at_concurrency_1(again: int, autojump_clock: Clock) -> None:
     """C-7.1, DESIGN 3.1: one at a time, in arrival order, the next not before the verb of the one before is said."""
     broker = MemoryBroker()
@@ -107,7 +108,7 @@ async def test_arrival_order_at_concurrency_1(again: int, autojump_clock: Clock)
     assert handled == numbered(12)
 
 
-@pytest.mark.parametrize("again", range(10))
+@pytest.mark.parametrize("again", range(sized(fast=3, full=10, long=10)))
 async def test_deliveries_are_taken_in_arrival_order(again: int, autojump_clock: Clock) -> None:
     """DESIGN 3.1: deliveries are taken in arrival order at any concurrency."""
     broker = MemoryBroker()

@@ -15,12 +15,13 @@ from links.memory import Delivered, Entry, MemoryBroker, MemoryQueue, Returned, 
 from settlement import Plan
 from settlement.ledger import Line
 from settlement.memory import Accept, PutBack, Reject
+from tests.faults.schedule import sized
 from tests.support.memory_kit import kept_open, one_life
 
 pytestmark = pytest.mark.memory
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(sized(fast=4, full=15, long=30)))
 async def test_no_weather_loses_a_message(seed: int, autojump_clock: trio.testing.MockClock) -> None:
     """Under random weather every message is accepted or rejected once, and no link has more in hand than it asked."""
     dice = Random(seed)  # noqa: S311 -- reproducible

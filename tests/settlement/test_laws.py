@@ -26,8 +26,8 @@ from settlement.plans import CapReached, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 from tests.faults.schedule import sized
 
-some = settings(database=None, max_examples=20)
-many = settings(database=None, max_examples=sized(fast=50, full=150, long=150))
+some = settings(database=None, max_examples=sized(fast=3, full=10, long=50))
+many = settings(database=None, max_examples=sized(fast=50, full=250, long=1500))
 
 HEADER = "x-ruststream-retry-count"
 DEAD = "dead"
@@ -482,9 +482,24 @@ def decisions(draw: st.DrawFn) -> Decision:
     return Decision(transport, facts, outcome, delivery, policy, table.decide(outcome, delivery, facts, policy))
 
 
+LAWS: list[Callable[[Decision], None]] = []
+
+
+def law(check: Callable[[Decision], None]) -> Callable[[Decision], None]:
+    LAWS.append(check)
+    return check
+
+
 @many
 @given(decisions())
-def test_a_plan_exists_for_every_legal_combination(decision: Decision) -> None:
+def test_every_decision_obeys_every_law(decision: Decision) -> None:
+    """The laws share their examples, because drawing one costs far more than checking it."""
+    for check in LAWS:
+        check(decision)
+
+
+@law
+def a_plan_exists_for_every_legal_combination(decision: Decision) -> None:
     """DESIGN 0.2: `decide` is total, its steps are Wait and Publish, and a log can print every plan."""
     plan = decision.plan
 
@@ -494,9 +509,8 @@ def test_a_plan_exists_for_every_legal_combination(decision: Decision) -> None:
     assert plan.notice is None or str(plan.notice)
 
 
-@many
-@given(decisions())
-def test_at_most_one_thing_is_said(decision: Decision) -> None:
+@law
+def at_most_one_thing_is_said(decision: Decision) -> None:
     """C-1.1, A-2, DESIGN 0.2: one verb of the own transport; none, and nothing before it, at most once."""
     plan = decision.plan
 
@@ -506,9 +520,8 @@ def test_at_most_one_thing_is_said(decision: Decision) -> None:
         assert isinstance(plan.verb, VERBS[decision.transport])
 
 
-@many
-@given(decisions())
-def test_a_drain_always_knows_what_to_say(decision: Decision) -> None:
+@law
+def a_drain_always_knows_what_to_say(decision: Decision) -> None:
     """DESIGN 3.6: where a step stands before the verb, a retry verb stands ready for a drain that ends first."""
     plan = decision.plan
 
@@ -516,9 +529,8 @@ def test_a_drain_always_knows_what_to_say(decision: Decision) -> None:
     assert plan.instead is None or isinstance(plan.instead, KEEPS)
 
 
-@many
-@given(decisions())
-def test_a_dead_letter_is_published_before_its_original_goes(decision: Decision) -> None:
+@law
+def a_dead_letter_is_published_before_its_original_goes(decision: Decision) -> None:
     """DESIGN 6, C-4.9: published as it arrived and confirmed, then the verb; or the database moves the row itself."""
     plan, policy = decision.plan, decision.policy
     if plan.line is not Line.DEAD_LETTERED:
@@ -533,9 +545,8 @@ def test_a_dead_letter_is_published_before_its_original_goes(decision: Decision)
     assert repr(step.letter) == repr(Letter.of(decision.delivery))
 
 
-@many
-@given(decisions())
-def test_no_plan_loses_an_at_least_once_delivery(decision: Decision) -> None:
+@law
+def no_plan_loses_an_at_least_once_delivery(decision: Decision) -> None:
     """DESIGN 6: only Ack, Drop, a cap without a dead letter, and the window of `Copies` let an original go alone."""
     plan, outcome = decision.plan, decision.outcome
     still_there = isinstance(plan.verb, KEEPS)
@@ -554,9 +565,8 @@ def test_no_plan_loses_an_at_least_once_delivery(decision: Decision) -> None:
     assert isinstance(publish, Publish)
 
 
-@many
-@given(decisions())
-def test_only_copies_leave_something_to_do_after_the_verb(decision: Decision) -> None:
+@law
+def only_copies_leave_something_to_do_after_the_verb(decision: Decision) -> None:
     """DESIGN 0.3: everything else is done by the time that the verb was said."""
     plan = decision.plan
 
@@ -565,18 +575,16 @@ def test_only_copies_leave_something_to_do_after_the_verb(decision: Decision) ->
         assert plan.line is Line.DELAYED
 
 
-@many
-@given(decisions())
-def test_the_cap_warns_once_and_only_when_it_is_reached(decision: Decision) -> None:
+@law
+def the_cap_warns_once_and_only_when_it_is_reached(decision: Decision) -> None:
     """C-3.3, C-3.5, A-4.7: never for Ack, Drop, DeadLetter() or a D without a cap; Pub/Sub's cap is the service's."""
     warned = isinstance(decision.plan.notice, CapReached)
 
     assert warned == (decision.at_cap and decision.transport != "pubsub")
 
 
-@many
-@given(decisions())
-def test_every_copy_counts_the_delivery_that_it_copies(decision: Decision) -> None:
+@law
+def every_copy_counts_the_delivery_that_it_copies(decision: Decision) -> None:
     """DESIGN 6, Counting: the header of every copy is the attempt; body and key stay."""
     for step in (*decision.plan.before, *decision.plan.after):
         if isinstance(step, Publish) and decision.plan.line is not Line.DEAD_LETTERED:
@@ -594,9 +602,8 @@ LINES: dict[type, frozenset[Line]] = {
 }
 
 
-@many
-@given(decisions())
-def test_a_plan_ends_in_a_line_of_its_outcome(decision: Decision) -> None:
+@law
+def a_plan_ends_in_a_line_of_its_outcome(decision: Decision) -> None:
     """DESIGN 3.9: *refused* at most once alone; superseded, unsettled and unknown are nobody's decision."""
     line = decision.plan.line
 
