@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.source_code import PATHS, imports_and_docstrings, name_of
+from tests.support.source_code import PATHS, for_each, imports_and_docstrings, name_of
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ROOMS: dict[str, set[str]] = {
@@ -65,7 +65,7 @@ def imports(path: Path) -> Iterator[str]:
             yield from (f"{origin}.{alias.name}" for alias in node.names)
 
 
-@pytest.mark.parametrize("path", PATHS, ids=name_of)
+@for_each(PATHS)
 def test_a_module_imports_only_what_its_room_may(path: Path) -> None:
     """Every import of a module is its own room, the standard library without asyncio, or in its room's row."""
     room = room_of(name_of(path))
@@ -81,7 +81,7 @@ def test_a_module_imports_only_what_its_room_may(path: Path) -> None:
     assert not strangers
 
 
-@pytest.mark.parametrize("path", [path for path in PATHS if folder_of(name_of(path))], ids=name_of)
+@for_each([path for path in PATHS if folder_of(name_of(path))])
 def test_a_folder_imports_only_the_folders_below_it(path: Path) -> None:
     """Within a room imports go one way: from its top to the folder that knows least."""
     folder = folder_of(name_of(path))
@@ -108,7 +108,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
         pytest.fail(" -> ".join(error.args[1]))
 
 
-@pytest.mark.parametrize("path", [path for path in PATHS if within(name_of(path), "settlement")], ids=name_of)
+@for_each([path for path in PATHS if within(name_of(path), "settlement")])
 def test_settlement_never_awaits(path: Path) -> None:
     """A decision is a plain function: nothing in settlement is async."""
     waits = (ast.AsyncFunctionDef, ast.Await, ast.AsyncFor, ast.AsyncWith)
@@ -136,7 +136,7 @@ def test_no_import_goes_in_a_circle(room: str) -> None:
     assert not waiting
 
 
-@pytest.mark.parametrize("path", [path for path in PATHS if within(name_of(path), "links.sql")], ids=name_of)
+@for_each([path for path in PATHS if within(name_of(path), "links.sql")])
 def test_a_dialect_stands_behind_its_door(path: Path) -> None:
     """Only the folder of a dialect knows its driver and its modules; `Table.ddl` alone asks for its text."""
     inside = within(name_of(path), "links.sql.sqlite")

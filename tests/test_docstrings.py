@@ -20,7 +20,7 @@ import actors.testing
 import links.abc
 import links.memory
 from settlement import Delivery, Hold, Ledger, Letter, Plan, Policy
-from tests.support.source_code import PATHS, imports_and_docstrings, name_of
+from tests.support.source_code import PATHS, for_each, imports_and_docstrings, name_of
 
 RULE = re.compile(r"\b(?:[A-Z]-[0-9]+(?:\.[0-9]+)?|DESIGN|CORE|SPEC)\b|(?<=\s)\([0-9]\.[0-9]+\)")
 """The number of a rule, or the name of a page that is not delivered: C-1.2, K-50, DESIGN 3.4, (3.6)."""
@@ -64,7 +64,7 @@ def test_what_is_no_rule(text: str) -> None:
     assert not RULE.search(text)
 
 
-@pytest.mark.parametrize("value", values(), ids=lambda value: f"{value.__module__}.{value.__name__}")
+@for_each(values())
 def test_a_value_tells_its_fields(value: type[Any]) -> None:
     """`help(Policy)` says what each of its fields means."""
     public = [field.name for field in attrs.fields(value) if not field.name.startswith("_")]

@@ -167,6 +167,7 @@ async def test_nothing_is_marked_when_the_life_has_ended(what: str, autojump_clo
     assert runtime.ledger("q").unsettled >= 7
 
 
+@pytest.mark.slow
 async def test_many_are_said_together(autojump_clock: Clock) -> None:
     """Two thousand refused ones are no hot loop: so many tries of each, each try one call for all."""
     broker = MemoryBroker()

@@ -48,7 +48,8 @@ async def test_the_sources_limit_is_never_passed(
 ) -> None:
     """DESIGN 3.1 and 3.2: unsettled at once ≤ the source's limit; the unbounded seams never hold more than that."""
     broker = MemoryBroker()
-    broker.fill("q", numbered(100))
+    count = limit + sized(fast=5, full=30, long=100)
+    broker.fill("q", numbered(count))
     channels: list[trio.MemorySendChannel[Any]] = []
     most = 0
     make: Any = trio.open_memory_channel
@@ -78,7 +79,7 @@ async def test_the_sources_limit_is_never_passed(
     assert len(channels) >= 2
     assert most <= limit
     assert broker.most_unsettled("q") == limit
-    assert acked(runtime) == 100
+    assert acked(runtime) == count
 
 
 @pytest.mark.parametrize("again", range(sized(fast=3, full=10, long=30)))

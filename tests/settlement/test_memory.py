@@ -66,7 +66,7 @@ def dead(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
 
 
 def copied(of: Delivery[bytes], delay: float, header: bytes) -> Plan[Verb]:
-    letter = Letter(b"body", {"trace": b"7", HEADER: header}, "customer", None, of)
+    letter = Letter(b"body", {"trace": b"7", HEADER: header}, "customer", None, of, durable=True)
     return Plan(Line.DELAYED, Reject(), (), (Wait(delay), Publish(letter, "orders")))
 
 

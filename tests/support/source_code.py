@@ -2,11 +2,31 @@
 
 import ast
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).parents[2]
 PATHS = sorted(path for top in ("settlement", "actors", "links") for path in (ROOT / top).rglob("*.py"))
+
+
+def for_each(items: Sequence[Any]) -> Callable[[Callable[[Any], None]], Callable[[], None]]:
+    """Make one test that checks every item and reports every failure: a pytest case costs more than such a check."""
+
+    def decorate(check: Callable[[Any], None]) -> Callable[[], None]:
+        def test() -> None:
+            assert items
+            failures = []
+            for item in items:
+                try:
+                    check(item)
+                except AssertionError as error:
+                    failures.append(f"{item}: {error}")
+            assert not failures, "\n".join(failures)
+
+        return test
+
+    return decorate
 
 
 @functools.cache
