@@ -119,7 +119,8 @@ class LeaseLink(Link[R]):
 
     def _claim_of(self, room: int, patience: float) -> Claim:
         self._wakes.look()
-        return Claim(self._form, room, Passing(self._rows.held, self._passed.now()), patience)
+        skipped = self._passed.now().union(self._wakes.left_to_others())
+        return Claim(self._form, room, Passing(self._rows.held, skipped), patience)
 
     async def _claim(self, room: int) -> list[Received[R]]:
         job = self._claim_of(room, PATIENCE)
@@ -248,7 +249,7 @@ class LeaseLink(Link[R]):
                 continue
             self._rows.drop(said.received)
             if not isinstance(said.verdict, LeaseLost) and type(said.verb) is not Finish:  # what is unknown may be done
-                wake_for(said.verb, self._form.table.name, self._wakes, self._tell)
+                wake_for(said.verb, said.received.token[0], self._form.table.name, self._wakes, self._tell)
         if job.claim is not None:
             self._claimed_ahead(job, job.claim)
         if job.alone and not isinstance(job.error, ConnectionBroken):  # it was called unknown: nobody says it again

@@ -186,7 +186,7 @@ class PinnedLink(Link[R]):
         if verdict is None:
             self._over_at.pop(received.token[0], None)
         if verb is not None and (verdict is None or isinstance(verdict, SettlementUnknown)):  # that may be done
-            wake_for(verb, self._form.table.name, self._wakes, self._tell)
+            wake_for(verb, received.token[0], self._form.table.name, self._wakes, self._tell)
         return verdict
 
     def _by_slot(self, some: Iterable[Received[R]]) -> dict[Slot, list[Received[R]]]:
@@ -263,7 +263,7 @@ class PinnedLink(Link[R]):
         """What the other slots hold is passed over, too: a row lock is let go for a moment where a verb has failed."""
         now = trio.current_time()
         unsettled = [row for row, (until, _) in self._over_at.items() if now < until]
-        return Passing(self._held_beside(slot), self._passed.now().union(unsettled))
+        return Passing(self._held_beside(slot), self._passed.now().union(unsettled, self._wakes.left_to_others()))
 
     def _held_beside(self, slot: Slot) -> frozenset[Any]:
         return frozenset([received.token[0] for received, at in self._at.items() if at is not slot])

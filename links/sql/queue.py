@@ -206,7 +206,7 @@ class SqlQueue(Source[R]):
         await self._refuse_itself(subscription, policy)
         await self.broker.until_up()  # behind what takes a while: else this life may be over, or never have begun
         life = self._database.life
-        wakes = self._wakes = Wakes(self._poll_interval, self._wakes)
+        wakes = self._wakes = Wakes(self._poll_interval, self._wakes, handover=self._stores)
         with life.link(), self._database.attached(self.table, self.group, subscription, wakes):
             custom = self._facts.custom
             moves = moves_dead_letters(self.table, policy, custom)

@@ -16,6 +16,9 @@ from settlement.sql import ClaimForm
 from tests.support.amqp_kit import Handler, until
 from tests.support.mysql_kit import run
 from tests.support.stored_consumer import DELAYS
+from tests.support.stored_kit import check_shared_table, quick_retries
+
+__all__ = ["quick_retries"]
 
 pytestmark = [pytest.mark.amqp, pytest.mark.mysql, pytest.mark.servers]
 
@@ -80,3 +83,10 @@ async def test_a_payload_of_texts_is_refused(mysql_database: str) -> None:
         with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) holds texts.*BLOB"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Stored(store)), Handler())):
                 pytest.fail("it was entered")
+
+
+@pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=["lease", "row", "advisory"])
+async def test_two_brokers_share_a_table(mysql_database: str, claim: ClaimForm) -> None:
+    table = DELAYS if isinstance(claim, Lease) else UNLEASED
+    create(mysql_database, table)
+    await check_shared_table(lambda: SqlBroker(mysql_database, poll_interval=0.05).queue(table, claim=claim))

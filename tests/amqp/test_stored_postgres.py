@@ -17,6 +17,9 @@ from settlement import RetryAfter, Stored
 from settlement.sql import ClaimForm
 from tests.support.amqp_kit import Handler, until
 from tests.support.postgres_tables import PostgresTables
+from tests.support.stored_kit import check_shared_table, quick_retries
+
+__all__ = ["quick_retries"]
 
 pytestmark = [pytest.mark.amqp, pytest.mark.postgres, pytest.mark.servers]
 
@@ -39,7 +42,7 @@ async def test_each_form_of_claim_forwards_when_it_is_due(database: str, claim: 
             ((left, group, headers),) = tables.run(
                 "SELECT extract(epoch FROM retry_after - clock_timestamp()), grp, headers FROM jobs"
             )
-            assert (group, headers) == ("waiting", {"amqp-queue": "orders"})
+            assert (group, headers) == ("waiting", {"amqp-queue": "orders", "amqp-broker": broker.name})
             assert 0 < left <= 3.0
             await handler.has(b"\xfflate\0", b"\xfflate\0")
             await until(lambda: runtime.ledger("waiting (stored)").acked == 1)
@@ -90,3 +93,9 @@ async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(database
 def _allow(admin: PostgresTables, name: Any, allowed: str) -> None:
     admin.run(f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS {allowed}')
     admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", name)
+
+
+@pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=["lease", "row", "advisory"])
+async def test_two_brokers_share_a_table(database: str, claim: ClaimForm) -> None:
+    tables = PostgresTables(database, leased=isinstance(claim, Lease)).create()
+    await check_shared_table(lambda: tables.broker().queue(tables.table(), claim=claim))

@@ -5,7 +5,7 @@ A database answers in real time, so nothing here runs in virtual time.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 import trio
 
-from actors import Runtime, Subscription, open_runtime
+from actors import Runtime, Subscription, forwarding, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import SqlQueue
-from settlement import Policy, Stored
-from tests.support.amqp_kit import Handler
+from settlement import Delivery, Policy, RetryAfter, Stored
+from tests.support.amqp_kit import Handler, until
 from tests.support.sqlite_kit import Database
 
-__all__ = ["World", "serving", "world"]
+__all__ = ["World", "check_shared_table", "quick_retries", "serving", "world"]
 
 
 class World:
@@ -72,3 +72,37 @@ async def serving(
     orders = Subscription(source, handler, policy=Policy(**policy), concurrency=concurrency)
     async with open_runtime(orders, grace=grace, goodbye=2.0) as runtime:
         yield broker, runtime
+
+
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the backoff of rows that cannot be published, in every module that imports this fixture."""
+    monkeypatch.setattr(forwarding, "LEAST", 0.02)
+    monkeypatch.setattr(forwarding, "MOST", 0.2)
+
+
+async def check_shared_table(store: Callable[[], SqlQueue[Any]]) -> None:
+    """Check that rows reach their own broker although another broker's service claims them first and keeps running."""
+    bodies = [b"1", b"2", b"3"]
+    owner, other = Handler(), Handler()
+    async with EmbeddedBroker().serve() as owner_url, EmbeddedBroker().serve() as other_url:
+
+        def service(url: str, handler: Any) -> Subscription[bytes]:
+            return Subscription(AmqpBroker(url).queue("orders", delays=Stored(store())), handler, concurrency=3)
+
+        async def delay_during_drain(delivery: Delivery[bytes]) -> RetryAfter:
+            owner.note(delivery)
+            await until(lambda: writer.draining)  # a draining runtime publishes no rows
+            return RetryAfter(0.01)
+
+        first = service(owner_url, delay_during_drain)
+        async with open_runtime(first) as writer:
+            for body in bodies:
+                await first.source.broker.publisher("orders").publish(body)
+            await owner.has(*bodies)
+        async with open_runtime(service(other_url, other)) as runtime:
+            await until(lambda: bool(other.bodies) or runtime.ledger(f"{store().name} (stored)").delayed >= 3)
+            assert other.bodies == []
+            async with open_runtime(service(owner_url, owner)):
+                await owner.has(*bodies * 2)
+    assert (sorted(owner.bodies), other.bodies) == (sorted(bodies * 2), [])
