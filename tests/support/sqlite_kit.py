@@ -83,8 +83,8 @@ class Database:
             ]
         )
         with closing(sqlite3.connect(self.path)) as connection:
-            connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = OFF")
+            connection.execute("PRAGMA journal_mode = WAL")
             connection.execute(f"CREATE TABLE jobs ({columns})")
             connection.execute(ddl.index(["jobs"], self.table().roles, ["retry_after", "id"]))
             connection.execute(f"CREATE TABLE dead ({columns})")
@@ -120,10 +120,12 @@ class Database:
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
         with closing(sqlite3.connect(self.path, timeout=5.0, isolation_level=None)) as connection:
+            connection.execute("PRAGMA synchronous = OFF")
             return connection.execute(statement, values).fetchall()
 
     def add(self, *payloads: bytes, group: str | None = None) -> None:
         with closing(sqlite3.connect(self.path, timeout=5.0)) as connection, connection:
+            connection.execute("PRAGMA synchronous = OFF")
             if group is None:
                 connection.executemany("INSERT INTO jobs (payload) VALUES (?)", [(each,) for each in payloads])
             else:
@@ -211,7 +213,7 @@ def bodies(received: Iterable[Received[Any]]) -> list[bytes]:
     return [each.delivery.body for each in received]
 
 
-async def until(condition: Callable[[], object], within: float = 5.0) -> None:
+async def until(condition: Callable[[], object], within: float = 30.0) -> None:
     """Wait for a condition, not for seconds. One that is slow, as a query on a busy machine, leaves the loop time."""
     with trio.fail_after(within):
         asked = time.perf_counter()
@@ -223,6 +225,11 @@ async def until(condition: Callable[[], object], within: float = 5.0) -> None:
 def near(moment: float, expected: float, slack: float = 3.0) -> bool:
     """Is that time about as expected? Machines are slow now and then, so from below it is exact to 50 ms."""
     return expected - 0.05 <= moment <= expected + slack
+
+
+def since(before: float, moment: float) -> bool:
+    """Return whether `moment` lies between `before` and now, give or take the rounding of a stored time."""
+    return before - 0.05 <= moment <= now() + 0.05
 
 
 def now() -> float:
@@ -253,6 +260,10 @@ class Gate:
             original(connection, jobs)
 
         monkeypatch.setattr(SqliteConnection, "transact", transact)
+
+    def holds(self) -> bool:
+        """Return whether a thread is waiting at the gate."""
+        return self._shut and self.entered > self._through
 
     def shut(self) -> None:
         with self._changed:

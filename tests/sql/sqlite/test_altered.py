@@ -17,7 +17,7 @@ from links.sql import SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.delivery import Letter
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
-from tests.support.sqlite_kit import Database, attached, broker_of, finish, near, now, open_link, order, say, until
+from tests.support.sqlite_kit import Database, attached, broker_of, finish, now, open_link, order, say, since, until
 
 pytestmark = pytest.mark.sqlite
 
@@ -161,6 +161,7 @@ async def test_the_dead_letter_table_is_looked_at_again(text: str, reason: str |
 
 async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
     """Dropped: refused. Made again with times in another type and columns in another order: served as it is now."""
+    started = now()
     async with at_work(tmp_path, described("jobs", "group", "priority"), Policy()) as (database, _, link):
         database.run("INSERT INTO jobs (body) VALUES ('old')")
         (old,) = await link.receive(1)
@@ -173,7 +174,7 @@ async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
         )
         database.run("INSERT INTO jobs (body) VALUES ('new'), ('newer')")
         (newer,) = await link.receive(2)  # the other one has an id that is held here, until that has ended
-        assert near(newer.token[1] / 1e6, now() + 30)
+        assert since(started, newer.token[1] / 1e6 - 30)
         verdicts = await link.settle([say(old, Finish()), say(newer, Finish())])
         assert (type(verdicts[0]).__name__, verdicts[1:]) == ("LeaseLost", [None])
         (new,) = await link.receive(2)
@@ -182,7 +183,7 @@ async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
         (due,), (done,) = database.run("SELECT due FROM jobs WHERE id = 1") + database.run(
             "SELECT done FROM jobs WHERE id = 2"
         )
-        assert (near(due / 1e6, before + 7), done.endswith("Z")) == (True, True)
+        assert (since(before, due / 1e6 - 7), done.endswith("Z")) == (True, True)
 
 
 async def test_a_row_is_read_as_the_table_is_now(tmp_path: Path) -> None:
@@ -215,7 +216,7 @@ async def test_a_publisher_hears_of_another_type(tmp_path: Path) -> None:
         await publisher.send(Letter(b"later", deliver_after=50.0))
         (row,) = database.rows()
         assert isinstance(row["due"], int)
-        assert near(row["due"] / 1e6, before + 50)
+        assert since(before, row["due"] / 1e6 - 50)
         database.run("ALTER TABLE jobs RENAME COLUMN body TO what")
         with pytest.raises(PublishNotAccepted, match="table 'jobs' has no column 'body'"):
             await publisher.publish(b"nowhere")
@@ -242,7 +243,7 @@ async def test_a_worker_that_lost_a_column_is_degraded_and_goes_on_when_it_is_ba
         await until(lambda: "no column 'body'" in str(degraded(runtime)))
         assert (calls, database.rows()[0]["done"]) == ([], None)
         database.run("ALTER TABLE jobs RENAME COLUMN payload TO body")
-        with trio.fail_after(10):
+        with trio.fail_after(20):
             await until(lambda: runtime.ledger("billing").acked == 1, within=10)
     assert calls == [b"precious"]
 

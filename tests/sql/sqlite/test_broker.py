@@ -23,6 +23,7 @@ from tests.support.sqlite_kit import (
     open_link,
     say,
 )
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -36,7 +37,7 @@ def minimal(name: str = "jobs", **roles: Any) -> Table[bytes]:
 
 
 async def refused(broker: SqlBroker) -> str:
-    with pytest.raises(LinkRefused) as caught, trio.fail_after(5):
+    with pytest.raises(LinkRefused) as caught, trio.fail_after(20):
         async with broker.connect():
             raise AssertionError("connected")
     return str(caught.value)
@@ -95,7 +96,7 @@ async def test_a_relative_path_is_found_from_where_the_broker_is_opened(
         assert bodies(await link.receive(1)) == [b"a"]
 
 
-async def test_a_locked_file_is_waited_for_at_start_up(tmp_path: Path) -> None:
+async def test_a_locked_file_is_waited_for_at_start_up(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """Bounded, then `ConnectionBroken`: weather, which a supervisor tries again."""
     database = Database(tmp_path / "q.db").create()
     with trio.fail_after(10):
@@ -110,7 +111,9 @@ async def opened(database: Database) -> None:
         pass
 
 
-async def test_a_file_that_stays_locked_at_start_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_file_that_stays_locked_at_start_up(
+    virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("links.sql.thread_writer.PATIENCE", 0.2)
     database = Database(tmp_path / "q.db").create()
     with Foreigner(database), pytest.raises(ConnectionBroken, match="another process has held the lock of the file"):

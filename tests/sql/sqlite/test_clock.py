@@ -11,12 +11,13 @@ from links.sql import Lease
 from links.sql.sqlite import times
 from settlement.sql import Delay, PutBack
 from tests.support.sqlite_kit import Database, bodies, finish, open_link, say
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
 
 @pytest.fixture
-def step(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+def step(virtual_clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Set the clock by so many seconds."""
     real = times.now
 
@@ -28,7 +29,7 @@ def step(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 @pytest.mark.parametrize("counts", [True, False], ids=["attempt", "no attempt"])
 async def test_a_process_never_claims_what_it_holds(
-    counts: bool, tmp_path: Path, step: Callable[[float], None]
+    counts: bool, virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
 ) -> None:
     """The clock leaps over every lease: the rows behind come, those in hand do not, and settle as ever."""
     database = Database(tmp_path / "q.db", counts=counts).create()
@@ -44,7 +45,9 @@ async def test_a_process_never_claims_what_it_holds(
         assert await link.settle(finish(held)) == [None, None, None]
 
 
-async def test_what_was_claimed_ahead_is_held_too(tmp_path: Path, step: Callable[[float], None]) -> None:
+async def test_what_was_claimed_ahead_is_held_too(
+    virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
+) -> None:
     """Each row is handed over once."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(6)])
@@ -57,7 +60,7 @@ async def test_what_was_claimed_ahead_is_held_too(tmp_path: Path, step: Callable
 
 
 async def test_another_process_takes_what_has_lapsed_by_its_clock(
-    tmp_path: Path, step: Callable[[float], None]
+    virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
 ) -> None:
     """A step forward ends the leases of others: two handlers at once, and the first is told."""
     database = Database(tmp_path / "q.db").create()
@@ -66,14 +69,16 @@ async def test_another_process_takes_what_has_lapsed_by_its_clock(
     async with open_link(queues[0]) as one, open_link(queues[1]) as other:
         first = await one.receive(1)
         step(3600)
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             second = await other.receive(1)
         (verdict,) = await one.settle(finish(first))
         assert isinstance(verdict, LeaseLost)
         assert await other.settle(finish(second)) == [None]
 
 
-async def test_a_step_back_delays_and_loses_nothing(tmp_path: Path, step: Callable[[float], None]) -> None:
+async def test_a_step_back_delays_and_loses_nothing(
+    virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
+) -> None:
     """What is held is extended and settled, what was put back is free at once, what was delayed comes later."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b", b"c")
@@ -88,11 +93,13 @@ async def test_a_step_back_delays_and_loses_nothing(tmp_path: Path, step: Callab
         with trio.move_on_after(0.2):
             raise AssertionError(bodies(await link.receive(3)))
         step(0)
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             assert bodies(await link.receive(3)) == [b"b"]
 
 
-async def test_a_lease_that_lapsed_while_the_loop_was_blocked_is_still_ours(tmp_path: Path) -> None:
+async def test_a_lease_that_lapsed_while_the_loop_was_blocked_is_still_ours(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     """DESIGN 3.4: neither this process's claim takes it before its verb is said, nor is the verb refused."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")

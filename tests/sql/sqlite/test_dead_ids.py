@@ -145,7 +145,7 @@ async def test_two_queues_bury_in_one_table(tmp_path: Path) -> None:
             await broker.publisher(table).publish_many(
                 [each for each in letters if each.startswith(table.name.encode())]
             )
-        with trio.fail_after(10):
+        with trio.fail_after(20):
             await until(lambda: sum(runtime.ledger(table.name).dead_lettered for table in tables) == 6, within=10)
     assert sorted(row["body"] for row in database.rows("dead")) == sorted(letters)
     assert sorted(calls) == sorted((letter, attempt) for letter in letters for attempt in (1, 2))

@@ -9,11 +9,15 @@ import trio
 from actors import Subscription, open_runtime
 from settlement import Ack, Delivery
 from tests.support.sqlite_kit import Database, Gate, until
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
 
-async def test_many_that_are_held_unsaid_are_no_hot_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+async def test_many_that_are_held_unsaid_are_no_hot_loop(
+    virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """600 at once: each handler was called once, a second takes few hops, and all are finished when it is possible."""
     count = 600
     database = Database(tmp_path / "q.db").create()

@@ -1,8 +1,10 @@
 """What a link holds on a real SQLite file: leases on the real clock, what a cancel leaves, and a locked file."""
 
 import math
+import sqlite3
 import threading
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +24,13 @@ from tests.support.sqlite_kit import (
     attached,
     bodies,
     finish,
-    near,
     now,
     open_link,
     say,
+    since,
     until,
 )
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -70,7 +73,9 @@ async def test_extend_returns_those_that_are_lost(tmp_path: Path) -> None:
         assert [type(verdict) for verdict in verdicts] == [LeaseLost, type(None)]
 
 
-async def test_a_row_is_kept_over_several_leases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_row_is_kept_over_several_leases(
+    virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """S-5.5: extended in time, nobody else gets it. The file's clock is set, so that no stall ends a lease."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
@@ -96,11 +101,11 @@ async def test_the_lease_is_a_duration_on_our_own_clock(tmp_path: Path, monkeypa
         (received,) = await link.receive(1)
         for jump in (86_400, -86_400):
             monkeypatch.setattr(times, "now", lambda jump=jump: real() + jump * 1_000_000)
-            started = trio.current_time()
+            started, before = trio.current_time(), now()
             assert await link.extend([received]) == []
             assert received.expires is not None
             assert started + 30 <= received.expires <= trio.current_time() + 30
-            assert near(received.token[1], now() + jump + 30)
+            assert since(before, received.token[1] - jump - 30)
         assert await link.settle(finish([received])) == [None]
 
 
@@ -193,11 +198,14 @@ async def test_a_claim_that_is_cancelled_in_flight_is_given_back(gate: Gate, tmp
     await claim_and_cancel(database.broker().queue(database.table()), gate)
 
 
-async def test_a_claim_that_is_cancelled_before_it_began_is_withdrawn(gate: Gate, tmp_path: Path) -> None:
+async def test_a_claim_that_is_cancelled_before_it_began_is_withdrawn(
+    virtual_clock: VirtualClock, gate: Gate, tmp_path: Path
+) -> None:
     """S-13.1: it stood behind another hop and never reached the database."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with open_link(broker.queue(database.table())) as link:
+        virtual_clock.stuck = gate.holds
         gate.shut()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(broker.publisher("jobs").publish, b"a")
@@ -271,7 +279,7 @@ async def test_a_cancel_from_outside_releases_what_is_held(tmp_path: Path) -> No
     assert [(row["attempt"], row["locked_until"]) for row in database.rows()] == [(2, None), (1, None)]
 
 
-async def test_the_connection_waits_for_the_goodbye_of_its_links(tmp_path: Path) -> None:
+async def test_the_connection_waits_for_the_goodbye_of_its_links(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """DESIGN 4: lives first, then connections, also where a life takes a moment to end."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
@@ -284,7 +292,9 @@ async def test_the_connection_waits_for_the_goodbye_of_its_links(tmp_path: Path)
     assert database.row()["locked_until"] is None
 
 
-async def test_a_goodbye_that_fails_is_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_goodbye_that_fails_is_one_warning(
+    virtual_clock: VirtualClock, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """S-3.6: the file stays locked by another: within the goodbye, one warning, and the lease runs out by itself."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
@@ -312,19 +322,31 @@ async def test_a_statement_that_does_not_end_is_interrupted_by_the_goodbye(tmp_p
     )
     database.add(b"a")
     broker = database.broker()
-    started = trio.current_time()
-    with trio.move_on_after(0.3) as scope:
-        async with broker.connect(goodbye=0.5), attached(broker.queue(database.table()), goodbye=0.3) as link:
-            received = await link.receive(1)
-            (verdict,) = await link.settle(finish(received))
-            assert isinstance(verdict, SettlementUnknown)
-    assert scope.cancelled_caught
-    assert trio.current_time() - started < 5
+
+    def is_locked() -> bool:
+        with closing(sqlite3.connect(database.path, timeout=0)) as other:
+            try:
+                other.execute("BEGIN IMMEDIATE")
+            except sqlite3.OperationalError:
+                return True
+        return False
+
+    async def settle() -> None:
+        (verdict,) = await link.settle(finish(received))
+        assert isinstance(verdict, SettlementUnknown)
+
+    async with broker.connect(goodbye=0.05), attached(broker.queue(database.table()), goodbye=0.05) as link:
+        received = await link.receive(1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(settle)
+            await until(is_locked)
+            nursery.cancel_scope.cancel()
+    await until(lambda: not is_locked())
     database.run("INSERT INTO dead (payload) VALUES ('the lock is free')")
     assert database.row()["payload"] == b"a"
 
 
-async def test_a_settlement_without_answer_is_unknown(gate: Gate, tmp_path: Path) -> None:
+async def test_a_settlement_without_answer_is_unknown(virtual_clock: VirtualClock, gate: Gate, tmp_path: Path) -> None:
     """S-5: it is waited for while the lease lasts; what the thread does later is taken in."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
@@ -332,6 +354,7 @@ async def test_a_settlement_without_answer_is_unknown(gate: Gate, tmp_path: Path
     queue = broker.queue(database.table(), claim=Lease(1.0))
     async with broker.connect(), attached(queue, goodbye=0.2) as link:
         received = await link.receive(1)
+        virtual_clock.stuck = gate.holds
         gate.shut()
         (verdict,) = await link.settle(finish(received))
         assert isinstance(verdict, SettlementUnknown)
@@ -346,7 +369,9 @@ async def test_a_settlement_without_answer_is_unknown(gate: Gate, tmp_path: Path
 # --- a locked file
 
 
-async def test_a_claim_that_waits_for_the_lock_is_withdrawn_by_stop(tmp_path: Path) -> None:
+async def test_a_claim_that_waits_for_the_lock_is_withdrawn_by_stop(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     """S-2.13: it never begins, or is given back; the `receive` waits until it is cancelled."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
@@ -364,7 +389,9 @@ async def test_a_claim_that_waits_for_the_lock_is_withdrawn_by_stop(tmp_path: Pa
 
 
 @pytest.mark.parametrize("verb", ["receive", "extend", "settle", "give_back"])
-async def test_a_file_that_another_process_locks_is_waited_for(verb: str, tmp_path: Path) -> None:
+async def test_a_file_that_another_process_locks_is_waited_for(
+    virtual_clock: VirtualClock, verb: str, tmp_path: Path
+) -> None:
     """No "database is locked" reaches a user: the verb begins while the lock is held, and ends when it is free."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
@@ -393,7 +420,7 @@ async def test_a_file_that_another_process_locks_is_waited_for(verb: str, tmp_pa
 
 
 async def test_a_file_that_stays_locked_breaks_the_call_not_the_link(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After its patience: `CallBroken` for a claim and an extension, `NotApplied` for a settlement; all goes on."""
     for module in ("lease_link", "patience"):

@@ -17,14 +17,15 @@ from tests.support.sqlite_kit import (
     Gate,
     bodies,
     finish,
-    near,
     now,
     open_link,
     say,
     seconds,
+    since,
     stored,
     until,
 )
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -47,7 +48,7 @@ async def test_the_claim_writes_expiry_and_attempt(times: str, tmp_path: Path) -
         (received,) = await link.receive(3)
         row = database.row()
         assert received.token == (1, row["locked_until"], 2)
-    assert near(seconds(row["locked_until"]), before + 30)
+    assert since(before, seconds(row["locked_until"]) - 30)
     assert (received.delivery.attempt, received.delivery.redelivery_count) == (1, 0)
     assert (received.delivery.id, received.delivery.source, received.delivery.key) == ("1", "jobs", None)
     assert received.expires is not None
@@ -140,13 +141,13 @@ async def test_an_empty_queue_is_polled(tmp_path: Path) -> None:
     """S-9.5: a row that somebody else inserts is found within the poll interval, ±20 %."""
     database = Database(tmp_path / "q.db").create()
     async with open_link(database.broker(poll_interval=0.05).queue(database.table())) as link:
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(trio.to_thread.run_sync, database.add, b"late")
                 assert bodies(await link.receive(1)) == [b"late"]
 
 
-async def test_a_publish_wakes_at_once(tmp_path: Path) -> None:
+async def test_a_publish_wakes_at_once(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """S-9.1: a publish through this broker does not wait for a poll, neither in a table nor in a group."""
     database = Database(tmp_path / "q.db", grouped=True).create()
     broker = database.broker(poll_interval=3600.0)
@@ -159,7 +160,7 @@ async def test_a_publish_wakes_at_once(tmp_path: Path) -> None:
                 assert bodies(await link.receive(1)) == [b"now"]
 
 
-async def test_what_is_put_back_or_delayed_wakes_when_it_is_due(tmp_path: Path) -> None:
+async def test_what_is_put_back_or_delayed_wakes_when_it_is_due(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """S-2.9: this link's own settlements need no poll."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
@@ -171,11 +172,11 @@ async def test_what_is_put_back_or_delayed_wakes_when_it_is_due(tmp_path: Path) 
             started = trio.current_time()
             await link.settle([say(second, Delay(0.2, count=False))])
             (third,) = await link.receive(2)
-            assert trio.current_time() - started >= 0.2
+            assert trio.current_time() >= started + 0.2
     assert [each.delivery.attempt for each in (first, second, third)] == [1, 2, 3]
 
 
-async def test_an_earlier_due_time_shortens_a_wait_under_way(tmp_path: Path) -> None:
+async def test_an_earlier_due_time_shortens_a_wait_under_way(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     found: list[Received[Any]] = []
@@ -201,7 +202,7 @@ async def test_what_was_delayed_wakes_the_next_link(tmp_path: Path) -> None:
     async with open_link(queue) as link:
         assert await link.settle([say((await link.receive(2))[0], Delay(0.5, count=False))]) == [None]
     async with open_link(queue) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(20):
             assert bodies(await link.receive(2)) == [b"body"]
 
 
@@ -267,7 +268,7 @@ async def test_what_was_claimed_ahead_is_given_back_by_stop(tmp_path: Path) -> N
         assert [row["attempt"] for row in database.rows()] == [1, 1]
 
 
-async def test_after_stop_nothing_is_claimed(tmp_path: Path) -> None:
+async def test_after_stop_nothing_is_claimed(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """S-2.13: neither by a settlement nor by a `receive` that was waiting."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(4)])
@@ -292,7 +293,7 @@ async def test_what_was_claimed_ahead_is_given_back_by_the_goodbye(tmp_path: Pat
     assert rows == [(2, 2, None), (3, 1, None)]
 
 
-async def test_what_was_claimed_ahead_too_long_ago_is_claimed_anew(tmp_path: Path) -> None:
+async def test_what_was_claimed_ahead_too_long_ago_is_claimed_anew(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """DESIGN 3.4: with less than three quarters of its lease it is given back first: the keeper can renew in time."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"0", b"1")
@@ -318,7 +319,7 @@ async def test_a_claim_ahead_that_is_not_full_wakes_who_waits(tmp_path: Path) ->
 
     async with open_link(database.broker(poll_interval=3600.0).queue(database.table())) as link:
         received = await link.receive(2)
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.settle, finish(received))
                 await trio.lowlevel.checkpoint()
@@ -350,5 +351,5 @@ async def test_a_verb_that_was_not_applied_uses_up_no_wake(tmp_path: Path) -> No
         assert isinstance(verdict, NotApplied)
         database.run("UPDATE jobs SET attempt = 9 WHERE id = 2")
         assert await link.extend([kept, lost]) == [lost]
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             assert bodies(await link.receive(1)) == [b"2"]

@@ -20,14 +20,15 @@ from tests.support.sqlite_kit import (
     Gate,
     attached,
     bodies,
-    near,
     now,
     open_link,
     order,
     say,
     seconds,
+    since,
     until,
 )
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -95,7 +96,7 @@ async def test_columns_that_must_have_a_value_get_one(times: str, tmp_path: Path
     before = now()
     await publish(database, minimal(retry_after="due", attempt="n"), b"x")
     row = database.row()
-    assert near(seconds(row["due"]), before)
+    assert since(before, seconds(row["due"]))
     assert (row["payload"], row["n"], len(row["id"])) == ("x", 1, 32)
 
 
@@ -109,7 +110,7 @@ async def test_a_letter_may_be_due_later(times: str, tmp_path: Path) -> None:
         await broker.publisher(database.table()).send(Letter(b"x", deliver_after=50.0))
         with pytest.raises(PublishNotAccepted, match="cannot hold a delay: it has no retry_after column"):
             await broker.publisher(database.table(retry_after=None)).send(Letter(b"x", deliver_after=50.0))
-    assert near(seconds(database.row()["retry_after"]), before + 50)
+    assert since(before, seconds(database.row()["retry_after"]) - 50)
 
 
 @pytest.mark.parametrize("times", TIMES)
@@ -139,8 +140,8 @@ async def test_a_letter_is_due_when_it_is_said(times: str, tmp_path: Path) -> No
         with pytest.raises(PublishNotAccepted, match="cannot hold a delay"):
             await broker.publisher(database.table(retry_after=None)).publish(b"x", due=instant)
     due = {row["payload"]: seconds(row["retry_after"]) for row in database.rows()}
-    assert near(due[b"float"], before + 50)
-    assert near(due[b"timedelta"], before + 120)
+    assert since(before, due[b"float"] - 50)
+    assert since(before, due[b"timedelta"] - 120)
     assert due[b"due"] == due[b"once"] == instant.timestamp()
     assert sorted(due) == [b"due", b"far", b"float", b"once", b"past", b"timedelta"]
     async with open_link(database.broker().queue(database.table())) as link:
@@ -278,7 +279,9 @@ async def test_publishers_need_an_open_broker(tmp_path: Path) -> None:
     assert database.row()["payload"] == b"x"
 
 
-async def test_a_locked_file_refuses_a_message_after_a_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_locked_file_refuses_a_message_after_a_while(
+    virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nothing was written, so it is `PublishNotAccepted`: the message is nowhere but with you."""
     monkeypatch.setattr("links.sql.publisher.PATIENCE", 0.2)
     database = Database(tmp_path / "q.db").create()
@@ -322,7 +325,9 @@ async def test_many_publishers_share_commits(tmp_path: Path) -> None:
     assert sorted(int(row["payload"]) for row in database.rows()) == list(range(100))
 
 
-async def test_a_publish_that_is_cancelled_while_it_waits_was_not_sent(tmp_path: Path) -> None:
+async def test_a_publish_that_is_cancelled_while_it_waits_was_not_sent(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     """Before it began it is withdrawn: nothing is written later behind the caller's back."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
@@ -335,7 +340,9 @@ async def test_a_publish_that_is_cancelled_while_it_waits_was_not_sent(tmp_path:
     assert payloads in ([b"y"], [b"x", b"y"])  # a cancel in the middle of a try leaves that try to end by itself
 
 
-async def test_a_dead_letter_by_a_statement_of_the_users_own_is_noticed_at_once(tmp_path: Path) -> None:
+async def test_a_dead_letter_by_a_statement_of_the_users_own_is_noticed_at_once(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     """S-9.1, S-10.1: the queue on the group that the dead letter names is woken, whoever's statement moves the row."""
     database = Database(tmp_path / "q.db", grouped=True).create()
     database.add(b"x", group="mail")
@@ -352,7 +359,9 @@ async def test_a_dead_letter_by_a_statement_of_the_users_own_is_noticed_at_once(
             assert bodies(await dead.receive(1)) == [b"x"]
 
 
-async def test_a_dead_letter_in_the_same_process_is_noticed_at_once(tmp_path: Path) -> None:
+async def test_a_dead_letter_in_the_same_process_is_noticed_at_once(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     """S-9.1: a move to a table or a group wakes this broker's queue there."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"x")

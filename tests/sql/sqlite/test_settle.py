@@ -20,15 +20,16 @@ from tests.support.sqlite_kit import (
     Database,
     attached,
     bodies,
-    near,
     now,
     open_link,
     order,
     say,
     seconds,
+    since,
     stored,
     until,
 )
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -73,7 +74,7 @@ async def test_finish_marks_the_row(outcome: Ending, times: str, tmp_path: Path)
     database = Database(tmp_path / "q.db", times, marks=True).create()
     before = await settle(database, outcome)
     row = database.row()
-    assert near(seconds(row["processed_at"]), before)
+    assert since(before, seconds(row["processed_at"]))
     assert row == fresh(database, attempt=2, processed_at=row["processed_at"])
     assert type(row["processed_at"]) is {"REAL": float, "INTEGER": int, "TEXT": str}[times]
 
@@ -102,7 +103,7 @@ async def test_retry_after_sets_the_due_time(counts: bool, times: str, tmp_path:
     database = Database(tmp_path / "q.db", times, counts=counts).create()
     before = await settle(database, RetryAfter(90.5))
     row = database.row()
-    assert near(seconds(row["retry_after"]), before + 90.5)
+    assert since(before, seconds(row["retry_after"]) - 90.5)
     assert row == fresh(database, retry_after=row["retry_after"], **({"attempt": 2} if counts else {}))
 
 
@@ -194,7 +195,9 @@ VERBS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("d
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("verb", VERBS, ids=str)
 @pytest.mark.parametrize("counts", [True, False], ids=["attempt", "no attempt"])
-async def test_a_late_holder_changes_nothing(verb: Any, times: str, counts: bool, tmp_path: Path) -> None:
+async def test_a_late_holder_changes_nothing(
+    virtual_clock: VirtualClock, verb: Any, times: str, counts: bool, tmp_path: Path
+) -> None:
     """S-3.2, S-5.7: the lease passed, another has the row: each verb of the first is LeaseLost, the row untouched."""
     database = Database(tmp_path / "q.db", times, counts=counts).create()
     database.add(b"body")
@@ -203,7 +206,7 @@ async def test_a_late_holder_changes_nothing(verb: Any, times: str, counts: bool
     second = late.queue(database.table(), claim=Lease(30.0))
     async with open_link(first) as link, open_link(second) as other:
         (lost,) = await link.receive(1)
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             (kept,) = await other.receive(1)
         before = database.row()
         (verdict,) = await link.settle([say(lost, verb)])
@@ -286,7 +289,9 @@ async def test_one_order_that_fails_harms_no_other(tmp_path: Path) -> None:
     assert (database.row()["lane"], database.row()["attempt"]) == ("taken", 2)
 
 
-async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(tmp_path: Path) -> None:
+async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     """DESIGN 3.8: it is leased on, not handed out again, and the rows behind it are; then its verb is said."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"bad", b"good")

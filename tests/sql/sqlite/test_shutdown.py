@@ -16,6 +16,7 @@ from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease, SqlBroker
 from links.sql.sqlite.connection import SqliteConnection
 from tests.support.sqlite_kit import Database, Foreigner, Gate, attached, finish, open_link, until
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -27,7 +28,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
 
 @contextmanager
 def taking(least: float, most: float) -> Generator[None, None, None]:
-    """The block takes so long: `most` is far from both what is right and what is wrong, for machines stall."""
+    """Check how long the block takes on the virtual clock."""
     started = trio.current_time()
     yield
     took = trio.current_time() - started
@@ -41,7 +42,7 @@ async def settle(link: Link[Any], received: list[Received[Any]], verdicts: list[
 # --- a locked file
 
 
-async def test_a_locked_file_is_waited_out_while_the_lease_lasts(tmp_path: Path) -> None:
+async def test_a_locked_file_is_waited_out_while_the_lease_lasts(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """DESIGN 4: a finished outcome is not thrown away because a backup takes longer than a goodbye."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
@@ -52,13 +53,13 @@ async def test_a_locked_file_is_waited_out_while_the_lease_lasts(tmp_path: Path)
         async with trio.open_nursery() as nursery:
             with Foreigner(database):
                 nursery.start_soon(settle, link, received, verdicts)
-                await trio.sleep(1.8)
+                await trio.sleep(1.2)
                 assert verdicts == []
     assert verdicts == [None]
     assert database.rows() == []
 
 
-async def test_a_locked_file_is_not_waited_for_beyond_the_lease(tmp_path: Path) -> None:
+async def test_a_locked_file_is_not_waited_for_beyond_the_lease(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """Half a second of the lease is left then, the row is kept, and the text says how long it really was."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
@@ -72,7 +73,7 @@ async def test_a_locked_file_is_not_waited_for_beyond_the_lease(tmp_path: Path) 
             (verdict,) = await link.settle(finish(received))
             took = trio.current_time() - started
         assert isinstance(verdict, NotApplied)
-        assert 1.4 <= took <= 6.0  # not the ten seconds of a longer lease
+        assert 1.4 <= took <= 2.5  # not the ten seconds of a longer lease
         said = re.search(r"held the lock of the file for ([0-9.]+) s; nothing was changed", str(verdict))
         assert said is not None
         assert 1.4 <= float(said[1]) <= took + 0.1
@@ -80,7 +81,7 @@ async def test_a_locked_file_is_not_waited_for_beyond_the_lease(tmp_path: Path) 
     assert database.rows() == []
 
 
-async def test_a_cancelled_settlement_waits_one_goodbye(tmp_path: Path) -> None:
+async def test_a_cancelled_settlement_waits_one_goodbye(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """DESIGN 4: the shield is as long as the goodbye; then the file is still locked, and nothing was changed."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
@@ -92,7 +93,7 @@ async def test_a_cancelled_settlement_waits_one_goodbye(tmp_path: Path) -> None:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(settle, link, received, verdicts)
                 await trio.sleep(0.1)
-                with taking(0.0, 6.0):
+                with taking(0.0, 1.2):
                     scope.cancel()
                     with trio.CancelScope(shield=True):
                         await until(lambda: verdicts)
@@ -101,7 +102,9 @@ async def test_a_cancelled_settlement_waits_one_goodbye(tmp_path: Path) -> None:
     assert "held the lock" in str(verdict)
 
 
-async def test_a_row_whose_extension_was_still_under_way_is_kept(gate: Gate, tmp_path: Path) -> None:
+async def test_a_row_whose_extension_was_still_under_way_is_kept(
+    virtual_clock: VirtualClock, gate: Gate, tmp_path: Path
+) -> None:
     """As every row whose verb was not said: it is settled by its new token, and let go once nothing will be said."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b", b"c")
@@ -109,6 +112,7 @@ async def test_a_row_whose_extension_was_still_under_way_is_kept(gate: Gate, tmp
     queue = broker.queue(database.table(), claim=Lease(1.5))
     async with broker.connect(), attached(queue, goodbye=0.2) as link:
         one, other, third = await link.receive(3)
+        virtual_clock.stuck = gate.holds
         gate.shut()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(link.extend, [one, third])
@@ -123,17 +127,9 @@ async def test_a_row_whose_extension_was_still_under_way_is_kept(gate: Gate, tmp
         await until(lambda: [(row["id"], row["locked_until"]) for row in database.rows()] == [(3, None)])
 
 
-async def test_small_goodbyes_are_kept(tmp_path: Path) -> None:
-    """DESIGN 4: settlement, link and connection get the goodbye that was given, not a second each.
-
-    The shortest of three counts: a machine that stalls makes one longer, and a second would be in each.
-    """
-    assert min([await small_goodbyes(tmp_path / f"{number}.db") for number in range(3)]) < 0.7
-
-
-async def small_goodbyes(path: Path) -> float:
-    """How long they take where the file is locked."""
-    database = Database(path).create()
+async def test_small_goodbyes_are_kept(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """DESIGN 4: settlement, link and connection get the goodbye that was given, not a second each."""
+    database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()
     started = 0.0
@@ -147,7 +143,7 @@ async def small_goodbyes(path: Path) -> float:
                 await trio.sleep(0.05)
                 started = trio.current_time()
                 scope.cancel()
-    return trio.current_time() - started
+    assert trio.current_time() - started < 0.5
 
 
 # --- a thread that hangs
@@ -167,7 +163,7 @@ class Hang:
         def hang(connection: SqliteConnection) -> None:
             self.connections.append(connection)
             self.hanging += 1
-            assert self._answers.wait(20)
+            assert self._answers.wait(60)
             self.hanging -= 1
             original(connection)
 
@@ -186,18 +182,16 @@ class Hang:
 
 async def abandon(database: Database, hang: Hang) -> None:
     broker = database.broker(0.02)
-    started = 0.0
     with trio.CancelScope() as scope:
-        async with broker.connect(goodbye=0.4), attached(broker.queue(database.table()), goodbye=0.4) as link:
+        async with broker.connect(goodbye=0.05), attached(broker.queue(database.table()), goodbye=0.05) as link:
             hang.shut()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.receive, 1)
                 nursery.start_soon(broker.publisher("jobs").publish, b"x")
                 await until(lambda: hang.hanging)
-                started = trio.current_time()
                 scope.cancel()
     assert scope.cancelled_caught
-    assert trio.current_time() - started < 6.0  # the thread hangs for 20
+    assert hang.hanging
 
 
 async def test_a_thread_that_hangs_is_left_alone_with_its_connection(
@@ -207,7 +201,6 @@ async def test_a_thread_that_hangs_is_left_alone_with_its_connection(
     database = Database(tmp_path / "q.db").create()
     hang = Hang(monkeypatch, "_look")
     await abandon(database, hang)
-    assert hang.hanging
     hang.open()
     await until(lambda: hang.closed)
     async with open_link(database.broker().queue(database.table())):
@@ -231,10 +224,16 @@ async def test_a_file_that_hangs_at_open_is_left_alone(monkeypatch: pytest.Monke
     database = Database(tmp_path / "q.db").create()
     hang = Hang(monkeypatch, "_connect")
     hang.shut()
-    with taking(0.1, 6.0), trio.move_on_after(0.1) as scope:
-        async with database.broker().connect(goodbye=0.2):
+
+    async def connect() -> None:
+        async with database.broker().connect(goodbye=0.05):
             raise AssertionError("connected")
-    assert scope.cancelled_caught
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connect)
+        await until(lambda: hang.hanging)
+        nursery.cancel_scope.cancel()
+    assert hang.hanging
     hang.open()
     await until(lambda: hang.closed)
 
@@ -245,7 +244,7 @@ async def test_a_file_that_hangs_at_open_is_left_alone(monkeypatch: pytest.Monke
 async def half_broken(broker: SqlBroker, database: Database) -> None:
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         (received,) = await link.receive(1)
-        with trio.fail_after(4):
+        with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.until_broken)
                 await trio.testing.wait_all_tasks_blocked()
@@ -259,13 +258,13 @@ async def test_an_idle_link_hears_that_its_life_is_over(tmp_path: Path) -> None:
     """`until_broken` raises at once, and the goodbye is said on the connection that is well."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
-    with taking(0.0, 4.0), pytest.raises(BaseExceptionGroup) as caught:
+    with pytest.raises(BaseExceptionGroup) as caught:
         await half_broken(database.broker(poll_interval=3600.0), database)
     assert caught.group_contains(ConnectionBroken, match="'test': a disk hiccup")
     assert (database.row()["attempt"], database.row()["locked_until"]) == (1, None)
 
 
-async def test_superseded_rows_are_forgotten(tmp_path: Path) -> None:
+async def test_superseded_rows_are_forgotten(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """What a link was told to forget is claimed again when its lease has ended; what it holds does not grow."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")

@@ -111,7 +111,7 @@ async def test_a_default_in_the_right_form_is_delivered(
     database.run("INSERT INTO jobs (body) VALUES ('x')")
     async with open_link(database.broker().queue(JOBS)) as link:
         if "hour" not in default:
-            with trio.fail_after(5):
+            with trio.fail_after(20):
                 assert bodies(await link.receive(1)) == [b"x"]
     assert caplog.records == []
 

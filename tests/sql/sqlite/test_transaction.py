@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import sqlite3
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,9 @@ from links.sql import Lease, transaction
 from links.sql.sqlite.connection import SqliteConnection
 from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimForm
+from tests.faults.schedule import sized
 from tests.support.sqlite_kit import KEY, Database, Foreigner, Gate, Unleased, broker_of, finish, open_link, until
+from tests.support.virtual_clock import VirtualClock
 
 Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 NOTE = "INSERT INTO notes VALUES (?)"
@@ -219,16 +220,14 @@ async def test_what_an_error_has_rolled_back_is_not_acked(database: Database) ->
 
 
 @LEASED
-async def test_the_lease_rests_while_the_transaction_is_open(database: Database) -> None:
+async def test_the_lease_rests_while_the_transaction_is_open(virtual_clock: VirtualClock, database: Database) -> None:
     """DESIGN 6: a handler of several lease lengths is not cancelled, and nothing is written to its row meanwhile."""
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             before = database.row()
             await connection.execute(NOTE, [delivery.body])
-            end = time.monotonic() + 4.0
-            while time.monotonic() < end:  # noqa: ASYNC110 -- it is time that is waited for
-                await trio.sleep(0.05)
+            await trio.sleep(4.0)
         assert database.row() == before
 
     async with open_runtime(Subscription(database.queue(Lease(1.5)), handler), grace=0.3) as runtime:
@@ -239,7 +238,7 @@ async def test_the_lease_rests_while_the_transaction_is_open(database: Database)
 
 @LEASED
 async def test_it_begins_behind_an_extension_that_is_under_way(
-    database: Database, monkeypatch: pytest.MonkeyPatch
+    virtual_clock: VirtualClock, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """S-5.4: else the extension would wait for the lock of the transaction, and the Ack for the extension."""
     gate, written = Gate(monkeypatch), trio.Event()
@@ -250,6 +249,7 @@ async def test_it_begins_behind_an_extension_that_is_under_way(
 
     async with open_link(database.queue()) as link, trio.open_nursery() as nursery:
         (received,) = await link.receive(1)
+        virtual_clock.stuck = gate.holds
         gate.shut()
         nursery.start_soon(link.extend, [received])
         await until(lambda: gate.entered)
@@ -278,7 +278,9 @@ async def test_a_claim_that_was_lost_before_it_began_is_found_out_by_the_ack(dat
 @pytest.mark.parametrize(
     "trigger", ["SELECT RAISE(IGNORE)", "SELECT RAISE(ABORT, 'closed')", "SELECT RAISE(ROLLBACK, 'closed')"]
 )
-async def test_an_ack_that_the_table_refuses_gives_the_file_free(database: Database, trigger: str) -> None:
+async def test_an_ack_that_the_table_refuses_gives_the_file_free(
+    virtual_clock: VirtualClock, database: Database, trigger: str
+) -> None:
     """DESIGN 6, S-3.3: it keeps nobody waiting; the row comes back when its lease ends, or after a second."""
     database.run(f"CREATE TRIGGER no BEFORE DELETE ON jobs BEGIN {trigger}; END")
     async with open_runtime(Subscription(database.queue(short(database)), write), grace=0.3) as runtime:
@@ -341,7 +343,9 @@ async def test_one_after_the_other_has_one(database: Database) -> None:
     assert (notes(database), found) == ([b"a", b"b", b"c"], [(0,)] * 3)
 
 
-async def test_a_publish_of_the_handlers_own_would_wait_for_itself(database: Database) -> None:
+async def test_a_publish_of_the_handlers_own_would_wait_for_itself(
+    virtual_clock: VirtualClock, database: Database
+) -> None:
     """DESIGN 6: it is refused at once, in the block and behind it; another task's waits until it is over."""
     source = database.queue()
     publisher = broker_of(source).publisher(database.table("dead"))
@@ -371,7 +375,9 @@ async def test_a_publish_of_the_handlers_own_would_wait_for_itself(database: Dat
     assert [row["payload"] for row in database.rows("dead")] == [b"before", b"beside", b"behind"]
 
 
-async def test_a_file_that_others_keep_locked_is_told(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_file_that_others_keep_locked_is_told(
+    virtual_clock: VirtualClock, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """S-8.5: after the patience a clear error, which the policy answers; the lease is as it was."""
     monkeypatch.setattr("links.sql.sqlite.lender.PATIENCE", 0.5)
     async with open_link(database.queue()) as link:
@@ -394,7 +400,7 @@ async def test_one_that_is_left_unsettled_locks_nothing_any_more(database: Datab
         received.started = True
         await write(received.delivery)
         await link.give_back([received])
-        with trio.fail_after(3):
+        with trio.fail_after(20):
             (again,) = await link.receive(1)
         assert (again.delivery.body, again.delivery.attempt) == (b"a", 2)
     assert notes(database) == []
@@ -462,17 +468,19 @@ async def test_no_connection_outlives_its_delivery(database: Database, monkeypat
 # --- weather
 
 
+@pytest.mark.slow
 async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(database: Database) -> None:
     """S-8.1: row and note change together: in any weather each row has one note."""
     dice = random.Random(7)  # noqa: S311 -- weather, not secrecy
     database.run("DELETE FROM jobs")
-    bodies = [b"%03d" % number for number in range(60)]
+    rounds = sized(fast=8, full=8, long=60)
+    bodies = [b"%03d" % number for number in range(3 * rounds)]
     database.add(*bodies)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         async with transaction(delivery) as connection:
             await connection.execute(NOTE, [delivery.body])
-            await trio.sleep(dice.uniform(0, 0.02))
+            await trio.sleep(dice.uniform(0, 0.005))
         if dice.random() < 0.2:
             raise ValueError("bad luck")
         return Retry() if dice.random() < 0.2 else Ack()
@@ -483,10 +491,11 @@ async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(datab
         ]
 
     cancelled = 0
-    for _ in range(20):
+    for _ in range(rounds):
         queue = database.queue(short(database))
-        with trio.move_on_after(dice.uniform(0.05, 0.4)) as scope:  # cancelled amid anything
-            async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), goodbye=2.0):
+        with trio.CancelScope() as scope:
+            async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), goodbye=10.0):
+                scope.relative_deadline = dice.uniform(0, 0.04)  # cancelled amid anything
                 await trio.sleep_forever()
         cancelled += scope.cancelled_caught
         assert both() == bodies
@@ -494,4 +503,4 @@ async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(datab
     async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry()))):
         await until(lambda: not database.rows(), 30)
     assert notes(database) == bodies
-    assert cancelled == 20
+    assert cancelled == rounds

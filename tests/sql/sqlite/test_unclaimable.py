@@ -15,6 +15,7 @@ from links.sql.passed_over import PassedOver
 from links.sql.sqlite.lease import SqliteLease
 from settlement import Ack, Delivery
 from tests.support.sqlite_kit import Database, Gate, bodies, finish, open_link, until
+from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
 
@@ -44,7 +45,9 @@ class Told:
 
 
 @pytest.mark.parametrize("kind", REFUSALS)
-async def test_the_others_are_claimed(kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_others_are_claimed(
+    virtual_clock: VirtualClock, kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """DESIGN 6: the claim goes on behind a row that it cannot have; that row is named, and comes when it can."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"good", b"bad", b"also good")
@@ -77,13 +80,16 @@ async def test_a_claim_ahead_passes_over_it_too(tmp_path: Path) -> None:
     async with open_link(database.broker().queue(database.table())) as link:
         first = await link.receive(1)
         assert await link.settle(finish(first)) == [None]
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             assert bodies(await link.receive(1)) == [b"2"]
     assert [row["payload"] for row in database.rows()] == [b"bad", b"2"]
 
 
 @pytest.mark.parametrize("kind", ["abort", "rollback"])
-async def test_many_are_passed_without_a_hot_loop(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+async def test_many_are_passed_without_a_hot_loop(
+    virtual_clock: VirtualClock, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """None is forgotten, none of them is tried more than once a second, and what stands behind them all is reached."""
     database = Database(tmp_path / "q.db").create()
     count = 1200 if kind == "abort" else 60
@@ -130,7 +136,7 @@ async def test_a_full_disk_is_no_fault_of_a_row(tmp_path: Path, monkeypatch: pyt
             patch.setattr(SqliteLease, "_expiry", full)
             with pytest.raises(Exception, match="disk is full"):
                 await link.receive(1)
-        with trio.fail_after(5):
+        with trio.fail_after(20):
             assert bodies(await link.receive(1)) == [b"a"]
     assert [why for _, why in told.lines] == [None]  # else it says that the row was passed over
 
