@@ -47,7 +47,7 @@ def made(url: str, *lanes: str) -> MysqlTables:
 
 
 async def one(link: Link[bytes]) -> Received[bytes]:
-    with trio.fail_after(10):
+    with trio.fail_after(30):
         (received,) = await link.receive(1)
     return received
 
@@ -87,7 +87,7 @@ async def test_a_key_that_changes_behind_the_look(mysql_database: str) -> None:
     async with linked(tables) as link:
         first = await one(link)
         tables.run("UPDATE jobs SET lane = 'a' WHERE lane = 'b'")
-        with trio.move_on_after(0.5) as waited:
+        with trio.move_on_after(0.15) as waited:
             await link.receive(1)
         assert waited.cancelled_caught
         assert tables.rows()[1]["attempt"] == 1
@@ -153,7 +153,7 @@ async def test_a_connection_that_breaks_amid_the_claim_of_a_batch(
             for lane in ("a", "b"):
                 tables.add_to("jobs", payload=lane.encode(), lane=lane)
             assert await settled(tables, link, first, Ack()) is None
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             while len(found) < 2:
                 found += bodies(await link.receive(2))
     assert sorted(found) == [b"a", b"b"]

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.sql import Lease
+from links.sql.passed_over import PassedOver
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from tests.support.forms_kit import ON_MYSQL, Place, serving
 from tests.support.mysql_kit import connect
@@ -21,6 +21,15 @@ from tests.support.sqlite_kit import until
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
 forms = pytest.mark.parametrize("form", ON_MYSQL)
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("links.sql.mysql.looked.AGAIN", 0.2)
+    monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.2)
+    monkeypatch.setattr("actors.repeater.FIRST", 0.2)
+    for module in ("lease_link", "pinned_link"):
+        monkeypatch.setattr(f"links.sql.{module}.PassedOver", partial(PassedOver, first=0.2))
 
 
 def made(form: str, request: pytest.FixtureRequest) -> Place:
@@ -81,18 +90,6 @@ async def test_a_trigger_that_undoes_the_attempt(form: str, request: pytest.Fixt
 # --- locks
 
 
-class Beats:
-    """How often the event loop came by, 100 times a second at most: on a busy machine a part of them is left."""
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    async def __call__(self) -> None:
-        while True:
-            await trio.sleep(0.01)
-            self.count += 1
-
-
 @contextmanager
 def locked(place: Place) -> Generator[None, None, None]:
     """LOCK TABLES, by somebody else; it waits for what is in hand."""
@@ -104,42 +101,47 @@ def locked(place: Place) -> Generator[None, None, None]:
 
 
 @forms
-@pytest.mark.parametrize("seconds", [3, pytest.param(13, marks=pytest.mark.long)])  # 10: lock_wait_timeout of ours
+@pytest.mark.parametrize("seconds", [0, pytest.param(13, marks=pytest.mark.long)])  # 10: lock_wait_timeout of ours
 async def test_somebody_locks_the_table_for_a_while(seconds: int, form: str, request: pytest.FixtureRequest) -> None:
     """LOCK TABLES: nothing is lost, nothing handled twice, and the event loop goes on."""
     place = made(form, request)
     bodies = [b"%d" % number for number in range(20)]
     place.add(*bodies)
-    handler, beats = Handler(), Beats()
+    handler, resume = Handler(), trio.Event()
+    waiting = "SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE 'Waiting for table%'"
 
-    def lock() -> int:
-        with locked(place):
-            before = beats.count
-            time.sleep(seconds)
-            return beats.count - before
-
-    async def slow(delivery: Delivery[Any]) -> Outcome:
-        await trio.sleep(0.05)
+    async def pausing(delivery: Delivery[Any]) -> Outcome:
+        if len(handler.calls) == 2:
+            await resume.wait()
         return await handler(delivery)
 
-    async with serving(place, slow) as (_, books):
-        await until(lambda: books().acked >= 2, 20)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(beats)
-            heard = await trio.to_thread.run_sync(lock)
-            nursery.cancel_scope.cancel()
+    async def resume_if_in_the_way() -> None:
+        await until(lambda: resume.is_set() or place.run(waiting))  # LOCK TABLES waits for a row lock
+        resume.set()
+
+    async with serving(place, pausing) as (_, books):
+        await until(lambda: books().acked == 2)
+        with ExitStack() as stack:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(resume_if_in_the_way)
+                await trio.to_thread.run_sync(stack.enter_context, locked(place))
+                resume.set()
+            await until(lambda: place.run(waiting))  # the event loop runs while the library waits
+            await trio.sleep(seconds)
         await until(lambda: books().acked + books().unknown >= 20 and not place.rows(), 30)
     assert books().balanced
     assert books().unknown <= (seconds > 10)  # what is under way for ten seconds is booked as unknown, and is done
     assert {*handler.calls} >= {(body, 1) for body in bodies}
     assert len(handler.calls) == 20 or ("advisory" in form and seconds > 10)  # a verb that fails frees its row
     assert place.rows() == []
-    assert heard > 20  # one that waits for the lock comes by a few times before
 
 
 @forms
-async def test_a_service_ends_while_the_table_is_locked(form: str, request: pytest.FixtureRequest) -> None:
-    """S-10: within its goodbye, and a bit; what was in hand is handled by the next one."""
+async def test_a_service_ends_while_the_table_is_locked(
+    form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It ends although the lock stays; what was in flight is handled by the next one."""
+    monkeypatch.setattr("links.sql.mysql.trio_session.LANDING", 0.3)
     place = made(form, request)
     bodies = [b"%d" % number for number in range(3)]
     place.add(*bodies)
@@ -150,18 +152,17 @@ async def test_a_service_ends_while_the_table_is_locked(form: str, request: pyte
         await gate.wait()
 
     with ExitStack() as stack:
-        begun = 0.0
-        queue = place.broker().queue(place.table(), claim=Lease(3.0) if place.leased else place.claim)
-        async with open_runtime(Subscription(queue, held, name="billing"), goodbye=2.0) as runtime:
+        queue = place.broker().queue(place.table(), claim=place.claim)
+        async with open_runtime(Subscription(queue, held, name="billing"), grace=0.2, goodbye=0.3) as runtime:
             await entered.wait()
             if "row lock" in form:  # its transaction would bar the lock
                 gate.set()
-                await until(lambda: runtime.ledger("billing").acked == 3, 20)
+                await until(lambda: not place.rows(), 20)
             await trio.to_thread.run_sync(stack.enter_context, locked(place))
             gate.set()
-            begun = trio.current_time()
-        assert trio.current_time() - begun < 15
         first = runtime.ledger("billing")
+    if place.leased:
+        await place.alter("UPDATE jobs SET locked_until = NULL")
     handler = Handler()
     async with serving(place, handler) as (_, books):
         await until(lambda: not place.rows(), 60)

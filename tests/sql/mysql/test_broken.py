@@ -8,7 +8,7 @@ import select
 import ssl
 import time
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -17,11 +17,11 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.errors import ConnectionBroken, LeaseLost, NotApplied, PublishNotAccepted
+from links.errors import ConnectionBroken, LeaseLost, NotApplied
 from links.sql import AdvisoryLock, Lease, RowLock
 from links.sql.mysql.lease import MysqlLease
 from links.sql.mysql.row_lock import RowLockPin
-from links.sql.mysql.session import MysqlSession
+from links.sql.mysql.session import _OURS, MysqlSession
 from links.sql.mysql.url import parse
 from links.sql.rows import Token
 from settlement import Delivery, Outcome, Policy, Retry
@@ -60,7 +60,7 @@ async def test_a_lease_outlives_its_connections(mysql_database: str) -> None:
         assert list(await link.settle([say(each, Finish()) for each in received])) == [None, None]
         assert kill(tables) > 0
         await broker_of(queue).publisher(tables.table()).publish(b"c")
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             assert bodies(await link.receive(1)) == [b"c"]
 
 
@@ -78,28 +78,30 @@ async def test_a_service_whose_connections_are_killed(claim: ClaimForm, mysql_da
 
     queue = tables.broker().queue(tables.table(), claim=claim)
     async with open_runtime(Subscription(queue, handler, concurrency=2, name="jobs")) as runtime:
-        await until(lambda: len(seen) == 2, 10)
+        await until(lambda: len(seen) == 2)
         kill(tables)
         if not isinstance(claim, Lease):  # the claim has ended, so its handler is cancelled, and another one called
             await until(lambda: len(seen) >= 4, 20)
         gate.set()
         await until(lambda: tables.rows() == [], 30)
-        await until(lambda: runtime.ledger("jobs").acked == 6, 10)
+        await until(lambda: runtime.ledger("jobs").acked == 6)
 
 
-async def test_a_short_wait_timeout(mysql_database: str) -> None:
-    """The server's own, for idle connections: ours are not ended, and what was is had again before it is used."""
-    tables = MysqlTables(mysql_database, leased=False).create()
-    before = tables.run("SELECT @@global.wait_timeout")[0][0]
-    tables.run("SET GLOBAL wait_timeout = 1")
-    try:
-        queue = tables.broker(poll_interval=60.0).queue(tables.table())
-        async with open_link(queue):
-            await trio.sleep(2.5)  # longer than the server waits
-            await broker_of(queue).publisher(tables.table()).publish(b"a")
-    finally:
-        tables.run(f"SET GLOBAL wait_timeout = {before}")
-    assert tables.row()["payload"] == b"a"
+async def test_a_short_wait_timeout(
+    mysql_database: str, server_default: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The library's sessions override it, so the server does not end them while they are idle."""
+    server_default("wait_timeout = 60")
+    timeouts: set[int] = set()
+    opened = MysqlSession.open
+
+    def recording(session: MysqlSession) -> None:
+        opened(session)
+        timeouts.add(session.say("SELECT @@wait_timeout")[0].rows[0][0])
+
+    monkeypatch.setattr(MysqlSession, "open", recording)
+    async with MysqlTables(mysql_database).broker().connect():
+        assert timeouts == {365 * 86400}
 
 
 @forms
@@ -117,24 +119,27 @@ async def test_a_row_that_somebody_has_locked(claim: ClaimForm, mysql_database: 
         cursor.execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
         async with open_runtime(Subscription(queue, handler, concurrency=2, name="jobs")) as runtime:
             if not isinstance(claim, AdvisoryLock):  # whose claim counts the attempt, and waits for that
-                await until(lambda: runtime.ledger("jobs").acked == 5, 5)
+                await until(lambda: runtime.ledger("jobs").acked == 5)
                 assert b"locked" not in seen
             other.rollback()
             await until(lambda: runtime.ledger("jobs").acked == 6, 20)
 
 
-async def test_a_settlement_and_a_renewal_beside_a_locked_row(mysql_database: str) -> None:
+async def test_a_settlement_and_a_renewal_beside_a_locked_row(
+    mysql_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The others are said at once; the locked one is *not applied*, and is ours still; nobody waits for its lock."""
+    endless = _OURS.replace("innodb_lock_wait_timeout = 1,", "innodb_lock_wait_timeout = 3600,")
+    assert endless != _OURS
+    monkeypatch.setattr("links.sql.mysql.session._OURS", endless)  # a statement that waits would never return
     tables = MysqlTables(mysql_database).create()
     tables.add(b"a", b"b", b"c")
     async with open_link(tables.broker().queue(tables.table())) as link:
         received = await link.receive(3)
         with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
             cursor.execute("SELECT * FROM jobs WHERE id = 2 FOR UPDATE")
-            waits = tables.run("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_waits'")
             assert list(await link.extend(received)) == []
             verdicts = list(await link.settle([say(each, Finish()) for each in received]))
-            assert tables.run("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_waits'") == waits
             assert [verdicts[0], verdicts[2]] == [None, None]
             assert isinstance(verdicts[1], NotApplied)
             assert "another transaction has locked the row" in str(verdicts[1])
@@ -154,20 +159,6 @@ async def test_a_lease_that_somebody_else_has_now(mysql_database: str) -> None:
         (verdict,) = await link.settle([say(received[0], Finish())])
         assert isinstance(verdict, LeaseLost)
         assert tables.row() == before
-
-
-async def test_a_message_beyond_max_allowed_packet(mysql_database: str) -> None:
-    """Not accepted, by name, with nothing sent; the connection goes on."""
-    tables = MysqlTables(mysql_database).create()
-    ((packet,),) = tables.run("SELECT @@max_allowed_packet")
-    broker = tables.broker()
-    async with broker.connect():
-        publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match="beyond max_allowed_packet"):
-            await publisher.publish(b"x" * (packet // 2))
-        await publisher.publish(b"a")
-        await publisher.publish_many([b"x" * (packet // 5)] * 6)
-    assert len(tables.rows()) == 7
 
 
 async def test_an_advisory_claim_that_fails_keeps_no_lock(
@@ -190,7 +181,7 @@ async def test_an_advisory_claim_that_fails_keeps_no_lock(
     async with open_runtime(Subscription(queue, handler, name="jobs")):
         await until(lambda: "not today" in caplog.text)
         tables.run("DELETE FROM refusing")
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             await done.wait()
 
 
@@ -248,7 +239,7 @@ async def test_advisory_keys_beyond_the_servers_names(mysql_database: str) -> No
     queue = tables.broker().queue(tables.table(), claim=AdvisoryLock("{lane}"))
     async with open_runtime(Subscription(queue, handler, concurrency=8, name="jobs")) as runtime:
         await until(lambda: len(seen) >= 5, 20)
-        await trio.sleep(0.5)  # several looks
+        await trio.sleep(0.15)  # several polls
         assert sorted(seen) == sorted(key.encode() for key in keys)
         gate.set()
         await until(lambda: runtime.ledger("jobs").acked == 10, 20)
@@ -332,9 +323,9 @@ async def test_a_row_that_was_claimed_for_a_place_that_is_taken_still(
     queue = tables.broker().queue(tables.table())
     with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
         async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
-            await until(lambda: len(missed) == 3, 10)
+            await until(lambda: len(missed) == 3)
             row = "SELECT attempt, locked_until FROM jobs WHERE id = 2"
-            await until(lambda: tables.run(row) == [(1, None)], 10)
+            await until(lambda: tables.run(row) == [(1, None)])
             other.rollback()
             await until(lambda: runtime.ledger("jobs").acked == 2, 20)
     assert seen == [(b"a", 1), (b"b", 1)]

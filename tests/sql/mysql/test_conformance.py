@@ -34,7 +34,7 @@ class MysqlHarness(Harness):
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=Caps.BOTH, twice=False)
+        can = Capabilities(lease=1.0, caps=Caps.BOTH, twice=False, patience=30.0)
         if self.locks or self.keyed:
             can = attrs.evolve(can, lease=None, settles=Settles.ALONE)
         if self.bare:

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 from collections.abc import Generator
 from decimal import Decimal
 from typing import Any
@@ -36,7 +37,7 @@ AUTUMN = dt.datetime(2027, 10, 31, 1, tzinfo=dt.UTC)
 """The clock goes from 2:00 to 3:00, and from 3:00 to 2:00."""
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(params=KINDS)
 def summery(request: pytest.FixtureRequest) -> Generator[str, None, None]:
     """A server whose own zone has summer time, and which knows such a zone by name, too: "Test/Summer"."""
     with pytest.MonkeyPatch.context() as patch:
@@ -59,26 +60,31 @@ NIGHTS = {
 }
 
 
-@times
-@pytest.mark.parametrize("zone", ["SYSTEM", "Test/Summer", "+05:30"])
-@pytest.mark.parametrize("night", NIGHTS)
-def test_a_night_in_which_the_clock_is_changed(night: str, zone: str, stamps: bool, summery: str) -> None:
-    """A delay is so many seconds, also over a day of 23 hours; within the hour that comes twice never too early."""
-    now, delay = NIGHTS[night]
+@pytest.mark.slow
+def test_a_night_in_which_the_clock_is_changed(summery: str) -> None:
+    """A delay is so many seconds, also over a day of 23 hours; within the hour that comes twice never too early.
+
+    The cases are one test so that only one worker starts the private server.
+    """
+    for stamps in (False, True):
+        with a_database(summery) as url:
+            tables = MysqlTables(url, stamps=stamps).create()
+            for night, zone in itertools.product(NIGHTS, ["SYSTEM", "Test/Summer", "+05:30"]):
+                ambiguous = stamps and zone != "+05:30" and night.startswith("the hour")
+                allowed = [{0.0}, {3600.0}] if ambiguous else [{0.0}]
+                assert seconds_late(tables, zone, *NIGHTS[night]) in allowed, (stamps, night, zone)
+
+
+def seconds_late(tables: MysqlTables, zone: str, now: dt.datetime, delay: int) -> set[float]:
+    """Insert one row by delay and one by due time, return how late they are due, and roll back."""
     due = now + dt.timedelta(seconds=delay)
-    with a_database(summery) as url:
-        tables = MysqlTables(url, stamps=stamps).create()
-        with connect(url) as connection, connection.cursor() as cursor:
-            cursor.execute("SET time_zone = %s, timestamp = %s", (zone, int(now.timestamp())))
-            insert(connection, tables.table(), b"a", delay=float(delay))
-            insert(connection, tables.table(), b"b", due=due)
-            cursor.execute("SET time_zone = '+00:00'")
-            cursor.execute("SELECT retry_after FROM jobs")
-            late = {(found.replace(tzinfo=dt.UTC) - due).total_seconds() for (found,) in cursor.fetchall()}
-    if stamps and zone != "+05:30" and night.startswith("the hour"):
-        assert late in ({0.0}, {3600.0})
-    else:
-        assert late == {0.0}
+    with connect(tables.url, autocommit=False) as connection, connection.cursor() as cursor:
+        cursor.execute("SET time_zone = %s, timestamp = %s", (zone, int(now.timestamp())))
+        insert(connection, tables.table(), b"a", delay=float(delay))
+        insert(connection, tables.table(), b"b", due=due)
+        cursor.execute("SET time_zone = '+00:00'")
+        cursor.execute("SELECT retry_after FROM jobs")
+        return {(found.replace(tzinfo=dt.UTC) - due).total_seconds() for (found,) in cursor.fetchall()}
 
 
 @times

@@ -6,7 +6,6 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
-from types import NoneType
 
 import pymysql
 import pytest
@@ -21,14 +20,18 @@ from tests.support.sqlite_kit import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers, pytest.mark.slow]
 
-SECONDS = [5.0, pytest.param(60.0, marks=pytest.mark.long)]
-FORMS = pytest.mark.parametrize("lease", [6.0, None, "{id}"], ids=["lease", "row lock", "advisory"])
-HELD = {
-    float: "SELECT count(*) FROM jobs WHERE locked_until > UTC_TIMESTAMP(6)",
-    NoneType: "SELECT count(*) FROM information_schema.INNODB_TRX WHERE trx_rows_locked > 0 AND trx_rows_modified = 0",
-    str: "SELECT count(*) FROM jobs WHERE IS_USED_LOCK(CONCAT(LOWER(DATABASE()), '.', id)) IS NOT NULL",
-}
-"""As the server sees it: how many rows are held."""
+SECONDS = [1.0, pytest.param(60.0, marks=pytest.mark.long)]
+FORMS = pytest.mark.parametrize("lease", [20.0, None, "{id}"], ids=["lease", "row lock", "advisory"])
+
+
+def held(tables: MysqlTables, lease: float | str | None) -> int:
+    """Count the claimed rows, as the server sees them."""
+    if lease is None:
+        free = tables.run("SELECT id, lane FROM jobs FOR UPDATE SKIP LOCKED")
+        return len({*tables.run("SELECT id, lane FROM jobs")} - {*free})
+    lock = "IS_USED_LOCK(CONCAT(LOWER(DATABASE()), '.', id)) IS NOT NULL"
+    condition = "locked_until > UTC_TIMESTAMP(6)" if tables.leased else lock
+    return len(tables.run(f"SELECT id FROM jobs WHERE {condition}"))  # noqa: S608 -- literals
 
 
 @FORMS
@@ -46,19 +49,20 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     """S-2.11: no row is in work twice, rows in = rows out, and nobody hears of a deadlock or the like."""
     with a_database(mysqls.url(kind)) as url:
         tables = MysqlTables(url, leased=isinstance(lease, float)).create()
-        sent, most = Sent(), 0
-        holding = [f"holding {number}" for number in range(CLAIMERS)]
+        sent, holding = Sent(), list[str]()
+
+        def all_hold_a_row() -> bool:
+            if len(tables.rows()) < CLAIMERS:
+                more = [f"holding {len(holding) + number}" for number in range(CLAIMERS)]
+                holding.extend(more)
+                tables.add(*[message(name, hold=0.5) for name in more])
+            return held(tables, lease) >= CLAIMERS
+
         async with claimers(tmp_path, url, lease) as children:
-            tables.add(*[message(name, hold=3.5) for name in holding])  # when everybody is there
+            await until(all_hold_a_row, 60)
             async with trio.open_nursery() as nursery:
                 for who in range(4):
                     nursery.start_soon(produce, tables, who, seconds, sent)
-                end = trio.current_time() + seconds
-                while trio.current_time() < end:
-                    ((held,),) = tables.run(HELD[type(lease)])
-                    most = max(most, held)
-                    await trio.sleep(0.05)
-            assert most >= CLAIMERS, "held at one moment, as the server shows it"
             await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
             books = [each for child in children for each in await child.books()]
             complaints = caplog.text + "".join(child.errors for child in children)
@@ -94,13 +98,13 @@ async def test_connections_are_killed_in_turn_under_load(  # noqa: PLR0917 -- pa
         ended: dict[str, int] = defaultdict(int)
         own = "DB = DATABASE() AND ID <> CONNECTION_ID()"
         victims = {"sleeping": f"{own} AND COMMAND = 'Sleep'", "busy": f"{own} AND COMMAND = 'Query'", "any": own}
-        async with claimers(tmp_path, url, lease) as children:
+        async with claimers(tmp_path, url, 3.0 if tables.leased else lease) as children:
             async with trio.open_nursery() as nursery:
                 for who in range(4):
                     nursery.start_soon(produce, tables, who, seconds, sent)
                 end = trio.current_time() + seconds
-                for victim in itertools.cycle(victims):
-                    if trio.current_time() > end:
+                for victim in itertools.islice(itertools.cycle(victims), 3000):
+                    if trio.current_time() > end and ended["sleeping"] and ended["any"]:
                         break
                     query = f"SELECT ID FROM information_schema.PROCESSLIST WHERE {victims[victim]} "  # noqa: S608
                     for (number,) in tables.run(query + "ORDER BY RAND() LIMIT 2"):
@@ -109,7 +113,7 @@ async def test_connections_are_killed_in_turn_under_load(  # noqa: PLR0917 -- pa
                         except pymysql.OperationalError:  # it has ended meanwhile
                             continue
                         ended[victim] += 1
-                    await trio.sleep(0.25)
+                    await trio.sleep(0.1)
             await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
             books = [each for child in children for each in await child.books()]
             counts = handled(children)

@@ -5,8 +5,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -146,7 +145,7 @@ async def ids(claim: ClaimForm, kind: str, url: str) -> None:
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, policy, limit=count) as link:
         for number in (1, 2):
             held: list[Received[Any]] = []
-            with trio.fail_after(10):
+            with trio.fail_after(30):
                 while len(held) < count:
                     held += await link.receive(count)
             assert {each.delivery.attempt for each in held} == {number}
@@ -174,33 +173,31 @@ MODES = [
 OF_MARIADB = ["ORACLE", "EMPTY_STRING_IS_NULL,SIMULTANEOUS_ASSIGNMENT"]
 
 
-@contextmanager
-def mode_of(url: str, mode: str) -> Generator[None, None, None]:
-    """Every session that begins within has this one."""
-    ((before,),) = run(url, "SELECT @@GLOBAL.sql_mode")
-    run(url, "SET GLOBAL sql_mode = %s", mode)
-    try:
-        yield
-    finally:
-        run(url, "SET GLOBAL sql_mode = %s", before)
+@pytest.fixture
+def mode(request: pytest.FixtureRequest, server_default: Callable[[str], None]) -> None:
+    server_default(f"sql_mode = '{request.param}'")
 
 
 @forms
-@pytest.mark.parametrize("mode", [*MODES, *OF_MARIADB], ids=["none", "quotes", "traditional", "oracle", "empty"])
-async def test_sql_modes(claim: ClaimForm, mode: str, mariadb_database: str) -> None:
+@pytest.mark.parametrize(
+    "mode", [*MODES, *OF_MARIADB], ids=["none", "quotes", "traditional", "oracle", "empty"], indirect=True
+)
+@pytest.mark.usefixtures("mode")
+async def test_sql_modes(claim: ClaimForm, mariadb_database: str) -> None:
     """Bad input: a claim and a settlement mean the same in each, and an empty text is one."""
-    await in_mode(claim, mode, mariadb_database)
+    await in_mode(claim, mariadb_database)
 
 
 @forms
-@pytest.mark.parametrize("mode", MODES, ids=["none", "quotes", "traditional"])
+@pytest.mark.parametrize("mode", MODES, ids=["none", "quotes", "traditional"], indirect=True)
+@pytest.mark.usefixtures("mode")
 @pytest.mark.long
-async def test_sql_modes_on_mysql(claim: ClaimForm, mode: str, mysql_databases: Any) -> None:
+async def test_sql_modes_on_mysql(claim: ClaimForm, mysql_databases: Any) -> None:
     """The same."""
-    await in_mode(claim, mode, mysql_databases("mysql"))
+    await in_mode(claim, mysql_databases("mysql"))
 
 
-async def in_mode(claim: ClaimForm, mode: str, url: str) -> None:
+async def in_mode(claim: ClaimForm, url: str) -> None:
     tables = MysqlTables(url, leased=isinstance(claim, Lease), grouped=True).create()
     table = tables.table()
     if isinstance(claim, AdvisoryLock):
@@ -211,14 +208,13 @@ async def in_mode(claim: ClaimForm, mode: str, url: str) -> None:
         seen.append((delivery.body, delivery.key, delivery.attempt))
         return Retry() if delivery.attempt == 1 else Ack()
 
-    with mode_of(url, mode):
-        queue = tables.broker().queue(table, group="g\\'\"`%s", claim=claim)
-        policy = Policy(max_attempts=3, dead_letter="dead")
-        async with open_runtime(Subscription(queue, handler, policy=policy, name="billing")) as runtime:
-            publisher = broker_of(queue).publisher(table, group="g\\'\"`%s")
-            await publisher.publish(b"", key="")
-            await publisher.publish_many([b"\\'\"%s", b"\xff\0"])
-            await until(lambda: runtime.ledger("billing").acked == 3, 20)
+    queue = tables.broker().queue(table, group="g\\'\"`%s", claim=claim)
+    policy = Policy(max_attempts=3, dead_letter="dead")
+    async with open_runtime(Subscription(queue, handler, policy=policy, name="billing")) as runtime:
+        publisher = broker_of(queue).publisher(table, group="g\\'\"`%s")
+        await publisher.publish(b"", key="")
+        await publisher.publish_many([b"\\'\"%s", b"\xff\0"])
+        await until(lambda: runtime.ledger("billing").acked == 3, 20)
     assert sorted(seen, key=str) == sorted(
         [
             (body, key, attempt)
@@ -260,7 +256,7 @@ async def test_keys_of_each_kind(lanes: list[Any], mysql_database: str) -> None:
         open_runtime(Subscription(queues[0], handler, name="a", concurrency=2)) as one,
         open_runtime(Subscription(queues[1], handler, name="b", concurrency=2)) as two,
     ):
-        await until(lambda: len(working) >= 1, 10)
+        await until(lambda: len(working) >= 1)
         gate.set()
         await until(lambda: one.ledger("a").acked + two.ledger("b").acked == 3, 20)
     assert tables.rows() == []

@@ -1,123 +1,148 @@
-"""MariaDB or MySQL goes away and comes back, or takes no writes for a while: a service waits, and goes on."""
+"""MariaDB or MySQL goes away and comes back, or takes no writes for a while: a service waits, and goes on.
+
+A private server is expensive, so each test runs all three claim strategies side by side on one.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from contextlib import suppress
-from pathlib import Path
-from urllib.parse import urlsplit, urlunsplit
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pymysql
 import pytest
 import trio
 
-from tests.servers.mysql import Kind, Server
+from actors import Runtime, Subscription, open_runtime
+from links.errors import LinkRefused
+from links.sql import AdvisoryLock, Lease, RowLock
+from links.sql.mysql.session import MysqlSession
+from settlement import Delivery
+from tests.faults.schedule import sized
+from tests.servers.mysql import Server
 from tests.support.mysql_kit import own_server, run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sql_consumer import Child, a_child, message
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_kit import open_link, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers, pytest.mark.slow]
 
-DOWN = [6.0, pytest.param(120.0, marks=pytest.mark.long)]
-"""Seconds: so long that no other connection comes within what a writer waits for, which is five."""
-FORMS = pytest.mark.parametrize("lease", [2.0, None, "{id}"], ids=["lease", "row lock", "advisory"])
-BACK = 45.0
-"""Seconds after which it goes on at the latest: tries are 30 s apart at most, and a lease ends."""
+CLAIMS = {"lease": Lease(10.0), "row_lock": RowLock(), "advisory": AdvisoryLock("{id}")}
+"""By the name of the database and of the subscription."""
 
 
-@pytest.fixture(scope="module", params=["mariadb", pytest.param("mysql", marks=pytest.mark.long)])
-def own(request: pytest.FixtureRequest) -> Generator[Server, None, None]:
-    """A server that nobody else uses. What was committed outlives a crash of the server, if not of the machine."""
-    kind: Kind = request.param
-    with own_server(kind, innodb_flush_log_at_trx_commit="2") as made:
+def tables(server: Server, name: str, login: str = "tests:secret") -> MysqlTables:
+    return MysqlTables(server.url.replace("tests:secret", login) + name, leased=name == "lease")
+
+
+@pytest.fixture(params=["mariadb", pytest.param("mysql", marks=pytest.mark.long)])
+def server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Generator[Server, None, None]:
+    """A private server whose commits survive its crash, with a user to whom `read_only` applies."""
+    monkeypatch.setattr("links.sql.mysql.connection.RECONNECT", 0.2)
+    with own_server(request.param, innodb_flush_log_at_trx_commit="2") as made:
+        run(made.url, "CREATE USER plain@'%' IDENTIFIED BY 'plain'")
+        for name in CLAIMS:
+            run(made.url, f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
+            run(made.url, f"GRANT ALL ON {name}.* TO plain@'%'")
+            tables(made, name).create()
         yield made
 
 
-@pytest.fixture
-def tables(own: Server, lease: float | str | None) -> Generator[MysqlTables, None, None]:
-    """In a database of its own, as a user whom `read_only` concerns."""
-    run(own.url, "CREATE DATABASE q CHARACTER SET utf8mb4")
-    run(own.url, "CREATE USER plain@'%' IDENTIFIED BY 'plain'")
-    run(own.url, "GRANT ALL ON q.* TO plain@'%'")
-    parts = urlsplit(own.url)
-    url = urlunsplit(parts._replace(netloc=f"plain:plain@{parts.netloc.rpartition('@')[2]}", path="/q"))
-    yield MysqlTables(url, leased=isinstance(lease, float)).create()
-    run(own.url, "DROP DATABASE q")
-    run(own.url, "DROP USER plain@'%'")
+class Service:
+    """One queue for each claim strategy. The handlers of b"held" wait for `release`."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self.release = trio.Event()
+        self.sent: set[tuple[str, bytes]] = set()
+        self.began: set[tuple[str, bytes]] = set()
+        self.ended: set[tuple[str, bytes]] = set()
+
+    def publish(self, *bodies: bytes) -> None:
+        for name in CLAIMS:
+            tables(self._server, name).add(*bodies)
+            self.sent.update((name, body) for body in bodies)
+
+    def _subscription(self, name: str) -> Subscription:
+        async def handler(delivery: Delivery[bytes]) -> None:
+            self.began.add((name, delivery.body))
+            if delivery.body == b"held":
+                await self.release.wait()
+            self.ended.add((name, delivery.body))
+
+        own = tables(self._server, name, "plain:plain")
+        return Subscription(own.broker().queue(own.table(), claim=CLAIMS[name]), handler, name=name, concurrency=3)
+
+    @asynccontextmanager
+    async def recovering(self) -> AsyncGenerator[Runtime, None]:
+        """Run the block with a delivery in flight on each queue, then check that every message gets handled."""
+        self.publish(b"held", b"before")
+        async with open_runtime(*map(self._subscription, CLAIMS)) as runtime:
+            await until(lambda: self.began == self.sent, 60)
+            yield runtime
+            self.publish(b"after")
+            await until(lambda: self.ended == self.sent, 90)
+            await until(lambda: not any(tables(self._server, name).rows() for name in CLAIMS), 90)
+        assert all(runtime.ledger(name).balanced for name in CLAIMS)
 
 
-def publish(tables: MysqlTables, *names: str) -> None:
-    tables.add(*[message(name) for name in names])
+async def until_each_reports(text: str, runtime: Runtime, caplog: pytest.LogCaptureFixture) -> None:
+    """Wait until every subscription has met this error. Only the first of a series is logged."""
+
+    def reports(name: str) -> bool:
+        return text in str([runtime.statistics()[name], *(line for line in caplog.messages if name in line)])
+
+    for name in CLAIMS:
+        await until(partial(reports, name), 60)
 
 
-async def all_are_done(tables: MysqlTables, child: Child, names: set[str], within: float) -> None:
-    """Every row is gone, and its handler was called."""
-    await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], within)
-    with trio.move_on_after(5):  # what it has said may not have been read yet
-        await until(lambda: {line[1] for line in child.said("ended")} >= names)
-    assert {line[1] for line in child.said("ended")} == names, f"{child.told} {child.errors}"
-
-
-@FORMS
-@pytest.mark.parametrize("crash", [False, True], ids=["is stopped", "crashes"])
-@pytest.mark.parametrize("down", DOWN)
-async def test_a_server_that_goes_away(  # noqa: PLR0917 -- parameters
-    down: float,
-    crash: bool,
-    lease: float | str | None,
-    own: Server,
-    tables: MysqlTables,
-    tmp_path: Path,
-    tell: Callable[[str], None],
+async def test_a_server_that_is_stopped_or_crashes(
+    server: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """DESIGN 4, Weather: it waits without spending the machine, and goes on with what was there and what is new."""
-    before = {f"before {number}" for number in range(20)}
-    async with a_child(tmp_path, url=tables.url, lease=lease, concurrency=4) as child:
-        tables.add(*[message(name, hold=1.0) for name in ("held", "held too")])
-        publish(tables, *before)
-        await child.until("began", "held")
-        own.stop(crash=crash)
-        try:
-            spent = child.seconds
-            await trio.sleep(down)
-            spent = child.seconds - spent
-        finally:
-            own.start()
-        publish(tables, "after")
-        await all_are_done(tables, child, {*before, "held", "held too", "after"}, BACK)
-        (books,) = await child.books()
-    assert books["balanced"]
-    assert "Traceback" not in child.errors
-    assert spent < 0.1 * down
-    tell(f"{spent / down:.1%} of a CPU in {down:g} s without a server")
+    """The outage outlasts the writer's own attempts to reconnect. The service pauses between attempts."""
+    attempts: list[MysqlSession] = []
+    connect = MysqlSession.open
+
+    def counted(session: MysqlSession) -> None:
+        attempts.append(session)
+        connect(session)
+
+    monkeypatch.setattr(MysqlSession, "open", counted)
+    for crash in (False, True):
+        service = Service(server)
+        async with service.recovering() as runtime:
+            service.publish(*[b"%d" % number for number in range(20)])
+            caplog.clear()
+            server.stop(crash=crash)
+            attempts.clear()
+            stopped = trio.current_time()
+            service.release.set()
+            await until_each_reports("refused", runtime, caplog)
+            await until(lambda: "there is no other" in caplog.text, 60)
+            await trio.sleep(sized(fast=0, full=0, long=120))
+            assert len(attempts) < 50 + 20 * (trio.current_time() - stopped)
+            server.start()
+            tables(server, "lease").run("UPDATE jobs SET locked_until = NULL")  # instead of waiting for them to end
+        assert "Traceback" not in caplog.text
 
 
-@FORMS
-@pytest.mark.parametrize("ended", [False, True], ids=["connections stay", "connections are killed"])
-async def test_a_server_that_takes_no_writes_for_a_while(
-    ended: bool, lease: float | str | None, own: Server, tables: MysqlTables, tmp_path: Path
-) -> None:
-    """DESIGN 4: after start-up a refusal is weather; what is in hand then is settled, or comes again."""
-    async with a_child(tmp_path, url=tables.url, lease=lease, concurrency=4) as child:
-        tables.add(message("held", hold=1.0))
-        publish(tables, "before")
-        await child.until("ended", "before")
-        await child.until("began", "held")
-        await trio.to_thread.run_sync(run, own.url, "SET GLOBAL read_only = 1")  # it waits for writes under way
-        try:
-            run(own.url, "INSERT INTO q.jobs (payload) VALUES (%s)", message("meanwhile"))
-            if ended:
-                for (number,) in run(own.url, "SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'plain'"):
+async def test_a_server_that_takes_no_writes_for_a_while(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    """A new link is refused by name. A running one waits, whether its connections stay or are killed."""
+    plain = tables(server, "lease", "plain:plain")
+    for kill in (False, True):
+        service = Service(server)
+        async with service.recovering() as runtime:
+            caplog.clear()
+            await trio.to_thread.run_sync(run, server.url, "SET GLOBAL read_only = 1")  # waits for running writes
+            service.publish(b"meanwhile")
+            if kill:
+                for (number,) in run(server.url, "SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'plain'"):
                     with suppress(pymysql.OperationalError):  # it has ended meanwhile
-                        run(own.url, f"KILL {number}")
-            await trio.sleep(6.0)
-            if lease is not None:  # a lock is no write, so a row lock claims all the same
-                assert child.said("began", "meanwhile") == []
-        finally:
-            run(own.url, "SET GLOBAL read_only = 0")
-        publish(tables, "after")
-        await all_are_done(tables, child, {"before", "held", "meanwhile", "after"}, BACK)
-        (books,) = await child.books()
-    assert books["balanced"]
-    assert "Traceback" not in child.errors
+                        run(server.url, f"KILL {number}")
+            service.release.set()
+            await until_each_reports("read-only", runtime, caplog)
+            with pytest.raises(LinkRefused, match="takes no writes: name the one that does"):
+                async with open_link(plain.broker().queue(plain.table())):
+                    pass
+            assert service.began.isdisjoint({("lease", b"meanwhile"), ("advisory", b"meanwhile")})  # these claims write
+            run(server.url, "SET GLOBAL read_only = 0")
+        assert "Traceback" not in caplog.text

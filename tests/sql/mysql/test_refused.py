@@ -211,8 +211,9 @@ async def test_more_places_than_the_server_has_connections(mysql_database: str) 
     """S-12.6: refused with the numbers."""
     tables = MysqlTables(mysql_database, leased=False).create()
     queue = tables.broker().queue(tables.table())
-    with pytest.raises(LinkRefused, match=r"each of 500 places holds a connection of its own.* the server allows 300"):
-        async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=500):
+    ((most,),) = tables.run("SELECT @@max_connections")
+    with pytest.raises(LinkRefused, match=f"each of {most} places holds a connection of its own.* allows {most}"):
+        async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=most):
             pass
 
 
@@ -225,20 +226,6 @@ async def test_binlog_format_statement() -> None:
     ):
         async with SqlBroker(url).connect():
             pass
-
-
-async def test_a_server_that_takes_no_writes() -> None:
-    """At start-up, named."""
-    with own_server("mariadb") as server, a_database(server.url) as url:
-        tables = MysqlTables(url).create()
-        run(url, "CREATE USER app@'%' IDENTIFIED BY 'app'")
-        run(url, f"GRANT SELECT, INSERT, UPDATE, DELETE ON {urlsplit(url).path[1:]}.* TO app@'%'")
-        run(url, "SET GLOBAL read_only = 1")
-        try:
-            own = url.replace("tests:secret", "app:app")
-            assert "takes no writes: name the one that does" in await refusal(own, tables.table())
-        finally:
-            run(url, "SET GLOBAL read_only = 0")
 
 
 # --- peers that are no such server

@@ -105,7 +105,7 @@ class World:
 
 
 async def one(link: Link[Any]) -> Received[Any]:
-    with trio.fail_after(10):
+    with trio.fail_after(30):
         (received,) = await link.receive(1)
     return received
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pymysql
 import pytest
 import trio
 
-from actors import Subscription, open_runtime
+from actors import Runtime, Subscription, open_runtime
 from links.errors import TransactionHeld
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
 from links.sql.mysql.session import MysqlSession
@@ -35,6 +36,23 @@ def made(url: str, claim: ClaimForm, **shape: Any) -> MysqlTables:
 def serving(tables: MysqlTables, claim: ClaimForm, handler: Any, policy: Policy = Policy(), **more: Any) -> Any:
     queue = tables.broker().queue(tables.table(), claim=claim)
     return open_runtime(Subscription(queue, handler, policy=policy, name="billing", **more), goodbye=10.0)
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.05)
+    monkeypatch.setattr("actors.repeater.FIRST", 0.05)
+    for module in ("lender", "pin"):
+        monkeypatch.setattr(f"links.sql.mysql.{module}.PATIENCE", 0.5)
+
+
+async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:
+    """Wait until the row is acked or delayed. If its first delivery is lost, end that lease instead of waiting."""
+    ledger = partial(runtime.ledger, "billing")
+    await until(lambda: ledger().received > ledger().in_hand, 40)
+    if tables.leased:
+        await trio.to_thread.run_sync(tables.run, "UPDATE jobs SET locked_until = NULL WHERE attempt = 2")
+    await until(lambda: ledger().acked + ledger().delayed == 1, 40)
 
 
 @forms
@@ -130,9 +148,8 @@ async def test_ddl_ends_it(claim: ClaimForm, mysql_database: str) -> None:
                 await connection.execute("CREATE TABLE more (n INT)")
                 await connection.execute("INSERT INTO notes VALUES ('behind', 1)")
 
-    short = Lease(3.0) if isinstance(claim, Lease) else claim  # one of 1 s is lost where its renewal takes 0.2 s
-    async with serving(tables, short, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 30)
+    async with serving(tables, claim, handler) as runtime:
+        await until_settled(tables, runtime)
         assert runtime.ledger("billing").unknown == 1
     assert sorted(tables.run("SELECT * FROM notes")) == [("written", 1), ("written", 2)]
     assert tables.rows() == []
@@ -169,9 +186,8 @@ async def test_a_deadlock_takes_everything_back(claim: ClaimForm, mysql_database
             with pytest.raises(pymysql.OperationalError, match="rolled the transaction back"):
                 await connection.execute("INSERT INTO notes VALUES ('behind', 1)")
 
-    short = Lease(3.0) if isinstance(claim, Lease) else claim
-    async with serving(tables, short, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 30)
+    async with serving(tables, claim, handler) as runtime:
+        await until_settled(tables, runtime)
         assert runtime.ledger("billing").superseded == 1
     assert calls == ["deadlock", "again"]
     assert sorted(tables.run("SELECT * FROM notes")) == [("x", 0), ("y", 0)]
@@ -215,9 +231,8 @@ async def test_a_connection_that_is_killed_within_it(claim: ClaimForm, mysql_dat
                 ((number,),) = await connection.execute("SELECT CONNECTION_ID()")
                 tables.run(f"KILL {number}")
 
-    short = Lease(3.0) if isinstance(claim, Lease) else claim
-    async with serving(tables, short, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 30)
+    async with serving(tables, claim, handler) as runtime:
+        await until_settled(tables, runtime)
         ledger = runtime.ledger("billing")
         assert ledger.superseded + ledger.unsettled == 1
     assert tables.run("SELECT * FROM notes") == [("n", 2)]
@@ -227,7 +242,7 @@ async def test_a_connection_that_is_killed_within_it(claim: ClaimForm, mysql_dat
 async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimForm, mysql_database: str) -> None:
     """The server does not go on with it; the row is free at once, but for a lease's connection, which holds none."""
     tables = made(mysql_database, claim)
-    asleep = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE INFO = 'SELECT SLEEP(60)'"
+    asleep = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO = 'SELECT SLEEP(60)'"
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
@@ -238,7 +253,7 @@ async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimForm, mysql_
         async with serving(tables, claim, handler):
             await until(lambda: tables.run(asleep) == [(1,)], 20)
             scope.cancel()
-    await until(lambda: tables.run(asleep) == [(0,)], 5)
+    await until(lambda: tables.run(asleep) == [(0,)])
     assert tables.run("SELECT * FROM notes") == []
     row = tables.row()
     assert (row["attempt"], row.get("locked_until")) == (1 if isinstance(claim, RowLock) else 2, None)
@@ -301,7 +316,8 @@ async def test_a_refused_settlement_behind_a_handlers_writes(
     """DESIGN 3.8: it is said again until it is applied, with what was written or without, and the books say so."""
     tables = made(mariadb_database, claim)
     tables.run("CREATE TABLE refusing AS SELECT 1 AS one")
-    said = "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'"
+    tables.run("CREATE TABLE refusals (one INT) ENGINE=MyISAM")  # survives a rollback
+    said = "INSERT INTO refusals VALUES (1); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'"
     when = "DELETE" if outcome == Ack() else "UPDATE"
     changed = "TRUE" if outcome == Ack() else "NEW.retry_after <> OLD.retry_after"
     tables.run(
@@ -316,13 +332,15 @@ async def test_a_refused_settlement_behind_a_handlers_writes(
             await connection.execute("INSERT INTO notes VALUES ('n', %s)", [len(calls)])
         return outcome
 
-    short = Lease(3.0) if isinstance(claim, Lease) else claim
-    async with serving(tables, short, handler) as runtime:
+    async with serving(tables, claim, handler) as runtime:
         await until(lambda: "not today" in str(runtime.statistics()) or len(calls) > 1, 20)
-        await trio.sleep(1.5)  # it is said again by then, and refused again
+        before = tables.run("SELECT count(*) FROM refusals")
+        await until(
+            lambda: tables.run("SELECT count(*) FROM refusals") > before or runtime.ledger("billing").superseded
+        )
         await trio.to_thread.run_sync(tables.run, "DELETE FROM refusing")  # it waits for what the trigger has read
         ledger = runtime.ledger
-        await until(lambda: ledger("billing").acked + ledger("billing").delayed == 1, 40)
+        await until_settled(tables, runtime)
         assert ledger("billing").unknown == 0
         if not isinstance(claim, AdvisoryLock) and outcome != Ack():
             assert len(calls) == 1
