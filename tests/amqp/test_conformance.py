@@ -94,18 +94,31 @@ class RabbitHarness(Harness):
 
 REAL = attrs.evolve(COPIES, virtual_time=False)
 REAL_DELAYED = attrs.evolve(REAL, native_delay=True)
-RABBITS = [
-    pytest.param(("4.3", "quorum"), REAL, Copies(), id="4.3-quorum-copies"),
-    pytest.param(("4.3", "quorum"), REAL_DELAYED, Hold(10), id="4.3-quorum-hold"),
-    pytest.param(("4.3", "quorum"), REAL_DELAYED, Native(), id="4.3-quorum-native"),
-    pytest.param(("4.3", "classic"), attrs.evolve(REAL, counts_detach=True), Copies(), id="4.3-classic"),
-    pytest.param(("4.0", "quorum"), REAL, Copies(), id="4.0-quorum"),
-    pytest.param(("4.0", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies(), id="4.0-classic"),
+RABBITS = {
+    "4.3-quorum-copies": (("4.3", "quorum"), REAL, Copies()),
+    "4.3-quorum-hold": (("4.3", "quorum"), REAL_DELAYED, Hold(10)),
+    "4.3-quorum-native": (("4.3", "quorum"), REAL_DELAYED, Native()),
+    "4.3-classic": (("4.3", "classic"), attrs.evolve(REAL, counts_detach=True), Copies()),
+    "4.0-quorum": (("4.0", "quorum"), REAL, Copies()),
+    "4.0-classic": (("4.0", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies()),
+}
+DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K-34-", "L-7-")
+"""The checks that `delays` can affect. The others run on every queue type, but with every `delays` only in --long."""
+CASES = [
+    pytest.param(
+        shape,
+        can,
+        delays,
+        check,
+        id=f"{name}-{check}",
+        marks=[] if isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS) else [pytest.mark.long],
+    )
+    for name, (shape, can, delays) in RABBITS.items()
+    for check in CHECKS
 ]
 
 
 @pytest.mark.servers
-@pytest.mark.parametrize("check", CHECKS, ids=str)
-@pytest.mark.parametrize(("rabbit", "can", "delays"), RABBITS, indirect=["rabbit"])
+@pytest.mark.parametrize(("rabbit", "can", "delays", "check"), CASES, indirect=["rabbit"])
 async def test_rabbitmq_conforms(rabbit: Rabbit, can: Capabilities, delays: Delays, check: Check) -> None:
     await check(RabbitHarness(rabbit, can, delays))

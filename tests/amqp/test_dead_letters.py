@@ -38,11 +38,10 @@ async def test_a_dead_letter_outlives_the_ttl_of_its_original(place: Place, cloc
     policy = Policy(max_attempts=1, dead_letter=dead)
     handler = Handler({b"x": [Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)):
-        assert await put(broker, name, expiring(1000)) == [State.ACCEPTED]
+        assert await put(broker, name, expiring(600_000)) == [State.ACCEPTED]
         await place.until_ready(dead, 1)
-        await trio.sleep(1.5)  # the server's clock is no other
         (found,) = await take(broker, dead, 1)
-    assert split(raw_of(found)).raw.startswith((b"\x00\x53\x70", b"\x00Sp"))
+    assert (split(raw_of(found)).ttl, split(raw_of(found)).priority) == (None, 7)
     assert found.body == b"x"
 
 

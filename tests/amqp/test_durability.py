@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import attrs
@@ -16,7 +18,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker, Raw
 from links.amqp.durability import LOOKUP_TIMEOUT
 from links.amqp.wire.sections import split
 from links.memory import MemoryBroker
-from links.sql import forward
+from links.sql import Outbox, OutboxTable, forward
 from settlement import Letter, Policy, Retry, RetryAfter, Stored
 from tests.support.amqp_kit import Handler, Place, places, put, rabbits, raw_of, take
 from tests.support.rabbit_kit import Rabbit, shapes
@@ -45,6 +47,23 @@ async def test_forwarded_row(place: Place, tmp_path: Path, durable: bool | None)
     database.add(b"x")
     async with connected(broker), open_runtime(Subscription(database.queue(), forward(broker.publisher(name)))):
         assert await next_is_durable(broker, name) is (durable is not False)
+
+
+@each_setting
+@transient_by_default
+async def test_outbox_record_sent_and_resent(place: Place, tmp_path: Path, durable: bool | None) -> None:
+    name, broker, database = await place.queue(), place.broker(durable=durable), Database(tmp_path / "db").create()
+    outbox = Outbox(
+        OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at"), database.broker()
+    )
+    with closing(sqlite3.connect(database.path)) as connection:
+        connection.executescript(outbox.ddl())
+    publisher = outbox.register("orders", broker.publisher(name))
+    async with connected(broker), connected(outbox.broker):
+        await publisher.publish(b"x")
+        database.run("UPDATE outbox SET sent_at = 0")
+        await outbox.republish()
+        assert [split(raw_of(each)).durable for each in await take(broker, name, 2)] == [durable is not False] * 2
 
 
 @each_setting

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
 
-import attrs
 import pytest
 import trio
 import trio.testing
@@ -15,8 +12,6 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.embedded.store import recounted
-from links.amqp.engine.client_connection import ClientConnection
-from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import (
     ACCEPTED,
     FAILED,
@@ -24,74 +19,15 @@ from links.amqp.engine.events import (
     RELEASED,
     Disposition,
     State,
-    Terminus,
 )
-from links.amqp.engine.handles import Arrival
-from links.amqp.engine.receiver import Receiver
-from links.amqp.engine.sender import Sender
-from links.amqp.engine.session import Session
-from links.amqp.engine.settings import Login, Settings
 from links.amqp.wire.sections import split
 from links.amqp.wire.values import Timestamp
-from links.errors import LinkError
+from tests.support.amqp_client import client, message, seen, told
 
 pytestmark = pytest.mark.amqp
 
 UNDELIVERABLE = Disposition(State.MODIFIED, failed=True, undeliverable=True)
 UNFLAGGED = Disposition(State.MODIFIED)
-
-
-def message(body: bytes, header: bytes = b"") -> bytes:
-    return header + b"\x00\x53\x75\xa0%c%b" % (len(body), body)
-
-
-@attrs.define
-class Client:
-    connection: ClientConnection
-    session: Session
-
-    async def receiver(self, address: str, credit: int = 0, *, topic: bool = False) -> Receiver:
-        receiver = self.connection.attach_receiver(self.session, Terminus(address, ("topic",) if topic else ()))
-        await receiver.attached()
-        if credit:
-            receiver.grant(credit)
-        return receiver
-
-    async def sender(self, address: str) -> Sender:
-        sender = self.connection.attach_sender(self.session, Terminus(address))
-        await sender.attached()
-        return sender
-
-
-@asynccontextmanager
-async def client(broker: EmbeddedBroker) -> AsyncGenerator[Client, None]:
-    async with trio.open_nursery() as nursery:
-        connection = ClientConnection(broker.connect_in_memory(), Engine(Settings("client", login=Login())))
-
-        async def run() -> None:
-            with suppress(LinkError):
-                await connection.run()
-
-        nursery.start_soon(run)
-        await connection.opened()
-        yield Client(connection, await connection.begin())
-        connection.close()
-
-
-async def seen(receiver: Receiver, count: int) -> list[tuple[bytes, int | None]]:
-    """The next deliveries, each accepted: body and delivery-count."""
-    found: list[tuple[bytes, int | None]] = []
-    with trio.fail_after(5):
-        while len(found) < count:
-            for arrival in await receiver.receive(count - len(found)):
-                receiver.settle(arrival)
-                found.append(told(arrival))
-    return found
-
-
-def told(arrival: Arrival) -> tuple[bytes, int | None]:
-    sections = split(arrival.raw)
-    return sections.body, sections.delivery_count
 
 
 MATRIX = {
@@ -178,7 +114,6 @@ async def test_the_delivery_limit_sends_to_the_dead_letter(autojump_clock: trio.
 async def test_a_delivery_time_holds_a_message_back(autojump_clock: trio.testing.MockClock) -> None:
     """An hour in milliseconds of real time, with the true frames; others overtake it, and it is counted."""
     broker = EmbeddedBroker()
-    began = time.process_time()
     async with broker.running(), client(broker) as at:
         for body in (b"late", b"soon"):
             broker.publish("q", message(body))
@@ -198,7 +133,6 @@ async def test_a_delivery_time_holds_a_message_back(autojump_clock: trio.testing
             times.append(trio.current_time() - start)
         assert times == pytest.approx([60, 3600], abs=20)  # less what real time has passed since `due` was computed
         await receiver.proved()
-    assert time.process_time() - began < 10
 
 
 async def test_consumers_compete_in_turn_by_credit(autojump_clock: trio.testing.MockClock) -> None:

@@ -23,7 +23,7 @@ from links.amqp.engine.events import (
     State,
 )
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from tests.amqp.test_embedded import client, message, seen, told
+from tests.support.amqp_client import client, message, seen, told
 
 pytestmark = pytest.mark.amqp
 
@@ -83,6 +83,7 @@ async def test_big_messages_go_both_ways_within_the_bound(autojump_clock: trio.t
         assert most < 1_500_000
 
 
+@pytest.mark.slow
 async def test_a_client_that_only_reads_slowly_costs_no_more_than_the_bound(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

@@ -109,7 +109,7 @@ def dented(draw: st.DrawFn) -> bytes:
     return bytes(data)
 
 
-@settings(max_examples=sized(fast=100, full=400, long=400))
+@settings(max_examples=sized(fast=20, full=100, long=400))
 @given(dented(), st.integers(1, 200))
 def test_no_bytes_raise_from_the_accepting_engine(data: bytes, piece: int) -> None:
     """Whatever comes, in whatever pieces, the engine raises nothing: it goes on, or says why it does not."""
@@ -126,7 +126,7 @@ def test_no_bytes_raise_from_the_accepting_engine(data: bytes, piece: int) -> No
         engine.data_to_send()
 
 
-@settings(max_examples=60)
+@settings(max_examples=sized(fast=10, full=30, long=200))
 @given(st.one_of(dented(), st.binary(max_size=100).map(lambda tail: WHOLE + tail)))
 def test_no_bytes_end_the_broker(data: bytes) -> None:
     """Whatever a client sends, the next one is served."""

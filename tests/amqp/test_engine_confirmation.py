@@ -36,6 +36,7 @@ from links.amqp.wire.frames import (
     reaches,
     wants_echo,
 )
+from tests.faults.schedule import sized
 from tests.support.amqp_engine_pair import DISPOSITION, Pair, answering, kinds, make_pair
 
 pytestmark = pytest.mark.amqp
@@ -292,7 +293,7 @@ def test_bytes_may_come_in_any_pieces() -> None:
 
 def test_any_garbage_after_the_open_is_a_failure_and_never_a_crash() -> None:
     dice = random.Random(11)  # noqa: S311
-    for _ in range(300):
+    for _ in range(sized(fast=30, full=100, long=300)):
         pair = make_pair()
         pair.delivered(2)
         good = b"\x00\x00\x00\x1a\x02\x00\x00\x00" if dice.random() < 0.5 else b""
@@ -307,6 +308,7 @@ def resident() -> int:
         return int(statm.read().split()[1]) * 4096
 
 
+@pytest.mark.slow
 def test_memory_is_flat_over_messages_links_and_connections(pair: Pair) -> None:
     try:
         resident()

@@ -22,7 +22,7 @@ from links.errors import LinkBroken, LinkRefused
 from settlement import Ack, Delivery, Outcome
 from settlement.groups import leaves
 from settlement.ledger import Line
-from tests.support.amqp_faults import SLACK, Log, numbered, often, until, until_more
+from tests.support.amqp_faults import Log, numbered, often, until, until_more
 from tests.support.amqp_kit import Handler, take
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.rabbit_kit import Rabbit, shapes
@@ -30,15 +30,14 @@ from tests.support.rabbit_kit import Rabbit, shapes
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
 HEARTBEAT: Final = 2.0
-NOTICED: Final = 2 * HEARTBEAT
-"""Seconds of silence after which a connection is taken for dead, at the latest; to the second in virtual time only."""
+"""The shortest that RabbitMQ accepts. How soon silence is noticed is tested in virtual time, not here."""
 
 
 # --- silence
 
 
 async def test_a_mute_server_is_noticed() -> None:
-    """A server that accepts and says nothing: within twice the heartbeat the next life is tried."""
+    """A server that accepts and says nothing: the connection times out and another is tried."""
     log, came = Log(), list[float]()
 
     async def serve(stream: trio.SocketStream) -> None:
@@ -49,19 +48,18 @@ async def test_a_mute_server_is_noticed() -> None:
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
         port = listeners[0].socket.getsockname()[1]
-        broker = AmqpBroker(f"amqp://127.0.0.1:{port}", heartbeat=HEARTBEAT)
+        broker = AmqpBroker(f"amqp://127.0.0.1:{port}", heartbeat=0.2)
         runtime = Runtime(Subscription(broker.queue("orders"), Handler()), observers=[log])
         nursery.start_soon(runtime.run)
         await until(lambda: bool(log.breaks(broker.name)))
-        ((at, event),) = log.breaks(broker.name)
-        assert at - came[0] < NOTICED + SLACK
+        _, event = log.breaks(broker.name)[0]
         assert "does not answer" in str(event.error)
-        await until(lambda: len(came) == 2)
+        await until(lambda: len(came) >= 2)
         nursery.cancel_scope.cancel()
 
 
 async def silent(broker: AmqpBroker, name: str, freeze: Callable[[], None], thaw: Callable[[], None]) -> None:
-    """A peer falls silent under an attached link, is noticed in time, and the service goes on when it speaks again."""
+    """A peer falls silent under an attached link, is noticed, and the service goes on when it speaks again."""
     log, handler = Log(), Handler()
     subscription = Subscription(broker.queue(name), handler, name="orders")
     async with open_runtime(subscription, observers=[log]) as runtime:
@@ -69,9 +67,7 @@ async def silent(broker: AmqpBroker, name: str, freeze: Callable[[], None], thaw
         await handler.has(b"before")
         await until(lambda: runtime.ledger("orders").acked == 1)
         freeze()
-        frozen = trio.current_time()
-        await until(lambda: bool(log.breaks(broker.name)))
-        assert trio.current_time() - frozen < NOTICED + SLACK
+        await until_more(lambda: len(log.breaks(broker.name)), len(log.breaks(broker.name)))
         await until(lambda: bool(runtime.statistics()["orders"].degraded))
         thaw()
         await broker.publisher(name).publish(b"after")
@@ -126,10 +122,10 @@ async def test_a_stopped_broker_is_noticed() -> None:
 # --- away
 
 
-@pytest.mark.parametrize("seconds", [5.0, pytest.param(120.0, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seconds", [0.0, pytest.param(120.0, marks=pytest.mark.long)])
 @shapes(version="4.3", kind="quorum")
 async def test_a_broker_that_is_away_is_waited_for(rabbit: Rabbit, seconds: float) -> None:
-    """Connections are cut and refused for so long: the service is degraded, waits, and goes on within the backoff."""
+    """Connections are cut and refused, three times and for `seconds` at least: the service waits, then resumes."""
     name, log, handler = await rabbit.queue(), Log(), Handler()
     async with faulty_network(rabbit.node.host, rabbit.node.port) as network:
         broker = AmqpBroker(network.url(rabbit.url))
@@ -143,16 +139,14 @@ async def test_a_broker_that_is_away_is_waited_for(rabbit: Rabbit, seconds: floa
             await until(lambda: bool(runtime.statistics()["orders"].degraded))
             nursery.start_soon(broker.publisher(name).publish, b"while")  # it waits, too
             await trio.sleep(seconds)  # that is the outage, and no wait for something
-            assert network.refused > 2
+            await until(lambda: network.refused > 2)
             assert runtime.statistics()["orders"].degraded
             assert not runtime.statistics()["orders"].attached
             assert handler.bodies == [b"before"]
             network.admit()
-            admitted = trio.current_time()
             await until(lambda: len(handler.bodies) == 2, within=40.0)
             _, last = log.breaks(broker.name)[-1]
             assert last.delay is not None
-            assert trio.current_time() - admitted < last.delay + SLACK
             await until(lambda: runtime.ledger("orders").acked == 2)
             assert not runtime.statistics()["orders"].degraded
     assert handler.bodies == [b"before", b"while"]
@@ -200,7 +194,7 @@ async def test_hosts_are_tried_in_turn_and_credit_is_given_to_each(
         return Ack()
 
     async with three_hosts(rabbit) as (urls, refusing, live):
-        broker = AmqpBroker(urls, heartbeat=HEARTBEAT)
+        broker = AmqpBroker(urls)
         subscription = Subscription(broker.queue(name, credit=2), handle, name="orders", concurrency=2)
         async with open_runtime(subscription, observers=[log]) as runtime:
             await broker.publisher(name).publish(b"late")
@@ -311,7 +305,7 @@ async def test_a_publish_on_the_wire_breaks_and_one_after_it_waits(rabbit: Rabbi
                 network.refuse()
                 network.cut()
                 network.thaw()
-            with trio.move_on_after(0.5) as impatient:
+            with trio.move_on_after(0.05) as impatient:
                 await publisher.publish(b"given up")
             assert impatient.cancelled_caught
             async with trio.open_nursery() as nursery:

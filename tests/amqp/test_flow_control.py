@@ -15,7 +15,7 @@ from links.amqp.engine.events import ACCEPTED, FAILED
 from links.amqp.engine.receiver import Receiver
 from links.amqp.engine.settings import Settings
 from links.errors import ConnectionBroken, LinkBroken
-from tests.amqp.test_client_connection import Stuck, scene
+from tests.support.amqp_scene import Stuck, scene
 
 pytestmark = pytest.mark.amqp
 

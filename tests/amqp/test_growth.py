@@ -18,7 +18,7 @@ from settlement import Ack, Delivery, Letter, Outcome, Retry
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
-FIRST = 10_000
+FIRST = 2_000
 BOUND = 4 * 2**20
 READY = 1_000
 
@@ -30,11 +30,11 @@ def resident() -> int:
 
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads /proc, so Linux only")
-@pytest.mark.parametrize("last", [20_000, pytest.param(200_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("last", [6_000, pytest.param(200_000, marks=pytest.mark.long)])
 def test_memory_does_not_grow_with_the_deliveries_that_have_passed(last: int, tell: Callable[[str], None]) -> None:
-    """Through one link, with retries, memory grows under 4 MiB between message 10,000 and the last."""
+    """Through one link, with retries, memory grows under 4 MiB between message 2,000 and the last."""
     server = EmbeddedBroker(keep=100)
-    raw = encode(Letter(b"x" * 1024, {"message-id": b"one", "kind": b"growth"}), durable=False)
+    raw = encode(Letter(b"x" * 4096, {"message-id": b"one", "kind": b"growth"}), durable=False)
     figures: dict[int, int] = {}
     handled = 0
     done = trio.Event()

@@ -250,11 +250,13 @@ async def delays(place: Place) -> str:
         await rigged.broker.publisher(name).publish(b"x")
         receiver = await rigged.receiver(name)
         (arrival,) = await receiver.receive(1)
-        due, began = Timestamp(round((time.time() + 4.0) * 1000)), trio.current_time()
+        due = Timestamp(round((time.time() + 3600) * 1000))
         receiver.settle(arrival, Disposition(State.MODIFIED, failed=True, annotations={"x-opt-delivery-time": due}))
+        assert await receiver.proved(PROOF)
+        await rigged.broker.publisher(name).publish(b"overtakes")
         receiver.grant(1)
-        await receiver.receive(1)
-        return "yes" if trio.current_time() - began > 2.0 else "no"  # both are 2 s away from what they would be
+        (arrival,) = await receiver.receive(1)
+        return "yes" if split(arrival.raw).body == b"overtakes" else "no"
 
 
 async def missing_queue(place: Place) -> str:

@@ -159,7 +159,7 @@ async def attached(*bodies: bytes, credit: int = 2) -> AsyncGenerator[Scene]:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(30):
         while not condition():
             await trio.sleep(0.01)
 

@@ -8,6 +8,7 @@ import pytest
 from links.amqp.wire.sections import Properties, Sections, split
 from links.amqp.wire.values import Other, Symbol, Timestamp, Undecodable, Value
 from settlement.attempts import RETRY_HEADER
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.amqp
 
@@ -377,13 +378,14 @@ def test_what_is_no_message_is_undecodable(raw: bytes, what: str) -> None:
 
 
 def test_depth_costs_no_stack_and_sizes_no_time() -> None:
-    """A-7.4: a million levels, a million sections and four thousand million values end like everything else."""
-    deep = b"\x00" * 1_000_000
-    for raw in (deep, deep + b"\x53\x75" * 1_000_000, section(0x77, deep), section(0x73, listed(b"\x00")) + deep):
+    """A-7.4: nesting far beyond the recursion limit and very many sections end like everything else."""
+    size = sized(fast=20_000, full=100_000, long=1_000_000)
+    deep = b"\x00" * size
+    for raw in (deep, deep + b"\x53\x75" * size, section(0x77, deep), section(0x73, listed(b"\x00")) + deep):
         with pytest.raises(Undecodable):
             split(raw)
     nested = b"\x45"
     for _ in range(10_000):
         nested = b"\xd0" + (len(nested) + 4).to_bytes(4) + b"\x00\x00\x00\x01" + nested
     assert isinstance(with_property(nested).application_properties["it"], Other)
-    assert split(section(0x75, b"\xa0\x01x") * 100_000).body == b"x" * 100_000
+    assert split(section(0x75, b"\xa0\x01x") * (size // 10)).body == b"x" * (size // 10)

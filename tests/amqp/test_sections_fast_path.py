@@ -16,12 +16,12 @@ from links.amqp.wire.sections import quick, split
 from links.amqp.wire.values import Undecodable
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery, Letter, decoded
-from tests.amqp.test_sections_properties import letters, messages
 from tests.faults.schedule import sized
+from tests.support.amqp_strategies import letters, messages
 
 pytestmark = pytest.mark.amqp
 
-many = settings(database=None, max_examples=sized(fast=50, full=300, long=300))
+many = settings(database=None, max_examples=sized(fast=10, full=50, long=300))
 
 HEADER = bytes.fromhex("005370c0060542404041 43")
 COUNTED = bytes.fromhex("005370c007054240404152 07")

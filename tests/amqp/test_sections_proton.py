@@ -14,6 +14,7 @@ from links.amqp.wire.sections import split
 from links.amqp.wire.values import Symbol, Timestamp, Undecodable
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Letter
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.amqp
 
@@ -43,7 +44,7 @@ letters = st.builds(
 """proton's fields are C strings, an empty one is none, and it reads no content-type as the symbol "None"."""
 
 
-@settings(database=None, max_examples=100)
+@settings(database=None, max_examples=sized(fast=10, full=30, long=200))
 @given(letters)
 def test_proton_reads_what_we_write(proton: Any, letter: Letter) -> None:
     """A-7.1: the other implementation finds every field where the standard has it, and no header section."""

@@ -49,7 +49,7 @@ FOOTER = b"\x00\x53\x78\xc1\x09\x02\xa3\x03end\xa1\x01c"
 
 async def test_a_delayed_message_waits_as_a_row_and_comes_back_when_it_is_due(world: World) -> None:
     """DESIGN 6: stored and confirmed, then the original is accepted; due by the database's clock; attempt 2."""
-    handler = Handler({b"lamp": [RetryAfter(3.0)]})  # the row is looked at before it is due
+    handler = Handler({b"lamp": [RetryAfter(3600)]})
     async with serving(world, handler) as (broker, runtime):
         begun = now()
         await broker.publisher("orders").publish(b"lamp", {"lane": b"up"}, key="k")
@@ -59,9 +59,11 @@ async def test_a_delayed_message_waits_as_a_row_and_comes_back_when_it_is_due(wo
         assert json.loads(row["headers"]) == {"amqp-queue": "orders", "amqp-broker": "amqp://localhost:5672"}
         assert split(row["payload"]).application_properties == {"lane": "up", RETRY: "1"}
         assert row["lane"] is None  # the row is nobody's order: the key is in the message
-        assert 2.95 < row["retry_after"] - begun < 8
+        assert begun - 0.05 < row["retry_after"] - 3600 < now() + 0.05
+        due = now() + 0.1
+        world.database.run("UPDATE jobs SET retry_after = ?", due)
         await handler.has(b"lamp", b"lamp")
-        assert now() >= row["retry_after"]
+        assert now() >= due
         await until(lambda: runtime.ledger("jobs (stored)").acked == 1)
         assert world.database.rows() == []
     first, second = handler.deliveries

@@ -19,9 +19,9 @@ from links.sql.lease_link import LeaseLink
 from settlement import Ack, Delivery, Outcome, RetryAfter, Stored
 from tests.support.amqp_kit import Handler, until
 from tests.support.sqlite_kit import now
-from tests.support.stored_kit import World, serving, world
+from tests.support.stored_kit import World, quick_retries, serving, world
 
-__all__ = ["world"]
+__all__ = ["quick_retries", "world"]
 
 pytestmark = [pytest.mark.amqp, pytest.mark.sqlite]
 
@@ -157,12 +157,13 @@ async def test_a_drain_stores_what_is_answered_meanwhile_and_forwards_nothing(wo
 
 async def test_what_waits_at_the_end_stays_and_is_not_early(world: World) -> None:
     """Another run forwards it, when it is due."""
-    handler = Handler({b"late": [RetryAfter(3.0)]})  # the first run is over by then
+    handler = Handler({b"late": [RetryAfter(3600)]})
     async with serving(world, handler) as (broker, runtime):
         await broker.publisher("orders").publish(b"late")
         await until(lambda: runtime.ledger("orders").delayed == 1)
-        due = world.database.row()["retry_after"]
     assert (world.server.ready("orders"), len(world.database.rows())) == ([], 1)
+    due = now() + 0.2
+    world.database.run("UPDATE jobs SET retry_after = ?", due)
     async with serving(world, handler) as (_, runtime):
         await handler.has(b"late", b"late")
         assert now() >= due
@@ -222,7 +223,7 @@ class FirstLater(Handler):
     async def __call__(self, delivery: Delivery[Any]) -> Outcome:
         self.note(delivery)
         await trio.lowlevel.checkpoint()
-        return RetryAfter(0.2) if delivery.attempt == 1 else Ack()
+        return RetryAfter(0.05) if delivery.attempt == 1 else Ack()
 
 
 def _left(world: World) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import closing
 from pathlib import Path
@@ -15,13 +16,14 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import connected
 from links.amqp import AmqpBroker, EmbeddedBroker
 from tests.support.rabbit_kit import Rabbit, any_broker
-from tests.support.stored_consumer import DELAYS, POINTS, Child, Where, a_child
+from tests.support.stored_consumer import DELAYS, POINTS, Child, Where, a_child, in_this_process
 
 pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.servers, pytest.mark.slow]
 
 SOME = [f"order {number}" for number in range(12)]
 README = Path(__file__).parents[2] / "README.md"
-DELAY = 0.5
+DELAY = 0.2
+HOUR = 3600.0
 TOGETHER = (3, 6)
 """The points that several messages may come to at once."""
 
@@ -39,10 +41,22 @@ def rows(path: Path) -> int:
         return int(count)
 
 
+def update(path: Path, assignment: str, *values: object) -> None:
+    with closing(sqlite3.connect(path / "delays.db", timeout=30)) as connection, connection:
+        connection.execute(f"UPDATE delays SET {assignment}", values)  # noqa: S608
+
+
+def make_due_soon(path: Path) -> float:
+    """Move every row's due time to `DELAY` from now, and return that time."""
+    due = time.time() + DELAY
+    update(path, "due = ?", due)
+    return due
+
+
 async def until(condition: Callable[[], bool], child: Child, within: float = 60.0) -> None:
     with trio.move_on_after(within):
         while not condition():
-            await trio.sleep(0.02)
+            await trio.sleep(0.05)
         return
     pytest.fail(f"it did not happen: {len(child.calls())} calls; {child.log.with_suffix('.err').read_text()[-2000:]}")
 
@@ -77,7 +91,8 @@ async def test_killed_at_any_step_nothing_is_lost(
     with a_child(log, where, stored=True, delay=DELAY, point=point, calls=calls) as child:
         await until(lambda: child.code is not None, child)
         assert child.code == -9, (tmp_path / "log.err").read_text()
-    with a_child(log, where, stored=True, delay=DELAY) as child:
+    update(tmp_path, "locked_until = locked_until - ?", HOUR)  # its leases expire
+    async with in_this_process(log, where, stored=True, delay=DELAY):
         await until(lambda: done() and len({call.body for call in child.calls() if call.attempt > 1}) == 12, child)
         handled = child.calls()
     first = {call.body: call.at for call in reversed(handled) if call.attempt == 1}
@@ -96,7 +111,7 @@ async def test_two_hundred_that_wait_when_it_is_killed(
     bodies = [f"order {number}" for number in range(200)]
     await fill(url, "orders", bodies)
     where, log = Where(url, "orders", a_file(tmp_path)), tmp_path / "log"
-    stored, delay = kind == "Stored", 10.0
+    stored, delay = kind == "Stored", HOUR
 
     def settled() -> bool:
         return not (server.ready("orders") or server.unsettled("orders"))
@@ -105,16 +120,13 @@ async def test_two_hundred_that_wait_when_it_is_killed(
         await until(lambda: len(child.calls()) == 200 and settled(), child)
         assert [call.attempt for call in child.calls()] == [1] * 200
         assert rows(tmp_path) == (200 if stored else 0)
-    first = {call.body: call.at for call in child.calls()}
-    assert set(first) == set(bodies)
-    with a_child(log, where, stored=stored, delay=delay) as child:
-        if stored:
-            await until(lambda: len(child.calls()) >= 400 and settled() and not rows(tmp_path), child)
-        else:
-            await until(lambda: len(server.peers) == 1, child)
-            await trio.sleep(delay + 2.0)  # all would have been due
+    assert {call.body for call in child.calls()} == set(bodies)
+    await until(lambda: not server.peers, child)
+    due = make_due_soon(tmp_path)
+    async with in_this_process(log, where, stored=stored, delay=delay):
+        await until(lambda: bool(server.peers) and not rows(tmp_path) and settled(), child)  # nothing more can come
     again = child.calls()[200:]
-    early = [call for call in again if call.at - first[call.body] < delay]
+    early = [call for call in again if call.at < due]
     tell(f"{kind}: {len({call.body for call in again})} of 200 came again, {len(early)} of them early")
     assert sorted(call.body for call in again) == (sorted(bodies) if stored else [])
     assert {call.attempt for call in again} == ({2} if stored else set())
@@ -133,30 +145,31 @@ async def test_another_process_forwards_what_a_killed_one_has_stored(
     database = a_file(tmp_path)
     where, elsewhere = Where(url, "orders", database), Where(url, "others", database)
     log = tmp_path / "log"
-    with a_child(tmp_path / "other", elsewhere, stored=True, delay=DELAY) as other:
-        with a_child(log, where, stored=True, delay=4.0) as child:
+    async with in_this_process(log, elsewhere, stored=True, delay=DELAY):
+        with a_child(log, where, stored=True, delay=HOUR) as child:
             await until(lambda: rows(tmp_path) == 12 and not server.unsettled("orders"), child)
         assert server.ready("orders") == []
-        await until(lambda: not rows(tmp_path), other)
+        await until(lambda: len(server.peers) == 1, child)
+        make_due_soon(tmp_path)
+        await until(lambda: not rows(tmp_path), child)
     assert sorted(letter.body.decode() for letter in server.ready("orders")) == sorted(SOME)
     assert [letter.headers["x-ruststream-retry-count"] for letter in server.ready("orders")] == [b"1"] * 12
-    assert other.calls() == []
+    assert len(child.calls()) == 12
 
 
 @any_broker
 async def test_the_same_on_a_server(rabbit: Rabbit, tmp_path: Path, tell: Callable[[str], None]) -> None:
-    """On RabbitMQ, whose queue has nothing left of what waits."""
+    """On RabbitMQ."""
     name = await rabbit.queue()
     await fill(rabbit.url, name, SOME)
     where, log = Where(rabbit.url, name, a_file(tmp_path)), tmp_path / "log"
-    with a_child(log, where, stored=True, delay=3.0) as child:
+    with a_child(log, where, stored=True, delay=HOUR) as child:
         await until(lambda: rows(tmp_path) == 12, child)
-        await trio.sleep(0.5)  # what is unacknowledged is told every 0.2 s: not as it was before they were delivered
-        await rabbit.until_depth(name, 0)  # it has seen each accepted: else that comes again at once
-    first = {call.body: call.at for call in reversed(child.calls())}
-    with a_child(log, where, stored=True, delay=3.0) as child:
-        await until(lambda: {call.body for call in child.calls() if call.attempt > 1} == set(SOME), child)
+    due = make_due_soon(tmp_path)
+    async with in_this_process(log, where, stored=True, delay=DELAY):
+        # An original whose acceptance the kill cut off comes again at once; only its copy has to wait.
+        await until(lambda: {call.body for call in child.calls() if call.is_copy} == set(SOME), child)
         await until(lambda: not rows(tmp_path), child)
-    again = [call for call in child.calls() if call.attempt > 1]
-    assert all(call.at - first[call.body] >= 3.0 for call in again)
-    tell(f"{len(again)} came again")
+        await rabbit.until_depth(name, 0)
+    assert all(call.at >= due for call in child.calls() if call.is_copy)
+    tell(f"{len(child.calls()) - 12} came again")

@@ -42,7 +42,7 @@ async def test_each_form_of_claim_forwards_when_it_is_due(mysql_database: str, c
     """DESIGN 6, SQL: due is computed and compared in the statements, by the database's clock."""
     table = DELAYS if isinstance(claim, Lease) else UNLEASED
     create(mysql_database, table)
-    server, handler = EmbeddedBroker(), Handler({BODY: [RetryAfter(0.5)]})
+    server, handler = EmbeddedBroker(), Handler({BODY: [RetryAfter(0.2)]})
     store = SqlBroker(mysql_database, poll_interval=0.05).queue(table, claim=claim)
     async with server.running():
         broker = AmqpBroker("amqp://localhost", connect=server.connect)
@@ -52,7 +52,7 @@ async def test_each_form_of_claim_forwards_when_it_is_due(mysql_database: str, c
             await handler.has(BODY, BODY)
             await until(lambda: runtime.ledger("delays (stored)").acked == 1)
     assert [each.attempt for each in handler.deliveries] == [1, 2]
-    assert handler.times[1] - handler.times[0] >= 0.5
+    assert handler.times[1] - handler.times[0] >= 0.2
     assert run(mysql_database, "SELECT * FROM delays") == []
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import trio
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 pytest.importorskip("psycopg", reason="psycopg is not installed")
@@ -31,7 +32,7 @@ async def test_each_form_of_claim_forwards_when_it_is_due(database: str, claim: 
     """DESIGN 6, SQL: due is computed in the statement, by the database's clock, and compared by it."""
     tables = PostgresTables(database, grouped=True, leased=isinstance(claim, Lease)).create()
     server = EmbeddedBroker()
-    handler = Handler({b"\xfflate\0": [RetryAfter(3.0)]})  # the row is looked at before it is due
+    handler = Handler({b"\xfflate\0": [RetryAfter(3600)]})
     store = tables.broker().queue(tables.table(), group="waiting", claim=claim)
     async with server.running():
         broker = AmqpBroker("amqp://localhost", connect=server.connect)
@@ -43,11 +44,13 @@ async def test_each_form_of_claim_forwards_when_it_is_due(database: str, claim: 
                 "SELECT extract(epoch FROM retry_after - clock_timestamp()), grp, headers FROM jobs"
             )
             assert (group, headers) == ("waiting", {"amqp-queue": "orders", "amqp-broker": broker.name})
-            assert 0 < left <= 3.0
+            assert 3000 < left <= 3600
+            moved = trio.current_time()
+            tables.run("UPDATE jobs SET retry_after = clock_timestamp() + interval '0.2 s'")
             await handler.has(b"\xfflate\0", b"\xfflate\0")
             await until(lambda: runtime.ledger("waiting (stored)").acked == 1)
     assert [each.attempt for each in handler.deliveries] == [1, 2]
-    assert handler.times[1] - handler.times[0] >= 3.0
+    assert handler.times[1] - moved >= 0.2
     assert tables.rows() == []
 
 
@@ -63,8 +66,11 @@ async def test_a_payload_of_texts_is_refused(database: str) -> None:
                 pytest.fail("it was entered")
 
 
-async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(database: str) -> None:
+async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """DESIGN 3.6: a step before a verb waits, *degraded*; what needs no table is handled as ever."""
+    monkeypatch.setattr("actors.letterbox.SLOW", 0.2)
     tables = PostgresTables(database).create()
     server = EmbeddedBroker()
     handler = Handler({b"late": [RetryAfter(0.1)]})

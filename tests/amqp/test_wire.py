@@ -148,7 +148,8 @@ async def test_what_was_said_is_proved_by_a_flow_with_echo_behind_it(place: Plac
     last_word = max(at for at, frame in enumerate(frames) if frame.code not in (FLOW, TRANSFER))
     echo = next(at for at, frame in enumerate(frames) if at > last_word and frame.ours and frame.echo)
     answer = next(frame for frame in frames[echo:] if not frame.ours and frame.code == FLOW)
-    assert answer.at - frames[echo].at < 5.0  # heartbeats come every 7 s
+    if clock is not None:  # only virtual time is exact
+        assert answer.at - frames[echo].at < 5.0  # heartbeats come every 7 s
 
 
 async def test_every_flow_behind_an_echo_asks_for_one_until_the_answer(place: Place, clock: Clock | None) -> None:

@@ -20,12 +20,10 @@ from settlement import Delivery
 from settlement.ledger import Ended, Line, Took
 from tests.support.rabbit_kit import Rabbit
 
-__all__ = ["PATIENCE", "SLACK", "Log", "fill", "numbered", "often", "until", "until_more"]
+__all__ = ["PATIENCE", "Log", "fill", "numbered", "often", "until", "until_more"]
 
 PATIENCE: Final = 30.0
 """Seconds for anything that must happen."""
-SLACK: Final = 5.0
-"""Seconds that a loaded machine may take for what takes milliseconds."""
 
 
 class Log:
@@ -92,7 +90,7 @@ async def until(condition: Callable[[], bool], within: float = PATIENCE) -> None
     deadline = trio.current_time() + within
     while not condition():
         assert trio.current_time() < deadline, "it did not happen"
-        await trio.sleep(0.002)
+        await trio.sleep(0.01)
 
 
 async def until_more(count: Callable[[], int], than: int) -> None:

@@ -143,7 +143,7 @@ class Place:
         deadline = trio.current_time() + PATIENCE
         while (ready := await self.ready(name)) != count:
             assert trio.current_time() < deadline, f"{name} has {ready} messages ready, not {count}"
-            await trio.sleep(0.005)
+            await trio.sleep(0.05 if self.is_rabbitmq else 0.005)  # each question to RabbitMQ opens a connection
 
 
 @attrs.define

@@ -12,8 +12,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -28,8 +28,9 @@ from links.amqp.publisher import Encoded
 from links.sql import Lease, SqlBroker, SqlPublisher, SqlQueue, Table
 from links.sql.lease_link import LeaseLink
 from settlement import Ack, Copies, Delivery, Outcome, RetryAfter, Stored
+from settlement.attempts import RETRY_HEADER
 
-__all__ = ["DELAYS", "POINTS", "Call", "Child", "Where", "a_child"]
+__all__ = ["DELAYS", "POINTS", "Call", "Child", "Where", "a_child", "in_this_process"]
 
 DELAYS: Final = Table(
     "delays",
@@ -59,6 +60,7 @@ class Call:
     attempt: int
     at: float
     """Unix seconds."""
+    is_copy: bool
 
 
 # --- the program
@@ -101,14 +103,17 @@ def _strike(point: int, calls: int) -> None:
 
 
 async def _serve(options: dict[str, Any]) -> None:
-    log = os.open(options["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    def record(delivery: Delivery[bytes]) -> None:
+        call = [delivery.body.decode(), delivery.attempt, time.time(), RETRY_HEADER in delivery.headers]
+        with Path(options["log"]).open("ab", buffering=0) as log:
+            log.write(json.dumps(call).encode() + b"\n")
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
-        os.write(log, json.dumps([delivery.body.decode(), delivery.attempt, time.time()]).encode() + b"\n")
+        record(delivery)
         await trio.lowlevel.checkpoint()
         return RetryAfter(options["delay"]) if delivery.attempt == 1 else Ack()
 
-    queue: SqlQueue[bytes] = SqlBroker(options["database"], poll_interval=0.05).queue(DELAYS, claim=Lease(2.0))
+    queue: SqlQueue[bytes] = SqlBroker(options["database"], poll_interval=0.05).queue(DELAYS, claim=Lease(30.0))
     delays = Stored(queue) if options["stored"] else Copies()
     orders = AmqpBroker(options["url"]).queue(options["queue"], delays=delays)
     async with open_runtime(Subscription(orders, handle, concurrency=8)) as runtime:
@@ -175,3 +180,12 @@ def a_child(
             yield child
         finally:
             child.kill()
+
+
+@asynccontextmanager
+async def in_this_process(log: Path, where: Where, *, stored: bool, delay: float) -> AsyncGenerator[None, None]:
+    """Run the same service for the block without the cost of a process, where it need not be killed."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_serve, {"log": log, **attrs.asdict(where), "stored": stored, "delay": delay})
+        yield
+        nursery.cancel_scope.cancel()
