@@ -438,6 +438,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.sqlite
+@pytest.mark.slow
 async def test_a_locked_database_is_waited_for_and_nothing_is_lost(impatient: None, tmp_path: Path) -> None:
     """While another process holds the lock `publish` is refused by a text that says so, and stores nothing; the runtime
     lives on and handles what is there when the lock is gone.
@@ -466,6 +467,7 @@ async def test_a_locked_database_is_waited_for_and_nothing_is_lost(impatient: No
 
 
 @pytest.mark.sqlite
+@pytest.mark.slow
 async def test_a_database_that_is_locked_at_start_up_is_weather(impatient: None, tmp_path: Path) -> None:
     """Start-up waits as long as it takes, also where the lock outlasts several attempts to attach."""
     path = database(tmp_path / "shop.db")
@@ -485,6 +487,7 @@ async def test_a_database_that_is_locked_at_start_up_is_weather(impatient: None,
 
 
 @pytest.mark.sqlite
+@pytest.mark.slow
 async def test_a_lock_between_two_attaches_is_weather(impatient: None, tmp_path: Path) -> None:
     """A file that is locked while a link attaches breaks that attempt, not the runtime: the next one attaches."""
     path = database(tmp_path / "shop.db")

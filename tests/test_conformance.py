@@ -131,19 +131,25 @@ SQLITE_SHAPES = {
     "advisory locks, groups": partial(SqliteHarness, times="INTEGER", keyed=True, grouped=True),
     "advisory locks, bare": partial(SqliteHarness, times="TEXT", keyed=True, bare=True),
 }
-SLOW = ("groups", "bare", "advisory locks, groups", "advisory locks, bare")
+WAITING_RULES = {"K-14", "L-1", "L-3", "L-4"}
+"""Their checks wait for a delay or a lease in real time."""
 
 
 @pytest.mark.sqlite
-@pytest.mark.parametrize("check", CHECKS, ids=str)
 @pytest.mark.parametrize(
-    "shape", ["tables", "advisory locks", *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW)]
+    "check",
+    [pytest.param(check, marks=pytest.mark.slow if WAITING_RULES & {*check.rules} else ()) for check in CHECKS],
+    ids=str,
+)
+@pytest.mark.parametrize(
+    "shape", [pytest.param(name, marks=() if name == "tables" else pytest.mark.slow) for name in SQLITE_SHAPES]
 )
 async def test_sqlite_conforms(shape: str, check: Check, tmp_path: Path) -> None:
     await check(SQLITE_SHAPES[shape](tmp_path / "queues.db"))
 
 
 @pytest.mark.sqlite
+@pytest.mark.slow
 async def test_sqlite_keeps_due_times_as_text(tmp_path: Path) -> None:
     """What depends on due times holds in the third column type, too; the shapes above have the other two."""
     checks = [check for check in CHECKS if {"K-31", "K-32", "K-34"} & {*check.rules}]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import signal
 import sqlite3
 import subprocess
@@ -103,7 +104,7 @@ def wait_until(folder: Path, query: str, process: subprocess.Popen[str]) -> None
                 return
         except sqlite3.OperationalError:  # not there yet
             pass
-        time.sleep(0.005)
+        time.sleep(0.02)
     pytest.fail(f"{query} was not true within 60 s")
 
 
@@ -148,6 +149,8 @@ def test_killed_in_the_middle_it_resumes_and_no_order_is_acked_twice(
     kill_with_rows_in_hand(tmp_path, process)
     finished = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
     in_hand = rows(tmp_path, "SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL")
+    with closing(sqlite3.connect(tmp_path / "orders.db")) as connection, connection:
+        connection.execute("UPDATE orders SET locked_until = locked_until - 3")  # instead of waiting for the leases
 
     code, said = run(tmp_path)
 
@@ -242,15 +245,19 @@ def test_a_second_signal_drops(tmp_path: Path, running: Callable[..., subprocess
         ("outbox", "--sell"),
     ],
 )
-def test_an_example_helps(name: str, said: str) -> None:
+def test_an_example_helps(
+    name: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """`examples/run NAME --help` says what it does and what it takes, and does nothing else."""
     if name.startswith("amqp") or name == "outbox":
         pytest.importorskip("proton", reason="python-qpid-proton is not installed")
-    process = start("--help", program=ROOT / "examples" / f"{name}.py")
+    monkeypatch.setattr(sys, "argv", [name, "--help"])
 
-    out, _ = process.communicate(timeout=30)
+    with pytest.raises(SystemExit) as exited:
+        runpy.run_path(str(ROOT / "examples" / f"{name}.py"), run_name="__main__")
 
-    assert process.returncode == 0
+    out = capsys.readouterr().out
+    assert exited.value.code == 0
     assert out.startswith("usage: examples/run")
     assert said in out
 

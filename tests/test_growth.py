@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import gc
-import os
+import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 import trio
@@ -18,25 +17,22 @@ from tests.faults.schedule import sized
 
 pytestmark = [pytest.mark.memory, pytest.mark.slow]
 
-FIRST = 20_000
-LAST = sized(fast=110_000, full=110_000, long=200_000)
-BOUND = 58 * (LAST - FIRST)
-"""Bytes: 58 for each message."""
-BLOCK = 1_000
+FIRST = 4_000
+LAST = sized(fast=12_000, full=12_000, long=200_000)
+BACKLOG = 200
 
 
-def resident() -> int:
-    """Bytes of memory that this process holds."""
+def allocated() -> int:
+    """Count Python's live allocations. Unlike resident memory, the count is exact enough for a short run."""
     gc.collect()
-    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    return sys.getallocatedblocks()
 
 
-@pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads /proc, so Linux only")
 @pytest.mark.parametrize("lease", [None, 30.0], ids=["no lease", "lease"])
 def test_memory_does_not_grow_with_the_messages_that_have_passed(
     lease: float | None, tell: Callable[[str], None]
 ) -> None:
-    """Through a slow handler, memory grows under 58 bytes a message from message 20,000 to the last."""
+    """Keeping even one object for every second message would fail this test."""
     broker = MemoryBroker()
     figures: dict[int, int] = {}
     handled = 0
@@ -47,15 +43,16 @@ def test_memory_does_not_grow_with_the_messages_that_have_passed(
         await trio.sleep(0.01)
         handled += 1
         if handled in (FIRST, LAST):
-            figures[handled] = resident()
+            figures[handled] = allocated()
         if handled >= LAST:
             done.set()
-        if handled % BLOCK == 0:
-            broker.fill("orders", [Letter(b"x" * 100)] * BLOCK)
-        return Retry() if handled % 7 == 0 and delivery.attempt == 1 else Ack()
+        if handled % 7 == 0 and delivery.attempt == 1:
+            return Retry()
+        broker.fill("orders", [Letter(b"x" * 100)])  # the backlog stays the same size
+        return Ack()
 
     async def main() -> None:
-        broker.fill("orders", [Letter(b"x" * 100)] * (2 * BLOCK))
+        broker.fill("orders", [Letter(b"x" * 100)] * BACKLOG)
         subscription = Subscription(broker.queue("orders", lease=lease), handler, concurrency=32)
         async with open_runtime(subscription) as runtime:
             await done.wait()
@@ -66,5 +63,5 @@ def test_memory_does_not_grow_with_the_messages_that_have_passed(
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
     grown = figures[LAST] - figures[FIRST]
-    tell(f"memory grew by {grown / 2**20:.1f} MiB between message {FIRST:,} and {LAST:,}")
-    assert grown < BOUND
+    tell(f"memory grew by {grown} allocations between message {FIRST:,} and {LAST:,}")
+    assert grown < (LAST - FIRST) / 2

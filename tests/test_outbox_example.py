@@ -20,7 +20,15 @@ import sys
 sys.path.insert(0, {root!r})
 from examples import outbox
 from links.sql import Outbox
-outbox.PATIENCE = 8.0
+import contextlib, trio
+open_runtime = outbox.open_runtime
+@contextlib.asynccontextmanager
+async def after_all_messages(service):
+    async with open_runtime(service) as runtime:
+        while runtime.ledger("warehouse").acked < {messages}:
+            await trio.sleep(0.02)
+        yield runtime
+outbox.open_runtime, outbox.PATIENCE = after_all_messages, 0.0
 {mistake}
 sys.exit(outbox.main(sys.argv[1:]))
 """
@@ -53,13 +61,15 @@ async def test_the_books_balance() -> None:
 
 
 @pytest.mark.parametrize(
-    ("mistake", "counts"), [(FORGETS, "(40, 39, 39, 39)"), (DOUBLES, "(40, 56, 40, 0)")], ids=["forgets", "doubles"]
+    ("mistake", "counts"), [(FORGETS, (40, 39, 39, 39)), (DOUBLES, (40, 56, 40, 0))], ids=["forgets", "doubles"]
 )
 @pytest.mark.slow
-async def test_an_outbox_that_does_not_keep_its_promise_is_found_out(mistake: str, counts: str, tmp_path: Path) -> None:
+async def test_an_outbox_that_does_not_keep_its_promise_is_found_out(
+    mistake: str, counts: tuple[int, ...], tmp_path: Path
+) -> None:
     """One that sends nothing again loses a sale; one that does not look ships twice. Each is exit 1."""
     program = tmp_path / "sabotage.py"
-    program.write_text(SABOTAGE.format(root=str(ROOT), mistake=mistake))
+    program.write_text(SABOTAGE.format(root=str(ROOT), mistake=mistake, messages=counts[1]))
     code, said, errors = await run(program)
     assert code == 1, said + errors
     assert f"sales, shipments, sales shipped, records marked: {counts}" in said

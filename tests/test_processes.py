@@ -14,30 +14,43 @@ from pathlib import Path
 
 import pytest
 
+from tests.faults.schedule import sized
+
 pytestmark = [pytest.mark.servers, pytest.mark.sqlite]
 
-ROWS = 5_000
+ROWS = sized(fast=600, full=600, long=5_000)
 PROCESSES = 6
 KILLED = 2
 
 CONSUMER = """
-import logging, os, sqlite3, sys
+import logging, os, signal, sqlite3, sys
 from contextlib import ExitStack, closing
 import trio
 from actors import Subscription, open_runtime
 from links.sql import Lease, SqlBroker, Table
 from settlement import Ack
 
-database, name, lease = sys.argv[1:]
+database, name, role, share = sys.argv[1:]
+lease, calls = 7200.0 if role == "victim" else 600.0, 0
 logging.basicConfig(level=logging.WARNING)
 table = Table(
     "jobs", id="id", payload="body", attempt="attempt", locked_until="locked_until", processed_at="processed_at"
 )
 log = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
+async def wait_for(stage):
+    while not os.path.exists(f"{database}.{stage}"):
+        await trio.sleep(0.05)
+
 async def handle(delivery):
+    global calls
     os.write(log, delivery.id.encode() + b"\\n")
-    os.fsync(log)
+    await wait_for("started")
+    calls += 1
+    if calls >= int(share):
+        if role == "victim":
+            os.kill(os.getpid(), signal.SIGKILL)
+        await wait_for("killed")  # leave enough rows for the victims
     await trio.sleep(0.001)
     return Ack()
 
@@ -46,7 +59,7 @@ def left():
         return connection.execute("SELECT count(*) FROM jobs WHERE processed_at IS NULL").fetchone()[0]
 
 async def main():
-    queue = SqlBroker(f"sqlite:///{database}").queue(table, claim=Lease(float(lease)), poll_interval=0.2)
+    queue = SqlBroker(f"sqlite:///{database}").queue(table, claim=Lease(lease), poll_interval=0.2)
     async with open_runtime(Subscription(queue, handle, concurrency=8)) as runtime:
         while await trio.to_thread.run_sync(left):
             await trio.sleep(0.2)
@@ -73,14 +86,19 @@ def test_six_processes_share_a_file_and_two_are_killed(tmp_path: Path, tell: Cal
     processes: list[subprocess.Popen[str]] = []
     with ExitStack() as stack:
         for number, log in enumerate(logs):
-            lease = 8.0 if number < KILLED else 60.0  # what the killed had comes back soon; nobody else's runs out
+            role = "victim" if number < KILLED else "survivor"
             errors = stack.enter_context(log.with_suffix(".err").open("w"))
-            command = [sys.executable, "-c", CONSUMER, str(database), str(log), str(lease)]
+            command = [sys.executable, "-c", CONSUMER, str(database), str(log), role, str(ROWS // 10)]
             processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors, text=True))
             stack.callback(_end, processes[-1])
-        for number in range(KILLED):
-            _wait_until_in_hand(database, logs[number], finished=(number + 1) * ROWS // 10)
-            processes[number].send_signal(signal.SIGKILL)
+        _wait_until_all_handle(logs)
+        Path(f"{database}.started").touch()
+        for process in processes[:KILLED]:
+            process.wait(120)
+        with closing(sqlite3.connect(database, timeout=30)) as connection, connection:
+            expire = "UPDATE jobs SET locked_until = locked_until - 7200 WHERE locked_until > ?"  # the victims' leases
+            assert connection.execute(expire, [time.time() + 3600]).rowcount >= KILLED
+        Path(f"{database}.killed").touch()
         out = [process.communicate(timeout=120)[0] for process in processes]
 
     with closing(sqlite3.connect(database)) as connection:
@@ -113,17 +131,8 @@ def _end(process: subprocess.Popen[str]) -> None:
         process.communicate()
 
 
-def _wait_until_in_hand(database: Path, log: Path, *, finished: int) -> None:
-    """Until some rows are finished, one is in hand, and this process has handled something."""
-    deadline = time.monotonic() + 60
-    query = (
-        "SELECT count(*) FILTER (WHERE processed_at IS NOT NULL),"
-        " count(*) FILTER (WHERE processed_at IS NULL AND locked_until IS NOT NULL) FROM jobs"
-    )
-    while time.monotonic() < deadline:
-        with closing(sqlite3.connect(database, timeout=30)) as connection:
-            done, in_hand = connection.execute(query).fetchone()
-        if done >= finished and in_hand and log.exists() and log.stat().st_size:
-            return
-        time.sleep(0.002)
-    pytest.fail("nothing was in hand within 60 s")
+def _wait_until_all_handle(logs: list[Path]) -> None:
+    deadline = time.monotonic() + 120
+    while not all(log.exists() and log.stat().st_size for log in logs):
+        assert time.monotonic() < deadline, "a process received nothing"
+        time.sleep(0.02)

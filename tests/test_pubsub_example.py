@@ -28,8 +28,9 @@ acknowledge = Verbs.acknowledge
 async def skipping(self, batch):
     global said
     said += 1
-    return [None] * len(batch) if said % 7 == 0 else await acknowledge(self, batch)
+    return [None] * len(batch) if said % 7 == 1 else await acknowledge(self, batch)
 Verbs.acknowledge = skipping
+pubsub_orders.QUIET = 0.5
 sys.exit(pubsub_orders.main([]))
 """
 

@@ -12,13 +12,14 @@ pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not insta
 
 from links.pubsub import PubSubBroker
 from settlement.pubsub import CAP_RANGE
-from tests.test_readme import python
+from tests.support.programs import python
 
 PAGE = (Path(__file__).parent.parent / "docs" / "pubsub.md").read_text()
 
 pytestmark = pytest.mark.pubsub
 
 
+@pytest.mark.servers
 def test_the_program_runs_as_it_stands(tmp_path: Path) -> None:
     (program,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 

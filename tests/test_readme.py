@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import itertools
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -28,23 +25,11 @@ from settlement import (
     pubsub,
     sql,
 )
+from tests.support.programs import python
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-
-
-def python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run Python in this folder, with the library on its path."""
-    return subprocess.run(
-        [sys.executable, *arguments],
-        check=False,
-        cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
 
 
 def delivery(attempt: int) -> Delivery[bytes]:
@@ -100,6 +85,7 @@ def test_the_outcome_table_is_what_the_decision_tables_say() -> None:
         pytest.param(2, "shipping a lamp at attempt 2", marks=pytest.mark.amqp),
     ],
 )
+@pytest.mark.servers
 def test_the_programs_run_as_they_stand(number: int, said: str, tmp_path: Path) -> None:
     """A newcomer pastes them into a file, and they do what README says: now, and when they are run again."""
     program = PROGRAMS[number]
@@ -115,12 +101,14 @@ def test_the_programs_run_as_they_stand(number: int, said: str, tmp_path: Path) 
 
 
 @pytest.mark.amqp
-def test_the_tests_run_as_they_stand(tmp_path: Path) -> None:
+@pytest.mark.servers
+def test_the_tests_run_as_they_stand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The recipe for virtual time passes as a newcomer's own test file, and takes no hour."""
     pytest.importorskip("proton", reason="python-qpid-proton is not installed")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # importing the other plugins takes most of the time
     (tmp_path / "test_orders.py").write_text(PROGRAMS[3])
 
-    ran = python(tmp_path, "-m", "pytest", "-q", "-p", "no:randomly", "-p", "no:cacheprovider", "-o", "trio_mode=true")
+    ran = python(tmp_path, "-m", "pytest", "-q", "-p", "trio", "-p", "no:cacheprovider", "-o", "trio_mode=true")
 
     assert ran.returncode == 0, ran.stdout
     assert "3 passed" in ran.stdout
@@ -129,6 +117,7 @@ def test_the_tests_run_as_they_stand(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("theirs", "found"), [("links.py", False), ("links/__init__.py", False), ("links/x.txt", True)]
 )
+@pytest.mark.servers
 def test_beside_a_module_of_ones_own(theirs: str, found: bool, tmp_path: Path) -> None:
     """What README says of a user's own `links`: a module or package hides ours, a folder that is none does not."""
     (tmp_path / theirs).parent.mkdir(exist_ok=True)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
 from links.pubsub.answers import MAX_IDS, Answer, Failure, answers, chunks, verdict
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
 
@@ -81,6 +82,7 @@ def test_verdicts(answer: Answer, unheard: bool, expected: type | None) -> None:
     assert given_up is None or "INVALID_ARGUMENT: no such id" in str(given_up)
 
 
+@settings(max_examples=sized(fast=10, full=40, long=400))
 @given(st.lists(st.sampled_from(["a", "b" * 180, "c" * 20_000, "d" * 600_000]), max_size=60), st.integers(1, 3_000))
 def test_chunks(some: list[str], many: int) -> None:
     """The service takes 2,500 ids, and 512 KiB, by one call; an id is never cut, and none is left out."""

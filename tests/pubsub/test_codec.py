@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import PublishNotAccepted
 from links.pubsub.letters import fields, headers_of
 from links.pubsub.names import check_project, resource_name
 from settlement.delivery import Letter
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
 
@@ -19,6 +20,7 @@ TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 NAMES = TEXTS.filter(lambda name: name and not name.startswith("goog") and name != "partition-key")
 
 
+@settings(max_examples=sized(fast=10, full=40, long=400))
 @given(body=st.binary(min_size=1, max_size=50), headers=st.dictionaries(NAMES, TEXTS), key=st.none() | TEXTS)
 def test_headers_come_back_as_they_went(body: bytes, headers: dict[str, str], key: str | None) -> None:
     """P-6.1, K-110."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import attrs
 import pytest
+import trio
 
 from links.abc import Broker
 from links.pubsub import PubSubBroker, PubSubSource
 from links.testing import CHECKS, Capabilities, Caps, Check, Harness
+from tests.support.pubsub_clock import SPEED, FastClock
 from tests.support.pubsub_kit import PROJECT, make
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
@@ -51,27 +53,49 @@ class PubSubHarness(Harness):
             await make(broker, name, enable_message_ordering=self.ordered, enable_exactly_once_delivery=self.exact)
 
 
-@pytest.mark.parametrize("check", CHECKS, ids=str)
-@pytest.mark.parametrize("ordered", [False, pytest.param(True, marks=pytest.mark.long)], ids=["plain", "ordered"])
-async def test_the_embedded_service_conforms(address: str, ordered: bool, check: Check) -> None:
-    await check(PubSubHarness(address, ordered=ordered))
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=str)
-async def test_the_emulator_conforms(emulator: str, check: Check) -> None:
-    await check(PubSubHarness(emulator))
-
-
 EXACT = attrs.evolve(CAN, refuses_late=True, patience=75.0)
+LEASE_CHECKS = [check for check in CHECKS if {"L-3", "L-4"} & {*check.rules}]
+EXACTLY_ONCE = pytest.param("exactly once", marks=pytest.mark.long)
 
 
-@pytest.mark.long
+def harness(address: str, kind: str, *, clock_speed: float = 1.0) -> PubSubHarness:
+    exact = kind == "exactly once"
+    can = EXACT if exact else CAN
+    can = attrs.evolve(can, patience=max(can.patience, CAN.patience * clock_speed))
+    return PubSubHarness(address, ordered=kind == "ordered", exact=exact, capabilities=can)
+
+
 @pytest.mark.parametrize("check", CHECKS, ids=str)
-async def test_the_embedded_service_conforms_exactly_once(address: str, check: Check) -> None:
-    await check(PubSubHarness(address, exact=True, capabilities=EXACT))
+@pytest.mark.parametrize("kind", ["plain", pytest.param("ordered", marks=pytest.mark.long), EXACTLY_ONCE])
+async def test_the_embedded_service_conforms(address: str, kind: str, check: Check, fast_clock: FastClock) -> None:
+    await check(harness(address, kind, clock_speed=SPEED))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("check", CHECKS, ids=str)
-async def test_the_emulator_conforms_exactly_once(emulator: str, check: Check) -> None:
-    await check(PubSubHarness(emulator, exact=True, capabilities=EXACT))
+@pytest.mark.parametrize("bridge_mode", ["thread"], indirect=True)
+@pytest.mark.parametrize(
+    "check",
+    [pytest.param(check, marks=() if check.rules[0].startswith("L-") else pytest.mark.long) for check in CHECKS],
+    ids=str,
+)
+async def test_the_loop_in_a_thread_conforms(
+    bridge_mode: str, address: str, check: Check, fast_clock: FastClock
+) -> None:
+    """The checks of the link always run; those of the runtime above it run under --long."""
+    await check(harness(address, "plain", clock_speed=SPEED))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["plain", EXACTLY_ONCE])
+async def test_the_emulator_conforms(emulator: str, kind: str) -> None:
+    """The emulator runs in real time, so the other checks run while the lease checks wait. An error names its check."""
+    others = (check for check in CHECKS if check not in LEASE_CHECKS)
+
+    async def run_others() -> None:
+        for check in others:
+            await check(harness(emulator, kind))
+
+    async with trio.open_nursery() as nursery:
+        for check in LEASE_CHECKS:
+            nursery.start_soon(check, harness(emulator, kind))
+        for _ in range(2):
+            nursery.start_soon(run_others)

@@ -98,7 +98,7 @@ def account(tmp_path: Path) -> Generator[Path, None, None]:
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     with ThreadingHTTPServer(("127.0.0.1", 0), Tokens) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
+        Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
         known = {
             "type": "service_account",
             "project_id": "shop",

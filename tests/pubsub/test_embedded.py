@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
@@ -13,6 +13,7 @@ pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not insta
 from links.pubsub.embedded.backlog import Taker
 from links.pubsub.embedded.store import Store
 from links.pubsub.wire import CREATE_SUBSCRIPTION, raw
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
 
@@ -56,6 +57,7 @@ DEEDS = st.lists(
 )
 
 
+@settings(max_examples=sized(fast=10, full=40, long=400))
 @given(DEEDS, st.booleans(), st.booleans())
 def test_what_nobody_acknowledged_comes_again(deeds: list[tuple[str, int]], ordered: bool, exact: bool) -> None:
     """With and without keys, exactly once and not; and who takes has as many as the service thinks."""

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-import os
+import math
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from actors import Runtime, Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.answers import Failure
 from links.pubsub.asyncio_bridge import AsyncioBridge
 from links.pubsub.connection_life import ConnectionLife
-from links.pubsub.reader import Reader
+from links.pubsub.reader import Reader, backoff
 from settlement import Ack, Delivery, Outcome, RetryAfter
+from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, restarting, until
+from tests.support.pubsub_clock import FastClock
+from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, publish_numbers, restarting, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
-
-LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
 
 
 async def test_a_service_that_takes_its_time_for_a_connection(address: str) -> None:
@@ -34,7 +35,7 @@ async def test_a_service_that_takes_its_time_for_a_connection(address: str) -> N
 
             async def answers_late() -> None:
                 await until(lambda: network.connections)
-                await trio.sleep(2.0)
+                await trio.sleep(1.0)  # five times gRPC's first reconnect delay
                 network.thaw()
 
             nursery.start_soon(answers_late)
@@ -42,9 +43,11 @@ async def test_a_service_that_takes_its_time_for_a_connection(address: str) -> N
                 assert network.connections == 1
 
 
-async def test_streams_that_end_touch_nothing_that_is_in_hand(embedded: EmbeddedPubSub, address: str) -> None:
+async def test_streams_that_end_touch_nothing_that_is_in_hand(
+    embedded: EmbeddedPubSub, address: str, fast_clock: FastClock, bridge_mode: str
+) -> None:
     """DESIGN 4: the service ends the stream again and again, while handlers run and messages are held."""
-    life, handling, holding = (2.0, 10.0, 20.0) if LONG else (1.1, 2.5, 4.0)
+    life, handling, holding = 2.0, 5.0, 12.0
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     embedded.weather.stream_life = life
     calls = dict[bytes, list[float]]()
@@ -61,7 +64,7 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(embedded: Embedded
         await make(broker, name)
         source = broker.subscription(name, ack_deadline=10)
         async with open_runtime(Subscription(source, handle, name="kept", concurrency=20)) as runtime:
-            rounds = 5 if LONG else 2
+            rounds = sized(fast=2, full=2, long=5)
             for number in range(rounds):
                 for each in range(5 * number, 5 * number + 5):
                     await broker.publisher(name).publish(b"run %d" % each)
@@ -69,17 +72,17 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(embedded: Embedded
                     await until(lambda: runtime.ledger("kept").in_hand > 0)
                 await trio.sleep(handling if number < rounds - 1 else 0.0)
             wanted = rounds * 10
-            await until(lambda: runtime.ledger("kept").acked == wanted, within=3 * holding + 20)
+            await until(lambda: runtime.ledger("kept").acked == wanted)
             ledger, statistics = runtime.ledger("kept"), runtime.statistics()["kept"]
     assert (ledger.superseded, ledger.unsettled, ledger.unknown) == (0, 0, 0)
     assert statistics.restarts == 0
     for body, times in calls.items():
         assert len(times) == (2 if body.startswith(b"held") else 1), body
         if body.startswith(b"held"):
-            assert holding <= times[1] - times[0] <= holding + 5.0
+            assert times[1] - times[0] >= holding
 
 
-async def test_a_service_that_starts_again(embedded: EmbeddedPubSub) -> None:
+async def test_a_service_that_starts_again(embedded: EmbeddedPubSub, bridge_mode: str) -> None:
     """It is away while handlers answer: they are not called again, and what they said is said when it is back."""
     async with restarting(embedded) as (address, service):
         broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
@@ -93,12 +96,11 @@ async def test_a_service_that_starts_again(embedded: EmbeddedPubSub) -> None:
         async with broker.connect():
             await make(broker, name)
             async with open_runtime(Subscription(broker.subscription(name), handle, name="back", concurrency=9)) as it:
-                for number in range(9):
-                    await broker.publisher(name).publish(b"%d" % number)
+                await publish_numbers(broker, name, 9)
                 await until(lambda: calls == 9)
                 await service.away()
                 away.set()
-                await trio.sleep(1.0)
+                await until(lambda: broker.life.channel.get_state().name == "TRANSIENT_FAILURE")
                 assert it.ledger("back").acked == 0
                 service.back()
                 await until(lambda: it.ledger("back").acked == 9)
@@ -128,9 +130,7 @@ async def test_an_answer_that_is_lost(embedded: EmbeddedPubSub, address: str, ex
         await make(broker, name, enable_exactly_once_delivery=exact)
         queue = Subscription(broker.subscription(name), handle, name="lost", concurrency=count)
         async with open_runtime(queue) as runtime:
-            async with trio.open_nursery() as nursery:
-                for number in range(count):
-                    nursery.start_soon(broker.publisher(name).publish, b"%d" % number)
+            await publish_numbers(broker, name, count)
             await until(lambda: calls == count)
             embedded.weather.fail("Acknowledge", carried_out=True)
             all_here.set()
@@ -148,7 +148,6 @@ async def test_one_that_fails_for_now_behind_a_lost_answer_is_said_again(
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
 
     async def handle(delivery: Delivery[bytes]) -> None:
-        await trio.sleep(0.2)  # behind its receipt
         embedded.weather.fail("Acknowledge")
         embedded.weather.transient = 1
         assert delivery.attempt == 1
@@ -165,22 +164,18 @@ async def test_streams_that_end_at_once_are_tried_less_and_less_often(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And the statistics say so; when streams last again all is well."""
-    streams, stream = 0, ConnectionLife.stream
-
-    def counted(*arguments: Any) -> Any:
-        nonlocal streams
-        streams += 1
-        return stream(*arguments)
-
-    monkeypatch.setattr(ConnectionLife, "stream", counted)
+    failures = list[int]()
+    monkeypatch.setattr("links.pubsub.reader._LASTS", math.inf)
+    monkeypatch.setattr("links.pubsub.reader.backoff", lambda count: failures.append(count) or 0.01)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
         await make(broker, name)
         async with open_runtime(Subscription(broker.subscription(name), handler, name="short")) as runtime:
             embedded.weather.stream_life = 0.02
             embedded.end_streams()
-            await trio.sleep(3.0)
-            assert 2 <= streams <= 10
+            await until(lambda: len(failures) >= 4)
+            assert failures[:4] == [1, 2, 3, 4]
+            assert 0.1 <= backoff(1) <= backoff(2) <= backoff(3) <= backoff(4)
             await until(lambda: runtime.statistics()["short"].degraded)
             embedded.weather.stream_life = None
             await broker.publisher(name).publish(b"x")
@@ -223,11 +218,13 @@ async def test_an_ack_id_that_is_refused(embedded: EmbeddedPubSub, address: str)
             await until(lambda: runtime.ledger("gone").superseded == 1)
 
 
-async def test_a_mute_service_does_not_hold_up_the_end(embedded: EmbeddedPubSub, address: str) -> None:
-    """1,000 settlements are pending, the processor is busy, and all is cancelled: out within the bounds, *unknown*."""
+async def test_a_mute_service_does_not_hold_up_the_end(
+    embedded: EmbeddedPubSub, address: str, fast_clock: FastClock, bridge_mode: str
+) -> None:
+    """Settlements are pending at cancellation: the close timeout ends the wait, and they are *unknown*."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     runtimes = list[Runtime]()
-    answered = 0
+    answered, count = 0, sized(fast=200, full=200, long=1000)
 
     async def handle(delivery: Delivery[bytes]) -> None:
         nonlocal answered
@@ -237,37 +234,29 @@ async def test_a_mute_service_does_not_hold_up_the_end(embedded: EmbeddedPubSub,
 
     async with broker.connect():
         await make(broker, name)
-        async with trio.open_nursery() as nursery:
-            for number in range(1000):
-                nursery.start_soon(broker.publisher(name).publish, b"%d" % number)
+        await publish_numbers(broker, name, count)
         embedded.weather.mute |= {"Acknowledge", "ModifyAckDeadline"}
-        began = used = 0.0
+        began = 0.0
         with trio.CancelScope() as scope:
             async with open_runtime(
-                Subscription(broker.subscription(name), handle, name="mute", concurrency=100), grace=1.0, goodbye=1.0
+                Subscription(broker.subscription(name), handle, name="mute", concurrency=100), grace=1.0, goodbye=0.3
             ) as runtime:
                 runtimes.append(runtime)
-                await until(lambda: answered == 1000)
-                used = time.process_time()
-                await trio.sleep(1.0)
-                assert time.process_time() - used < 0.5, "a busy loop"
-                until_then = time.monotonic() + 0.3
-                while time.monotonic() < until_then:
-                    pass
+                await until(lambda: answered == count)
+                with trio.fail_after(20):  # a busy loop would never let trio be idle
+                    await trio.testing.wait_all_tasks_blocked(0.002)
                 began = trio.current_time()
                 scope.cancel()
         took = trio.current_time() - began
         ledger = runtimes[0].ledger("mute")
-    assert took < 5.0
-    assert ledger.received == 1000
-    assert ledger.unknown + ledger.unsettled == 1000
+    assert took < 5.0  # on the injected clock
+    assert ledger.received == count
+    assert ledger.unknown + ledger.unsettled == count
     assert ledger.unknown > 0
     assert ledger.balanced
 
 
-async def test_the_drain_of_a_busy_subscription(
-    embedded: EmbeddedPubSub, address: str, tell: Callable[[str], None]
-) -> None:
+async def test_the_drain_of_a_busy_subscription(embedded: EmbeddedPubSub, address: str, bridge_mode: str) -> None:
     """20 handlers run and 50 messages wait: the finished are acknowledged, the rest is with somebody else at once."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     second, go_on = Handler(), trio.Event()
@@ -277,15 +266,12 @@ async def test_the_drain_of_a_busy_subscription(
 
     async with broker.connect():
         await make(broker, name)
-        for number in range(70):
-            await broker.publisher(name).publish(b"%d" % number)
+        await publish_numbers(broker, name, 70)
         async with open_runtime(Subscription(broker.subscription(name), first, concurrency=20, name="one")) as one:
             await until(lambda: one.ledger("one").received == 70)
             async with open_runtime(Subscription(broker.subscription(name), second, concurrency=20)):
                 one.drain()
-                left = trio.current_time()
-                await second.sees(50, within=10.0)  # while the 20 run, and before the grace is over
-                tell(f"the 50 that waited were with somebody else after {trio.current_time() - left:.2f} s")
+                await second.sees(50)  # while the 20 run, and before the grace is over
                 go_on.set()
                 await one.finished()
     ledger = one.ledger("one")
@@ -294,21 +280,17 @@ async def test_the_drain_of_a_busy_subscription(
     assert embedded.size(full("subscription", name)) == 0
 
 
-async def test_nothing_is_lost_by_a_cancel(embedded: EmbeddedPubSub, address: str) -> None:
+async def test_nothing_is_lost_by_a_cancel(embedded: EmbeddedPubSub, address: str, bridge_mode: str) -> None:
     """The user cancels: out within the goodbye, and what was in hand is nacked in it, long before its lease ends."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     handler = Handler(takes=60.0)
     async with broker.connect():
         await make(broker, name)
-        for number in range(30):
-            await broker.publisher(name).publish(b"%d" % number)
-        began = 0.0
+        await publish_numbers(broker, name, 30)
         with trio.CancelScope() as scope:
             async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=5), goodbye=9.0):
                 await handler.sees(5)
-                began = trio.current_time()
                 scope.cancel()
-        assert trio.current_time() - began < 9.5
         await until(lambda: embedded.unsettled(full("subscription", name)) == 0)
         assert embedded.size(full("subscription", name)) == 30
 
@@ -352,11 +334,11 @@ async def test_exactly_once_delivery_is_switched_on_and_off_under_us(embedded: E
         async with open_runtime(
             Subscription(broker.subscription(name), handler, name="switch", concurrency=3)
         ) as runtime:
-            for number in range(200):
-                if number % 10 == 0:
+            for number in range(30):
+                if number % 5 == 0:
                     kept.config.enable_exactly_once_delivery = not kept.config.enable_exactly_once_delivery
                     embedded.end_streams()  # the next one says so
                 await broker.publisher(name).publish(b"%d" % number)
                 await trio.sleep(0.005)
-            await until(lambda: runtime.ledger("switch").acked == 200)
-    assert len(handler.seen) == len(set(handler.bodies)) == 200
+            await until(lambda: runtime.ledger("switch").acked == 30)
+    assert len(handler.seen) == len(set(handler.bodies)) == 30

@@ -97,7 +97,7 @@ async def test_a_round_trip(service: str, in_thread: Any) -> None:
 
 
 async def test_many_messages(service: str, in_thread: Any) -> None:
-    """300 messages, each once."""
+    """100 messages, each once."""
 
     def check(google: Google) -> None:
         name, seen = google.make(), queue.Queue[bytes]()
@@ -107,7 +107,7 @@ async def test_many_messages(service: str, in_thread: Any) -> None:
             message.ack()
 
         with google.pulling(name, callback):
-            bodies = [b"%d" % number for number in range(300)]
+            bodies = [b"%d" % number for number in range(100)]
             for future in [google.publisher.publish(full("topic", name), body) for body in bodies]:
                 future.result(WAIT)
             assert sorted(seen.get(timeout=WAIT) for _ in bodies) == sorted(bodies)

@@ -85,7 +85,7 @@ async def test_a_key_goes_on_behind_a_dead_letter(address: str) -> None:
         async with open_runtime(Subscription(broker.subscription(name), handler, policy=policy, concurrency=4)):
             for body in (b"poison", b"next", b"last"):
                 await broker.publisher(name).publish(body, key="k")
-            await handler.sees(7, within=10.0)
+            await handler.sees(7)
     assert handler.bodies == [b"poison"] * 5 + [b"next", b"last"]
 
 

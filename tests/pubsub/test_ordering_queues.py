@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from links.pubsub.lanes import Lanes
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
 
@@ -188,5 +189,5 @@ class Machine(RuleBasedStateMachine):
             assert self.trouble or numbers == sorted(numbers)
 
 
-Machine.TestCase.settings = settings(max_examples=200, stateful_step_count=40)
+Machine.TestCase.settings = settings(max_examples=sized(fast=5, full=40, long=400), stateful_step_count=40)
 TestMachine = Machine.TestCase

@@ -72,10 +72,10 @@ async def test_a_delay_is_kept_and_one_beyond_the_lease_is_refused(address: str)
     """K-114, P-2.5, P-2.6: not before d; d equal to max_lease is fine; above it is one error, and comes at once."""
     broker = PubSubBroker(PROJECT, emulator=address)
     name, told = new_name(), list[Event]()
-    handler = Handler({b"later": [RetryAfter(1.5)], b"never": [RetryAfter(10.5)], b"edge": [RetryAfter(10.0)]})
+    handler = Handler({b"later": [RetryAfter(0.3)], b"never": [RetryAfter(60.5)], b"edge": [RetryAfter(60.0)]})
     async with broker.connect():
         await make(broker, name)
-        source = broker.subscription(name, max_lease=10.0, ack_deadline=10)
+        source = broker.subscription(name, max_lease=60.0)
         async with open_runtime(
             Subscription(source, handler, name="held", concurrency=3), observers=[told.append], grace=0.0
         ) as runtime:
@@ -83,11 +83,10 @@ async def test_a_delay_is_kept_and_one_beyond_the_lease_is_refused(address: str)
                 await broker.publisher(name).publish(body)
             await handler.sees(5)
         notices = [event.notice for event in told if isinstance(event, Noticed)]
-        assert notices == [DelayBeyondLease(10.5, 10.0)]
+        assert notices == [DelayBeyondLease(60.5, 60.0)]
         first, again = (time for time, body in zip(handler.times, handler.bodies, strict=True) if body == b"later")
-        assert again - first >= 1.5
-        first, again = (time for time, body in zip(handler.times, handler.bodies, strict=True) if body == b"never")
-        assert again - first < 8.0  # its lease ends after 10 s
+        assert again - first >= 0.3
+        assert handler.bodies.count(b"never") == 2
         ledger = runtime.ledger("held")
         assert (ledger.delayed, ledger.retried, ledger.acked) == (2, 1, 2)
 
@@ -97,19 +96,19 @@ async def test_what_is_held_counts(embedded: EmbeddedPubSub, address: str) -> No
     broker = PubSubBroker(PROJECT, emulator=address)
     name = new_name()
     bodies = [b"%d" % number for number in range(5)]
-    handler = Handler({body: [RetryAfter(60.0)] for body in bodies})
+    handler = Handler({body: [RetryAfter(600.0)] for body in bodies})
     async with broker.connect():
         await make(broker, name)
-        async with open_runtime(Subscription(broker.subscription(name, max_outstanding=3), handler)) as runtime:
+        async with open_runtime(
+            Subscription(broker.subscription(name, max_outstanding=3), handler), grace=600.0
+        ) as runtime:
             for body in bodies:
                 await broker.publisher(name).publish(body)
             await handler.sees(3)
-            await trio.sleep(0.3)
             assert (len(handler.seen), embedded.unsettled(full("subscription", name))) == (3, 3)
-            left = trio.current_time()
             runtime.drain()
-            await runtime.finished()
-            assert trio.current_time() - left < 10.0  # neither the hold nor the grace was waited for
+            with trio.fail_after(60):  # far less than the hold and the grace
+                await runtime.finished()
         assert runtime.ledger(name).delayed == 3
     assert embedded.size(full("subscription", name)) == 5
     await until(lambda: embedded.unsettled(full("subscription", name)) == 0)

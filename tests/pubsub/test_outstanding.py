@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
@@ -13,6 +13,7 @@ pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not insta
 from links.pubsub.holdings import Holdings
 from links.pubsub.wire import raw
 from settlement.attempts import RETRY_HEADER
+from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
 
@@ -106,6 +107,7 @@ DEEDS = st.lists(
 )
 
 
+@settings(max_examples=sized(fast=10, full=40, long=400))
 @given(DEEDS, st.booleans())
 def test_each_message_is_somewhere_and_its_bytes_are_counted(deeds: list[tuple[str, int]], ordered: bool) -> None:
     """Waiting or in hand, never both, and nothing is left behind."""

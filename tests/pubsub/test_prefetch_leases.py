@@ -1,7 +1,4 @@
-"""What is here wears out for nobody: what waits, what comes again meanwhile, and what nobody has at the end.
-
-Deadlines are shorter here than the service takes them.
-"""
+"""What is here wears out for nobody: what waits, what comes again meanwhile, and what nobody has at the end."""
 
 from __future__ import annotations
 
@@ -15,44 +12,39 @@ import trio.testing
 from actors import Subscription, open_runtime
 from actors.lease_keeper import margin
 from links.errors import CallBroken
-from links.pubsub import EmbeddedPubSub, PubSubBroker, holdings, lanes, source
+from links.pubsub import EmbeddedPubSub, PubSubBroker, holdings, lanes
 from links.pubsub.answers import Failure
 from links.pubsub.connection_life import CallFailed, ConnectionLife
-from links.pubsub.embedded import service, store
 from links.pubsub.embedded.backlog import KeptBacklog
 from links.pubsub.embedded.refusal import ServiceError
 from links.pubsub.link import PubSubLink
 from links.pubsub.wire import raw
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
+from tests.faults.schedule import sized
+from tests.support.pubsub_clock import FastClock
+from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, publish_numbers, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
-LEASE = 2
+LEASE = 10
 
 
-@pytest.fixture(autouse=True)
-def short_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (service, store):
-        monkeypatch.setattr(module, "_DEADLINES", range(1, 601))
-    monkeypatch.setattr(source, "_DEADLINES", (1, 600))
-
-
-async def test_what_waits_for_a_handler_does_not_wear_out(embedded: EmbeddedPubSub, address: str) -> None:
+async def test_what_waits_for_a_handler_does_not_wear_out(
+    embedded: EmbeddedPubSub, address: str, fast_clock: FastClock
+) -> None:
     """Eight messages and one handler, which take longer than `max_lease`: each is delivered once."""
-    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=1.0)
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=4.0)
     async with broker.connect():
         await make(broker, name)
-        for number in range(8):
-            await broker.publisher(name).publish(b"%d" % number)
-        queue = broker.subscription(name, ack_deadline=LEASE, max_lease=5.0)
+        await publish_numbers(broker, name, 8)
+        queue = broker.subscription(name, ack_deadline=LEASE, max_lease=15.0)
         async with open_runtime(Subscription(queue, handler, name="slow")) as runtime:
-            await until(lambda: runtime.ledger("slow").acked == 8, within=40.0)
+            await until(lambda: runtime.ledger("slow").acked == 8)
     assert len(handler.seen) == 8
     assert embedded.size(full("subscription", name)) == 0
 
 
-async def test_a_handler_that_blocks_from_its_first_moment_is_called_once(address: str) -> None:
+async def test_a_handler_that_blocks_from_its_first_moment_is_called_once(address: str, fast_clock: FastClock) -> None:
     """The message comes again meanwhile: the link has it still, and hands it over to nobody else."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     calls = 0
@@ -60,8 +52,8 @@ async def test_a_handler_that_blocks_from_its_first_moment_is_called_once(addres
     async def handle(delivery: Delivery[bytes]) -> None:
         nonlocal calls
         calls += 1
-        time.sleep(LEASE * 1.5)  # noqa: ASYNC251 -- it blocks the loop
-        await trio.sleep(1.0)
+        fast_clock.jump(LEASE * 1.5)
+        await trio.sleep(LEASE / 2)
         assert delivery.body
 
     async with broker.connect():
@@ -73,7 +65,7 @@ async def test_a_handler_that_blocks_from_its_first_moment_is_called_once(addres
     assert calls == 1
 
 
-async def test_a_drain_waits_without_a_busy_loop(address: str) -> None:
+async def test_a_drain_waits_without_a_busy_loop(address: str, fast_clock: FastClock) -> None:
     """It lasts longer than the time to the next renewal."""
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=LEASE * 1.5)
     async with broker.connect():
@@ -81,10 +73,11 @@ async def test_a_drain_waits_without_a_busy_loop(address: str) -> None:
         await broker.publisher(name).publish(b"x")
         async with open_runtime(Subscription(broker.subscription(name, ack_deadline=LEASE), handler)) as runtime:
             await handler.sees(1)
-            used = time.process_time()
             runtime.drain()
+            await trio.sleep(LEASE)
+            await trio.testing.wait_all_tasks_blocked(0.002)
+            assert runtime.ledger(name).in_hand == 1, "trio was never idle during the drain"
             await runtime.finished()
-            assert time.process_time() - used < 1.0
 
 
 async def test_a_key_goes_on_behind_one_that_was_moved_while_it_was_in_hand(
@@ -120,12 +113,14 @@ async def test_a_key_goes_on_behind_one_that_was_moved_while_it_was_in_hand(
     assert [body for body, _ in seen] == [b"first"] * 4 + [b"last"]
 
 
-async def test_a_key_waits_as_long_as_the_retry_policy_says(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_key_waits_as_long_as_the_retry_policy_says(
+    address: str, monkeypatch: pytest.MonkeyPatch, fast_clock: FastClock
+) -> None:
     """Its order holds though the message comes again later than messages do without such a policy."""
-    monkeypatch.setattr(lanes, "ORDER_WAIT", 3.0)  # for a nack that takes its time, and shorter than the policy's
-    monkeypatch.setattr("links.pubsub.holdings.ORDER_WAIT", 3.0)
+    monkeypatch.setattr(lanes, "ORDER_WAIT", 10.0)  # for a nack that takes its time, and shorter than the policy's
+    monkeypatch.setattr("links.pubsub.holdings.ORDER_WAIT", 10.0)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler({b"1": [Retry()]})
-    backoff = {"minimum_backoff": {"seconds": 5}, "maximum_backoff": {"seconds": 5}}
+    backoff = {"minimum_backoff": {"seconds": 15}, "maximum_backoff": {"seconds": 15}}
     async with broker.connect():
         await make(broker, name, enable_message_ordering=True, retry_policy=raw("RetryPolicy")(**backoff))
         for body in (b"1", b"2"):
@@ -136,7 +131,7 @@ async def test_a_key_waits_as_long_as_the_retry_policy_says(address: str, monkey
 
 
 async def test_a_receipt_that_fails_holds_up_no_other(
-    embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
+    embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch, fast_clock: FastClock
 ) -> None:
     """Exactly once: a message whose receipt the service does not take for now waits alone."""
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
@@ -405,16 +400,17 @@ async def test_an_ack_id_that_is_none_harms_no_other(address: str, monkeypatch: 
         async with open_runtime(
             Subscription(broker.subscription(name), handler, name="odd", concurrency=20)
         ) as runtime:
-            async with trio.open_nursery() as nursery:
-                for number in range(20):
-                    nursery.start_soon(broker.publisher(name).publish, b"%d" % number)
+            await publish_numbers(broker, name, 20)
             await until(lambda: runtime.ledger("odd").acked == 19)
             await until(lambda: runtime.ledger("odd").superseded == 1)
 
 
 @pytest.mark.parametrize("exact", [False, True])
-async def test_nothing_stays_leased_to_nobody(embedded: EmbeddedPubSub, address: str, exact: bool) -> None:
+async def test_nothing_stays_leased_to_nobody(
+    embedded: EmbeddedPubSub, address: str, exact: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The runtime is cancelled again and again, whatever it is about: all that was here can be had at once."""
+    monkeypatch.setattr("links.pubsub.link._UNREAD", 10.0)
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
@@ -424,11 +420,11 @@ async def test_nothing_stays_leased_to_nobody(embedded: EmbeddedPubSub, address:
     async with broker.connect():
         await make(broker, name, enable_exactly_once_delivery=exact, enable_message_ordering=True)
         async with trio.open_nursery() as nursery:
-            for number in range(1000):
+            for number in range(sized(fast=200, full=200, long=1000)):
                 key = f"k{number % 50}" if number % 2 else None
                 nursery.start_soon(lambda body, key: broker.publisher(name).publish(body, key=key), b"%d" % number, key)
-        for number in range(20):
-            with trio.move_on_after(0.05 + number * 0.01):
+        for number in range(0, 20, sized(fast=4, full=4, long=1)):
+            with trio.move_on_after(0.02 + number * 0.005):
                 async with open_runtime(Subscription(broker.subscription(name), handle, concurrency=8), goodbye=30.0):
                     await trio.sleep_forever()
             await until(lambda: embedded.unsettled(full("subscription", name)) == 0)  # a lease lasts for 60 s

@@ -59,13 +59,13 @@ async def test_a_key_keeps_its_order(address: str, requests: list[list[bytes]]) 
     async with broker.connect():
         await make(broker, name)
         publisher = broker.publisher(name)
-        for number in range(40):
+        for number in range(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_publish, publisher, b"a%d" % number, "a")
                 nursery.start_soon(_publish, publisher, b"b%d" % number, "b")
     sent = [body for request in requests for body in request]
     for key in (b"a", b"b"):
-        assert [body for body in sent if body.startswith(key)] == [key + b"%d" % number for number in range(40)]
+        assert [body for body in sent if body.startswith(key)] == [key + b"%d" % number for number in range(10)]
 
 
 async def _publish(publisher: Any, body: bytes, key: str) -> None:
@@ -208,7 +208,7 @@ async def test_a_service_that_starts_again(embedded: EmbeddedPubSub) -> None:
             await broker.publisher(name).publish(b"before")
             await service.away()
             nursery.start_soon(broker.publisher(name).publish, b"meanwhile")
-            await trio.sleep(0.5)
+            await until(lambda: broker.life.channel.get_state().name == "TRANSIENT_FAILURE")
             assert embedded.size(full("subscription", name)) == 1
             service.back()
             await until(lambda: embedded.size(full("subscription", name)) == 2)

@@ -7,6 +7,7 @@ async def test_that(emulator: str) -> None:              # skipped where there i
 from __future__ import annotations
 
 import socket
+import time
 import uuid
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -31,6 +32,7 @@ __all__ = [
     "full",
     "make",
     "new_name",
+    "publish_numbers",
     "restarting",
     "service",
     "service_given",
@@ -57,6 +59,13 @@ async def make(broker: PubSubBroker, name: str, **options: Any) -> str:
     request = CREATE_SUBSCRIPTION.request(name=full("subscription", name), topic=full("topic", name), **wanted)
     await broker.life.call(CREATE_SUBSCRIPTION, request)
     return name
+
+
+async def publish_numbers(broker: PubSubBroker, name: str, count: int) -> None:
+    """Publish the numbers below `count` in any order, concurrently so that they share requests."""
+    async with trio.open_nursery() as nursery:
+        for number in range(count):
+            nursery.start_soon(broker.publisher(name).publish, b"%d" % number)
 
 
 @pytest.fixture
@@ -117,19 +126,20 @@ class Handler:
     def bodies(self) -> list[bytes]:
         return [delivery.body for delivery in self.seen]
 
-    async def sees(self, count: int, within: float = 20.0) -> None:
+    async def sees(self, count: int, within: float = 25.0) -> None:
         """Wait for so many calls."""
-        with trio.move_on_after(within):
-            while len(self.seen) < count:
+        deadline = time.monotonic() + within
+        while len(self.seen) < count and time.monotonic() < deadline:
+            with trio.move_on_after(1.0):
                 await self._changed.wait()
         assert len(self.seen) >= count, f"{self.bodies}, of {count} within {within} s"
 
 
-async def until(true: Callable[[], object], within: float = 20.0) -> None:
-    """Wait until this holds."""
-    with trio.move_on_after(within):
-        while not true():
-            await trio.sleep(0.01)
+async def until(true: Callable[[], object], within: float = 25.0) -> None:
+    """Wait until the condition holds. `within` is in real seconds on any clock, and less than the default lease."""
+    deadline, pause = time.monotonic() + within, 0.005
+    while not true() and time.monotonic() < deadline:
+        await trio.sleep(pause := min(pause * 1.2, 0.2))
     assert true()
 
 
