@@ -187,7 +187,7 @@ async def a_child(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncG
         child = Child(process, errors)
         try:
             nursery.start_soon(child.listen)
-            await child.until("ready")
+            await child.until("ready", within=90)
             yield child
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 10):
