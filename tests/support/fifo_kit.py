@@ -102,8 +102,9 @@ class FifoTable:
             return cursor.fetchall() if cursor.description else []
 
     def add(self, *payloads: bytes, group: str = "g", rank: int = 0) -> None:
-        for payload in payloads:
-            self.run("INSERT INTO jobs (payload, grp, prio) VALUES (?, ?, ?)", payload, group, rank)
+        rows = ", ".join(["(?, ?, ?)"] * len(payloads))
+        values = [value for payload in payloads for value in (payload, group, rank)]
+        self.run(f"INSERT INTO jobs (payload, grp, prio) VALUES {rows}", *values)  # noqa: S608 -- only placeholders
 
     def left(self) -> list[bytes]:
         """The payloads that are there, by id."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import trio
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
+from links.sql.passed_over import PassedOver
 from settlement import Delivery, Outcome, Policy
 from settlement.ledger import Ledger
 from settlement.sql import ClaimForm
@@ -21,7 +23,7 @@ from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_kit import Database
 
-__all__ = ["FORMS", "ON_MYSQL", "ON_POSTGRES", "Place", "serving"]
+__all__ = ["FORMS", "ON_MYSQL", "ON_POSTGRES", "Place", "serving", "shorten_retry_delays"]
 
 Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 
@@ -156,6 +158,13 @@ class Place:
         else:
             said = "RAISE(ABORT, 'not today')" if action == "raise" else "RAISE(IGNORE)"
             self.run(f"CREATE TRIGGER say {when} ON {table} FOR EACH ROW WHEN {when_it_is} BEGIN SELECT {said}; END")
+
+
+def shorten_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retry refused settlements and unclaimable rows after 0.1 s instead of 1 s, and at least once a second."""
+    monkeypatch.setattr("actors.repeater.FIRST", 0.1)
+    monkeypatch.setattr("actors.repeater.MOST", 1.0)
+    monkeypatch.setattr(PassedOver, "__init__", partialmethod(PassedOver.__init__, first=0.1, longest=1.0))
 
 
 @asynccontextmanager

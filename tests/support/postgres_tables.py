@@ -67,11 +67,12 @@ class PostgresTables:
             return cursor.fetchall() if cursor.description else []
 
     def add(self, *payloads: bytes, group: str | None = None) -> None:
-        for payload in payloads:
-            if group is None:
-                self.run("INSERT INTO jobs (payload) VALUES (%s)", payload)
-            else:
-                self.run("INSERT INTO jobs (payload, grp) VALUES (%s, %s)", payload, group)
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            for payload in payloads:
+                if group is None:
+                    connection.execute("INSERT INTO jobs (payload) VALUES (%s)", [payload])
+                else:
+                    connection.execute("INSERT INTO jobs (payload, grp) VALUES (%s, %s)", [payload, group])
 
     def add_to(self, table: str, **values: Any) -> None:
         columns, places = ", ".join(values), ", ".join(["%s"] * len(values))

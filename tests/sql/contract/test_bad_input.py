@@ -1,4 +1,4 @@
-"""Issue 8, bad input, in each form on each database, single deliveries and batches: a clear error, rows intact."""
+"""Bad input, in each form on each database, single deliveries and batches: a clear error, rows intact."""
 
 from __future__ import annotations
 
@@ -12,13 +12,22 @@ import trio
 import links.sql
 from links.errors import PublishNotAccepted
 from settlement import Ack, Delivery, Letter, Outcome, Policy, Retry, RetryAfter
-from tests.support.forms_kit import FORMS, ON_POSTGRES, Place, serving
+from tests.faults.schedule import sized
+from tests.support.forms_kit import FORMS, ON_MYSQL, ON_POSTGRES, Place, serving, shorten_retry_delays
 from tests.support.sqlite_kit import broker_of, until
 
+pytestmark = pytest.mark.slow
+
 CAPPED = Policy(max_attempts=2, dead_letter="dead")
+NOT_ON_MYSQL = [form for form in FORMS if form not in ON_MYSQL]
 
 sizes = pytest.mark.parametrize("size", [1, 3], ids=["single", "batch"])
 forms = pytest.mark.parametrize("form", FORMS)
+
+
+@pytest.fixture(autouse=True)
+def _short_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_retry_delays(monkeypatch)
 
 
 def place_of(form: str, size: int, request: pytest.FixtureRequest, **shape: Any) -> Place:
@@ -63,16 +72,20 @@ async def test_a_row_whose_claim_a_trigger_refuses(
     assert place.rows() == []
 
 
-@forms
 @sizes
-@pytest.mark.parametrize("action", ["raise", "ignore"])
+@pytest.mark.parametrize(
+    ("form", "action"),
+    [
+        pytest.param(*form.values, action, marks=form.marks)
+        for action, where in (("raise", FORMS), ("ignore", NOT_ON_MYSQL))  # a MySQL trigger cannot ignore a DELETE
+        for form in where
+    ],
+)
 async def test_a_settlement_that_a_trigger_refuses(
     form: str, size: int, action: str, request: pytest.FixtureRequest
 ) -> None:
     """DESIGN 3.8: it is not booked, the others are; the row is there, and goes when the trigger is gone."""
     place = place_of(form, size, request)
-    if place.mysql and action == "ignore":  # there no trigger can
-        return
     place.refuse(action, "BEFORE DELETE")
     place.add(b"bad", b"good", b"fine")
     handler = Asked()
@@ -157,10 +170,11 @@ async def test_a_table_that_is_renamed_while_a_row_is_in_hand(
         await until(lambda: seen, 10)
         nursery.start_soon(place.alter, "ALTER TABLE jobs RENAME TO other")
         if form == "postgres row lock":
-            await until(lambda: place.run("SELECT count(*) FROM pg_locks WHERE NOT granted") == [(1,)])
+            waits = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'"
+            await until(lambda: place.run(waits), 20)
         elif form.endswith("row lock"):
-            waits = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE STATE LIKE 'Waiting for table metadata%'"
-            await until(lambda: place.run(waits) == [(1,)])
+            waits = "SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'"
+            await until(lambda: place.run(waits), 20)
         else:
             await until(lambda: there(place, "other"), 10)
         gate.set()
@@ -170,6 +184,9 @@ async def test_a_table_that_is_renamed_while_a_row_is_in_hand(
         assert place.run("SELECT count(*) FROM other") == [(1 - acked,)]
         await place.alter("ALTER TABLE other RENAME TO jobs")
         place.add(b"later")
+        await until(lambda: b"later" in seen, 40)
+        if place.leased and books().unsettled:  # the first lease could not be released: do not wait for it to expire
+            await place.alter("UPDATE jobs SET locked_until = NULL WHERE id = 1 AND attempt = 2")
         await until(lambda: books().acked == 2, 40)
     assert place.rows() == []
     assert books().balanced
@@ -265,13 +282,13 @@ async def test_priorities_that_are_null(form: str, size: int, request: pytest.Fi
 
 
 @pytest.mark.parametrize("form", [FORMS[2], *FORMS[3:]])  # the first two: tests/sql/postgres/test_limits.py
-async def test_fifty_megabytes(form: str, request: pytest.FixtureRequest) -> None:
+async def test_a_large_payload(form: str, request: pytest.FixtureRequest) -> None:
     """Whole, through the runtime: published, handled twice and moved, beside small ones.
 
-    On MySQL and MariaDB as much as their max_allowed_packet holds, which in a statement takes two digits for a byte.
+    The long run takes 50 MB, or on MySQL and MariaDB as much as max_allowed_packet holds at two digits per byte.
     """
     place = place_of(form, 1, request)
-    body = bytes(range(256)) * ((7 if place.mysql else 50) * 4096)
+    body = bytes(range(256)) * (sized(fast=2, full=2, long=7 if place.mysql else 50) * 4096)
     whole: list[bool] = []
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -309,14 +326,12 @@ async def test_ids_that_are_generated_always(form: str, size: int, request: pyte
     assert place.rows() == []
 
 
-@forms
+@pytest.mark.parametrize("form", NOT_ON_MYSQL)  # MySQL has no deferred constraints
 @sizes
 async def test_a_deferred_constraint_that_fails_at_commit(form: str, size: int, request: pytest.FixtureRequest) -> None:
     """S-6.2: it is not booked; the constraint mended, every row is settled."""
     place = place_of(form, size, request)
     place.add(b"bad", b"good")
-    if place.mysql:  # no constraint there can wait for COMMIT
-        return
     place.run("CREATE TABLE notes (job bigint REFERENCES jobs (id) DEFERRABLE INITIALLY DEFERRED)")
     place.run("INSERT INTO notes VALUES (1)")
     handler = Asked()
@@ -409,17 +424,17 @@ async def test_what_is_not_applied_is_not_claimed_beside_it(
     """DESIGN 3.8: while its verb is said again the row stays in hand, however many others are claimed meanwhile."""
     place = place_of(form, size, request)
     place.refuse("raise", "BEFORE DELETE")
-    good = [b"good %d" % number for number in range(200)]
+    good = [b"good %d" % number for number in range(sized(fast=50, full=50, long=200))]
     place.add(*[b"bad"] * 5, *good)
     handler = Asked()
     async with serving(place, handler, concurrency=8) as (_, books):
-        await until(lambda: books().acked == 200, 30)
+        await until(lambda: books().acked == len(good), 30)
         await place.alter("DELETE FROM refusing")
-        await until(lambda: books().acked == 205, 30)
+        await until(lambda: books().acked == len(good) + 5, 30)
     assert place.rows() == []
     assert {handler.calls.count((body, 1)) for body in good} == {1}
     if "advisory" not in form:  # there the lock is released
-        assert handler.calls.count((b"bad", 1)) == len(handler.calls) - 200 == 5
+        assert handler.calls.count((b"bad", 1)) == len(handler.calls) - len(good) == 5
         assert books().superseded == 0
 
 
@@ -429,19 +444,21 @@ async def test_a_handlers_transaction_that_is_idle_too_long(form: str, request: 
     place = place_of(form, 1, request)
     place.add(b"a")
     place.run("CREATE TABLE notes (attempt int)")
-    limited(place, "idle_in_transaction_session_timeout = '2s'")
     calls: list[int] = []
-    ours = "FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in transaction%'"
 
     async def handler(delivery: Delivery[bytes]) -> None:
         calls.append(delivery.attempt)
         async with links.sql.transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES (%s)", [len(calls)])
             if len(calls) == 1:
-                limited(place, "idle_in_transaction_session_timeout = 0")  # the next one may take its time
-                await until(lambda: place.run(f"SELECT count(*) {ours}") == [(0,)], 20)
+                (pid,) = await (await connection.execute("SELECT pg_backend_pid()")).fetchone()
+                await connection.execute("SET LOCAL idle_in_transaction_session_timeout = '100ms'")
+                await until(lambda: not place.run("SELECT 1 FROM pg_stat_activity WHERE pid = ?", pid), 20)
 
     async with serving(place, handler) as (_, books):
+        if place.leased:  # end the first lease instead of waiting for it to expire
+            await until(lambda: books().superseded + books().unsettled + books().unknown, 20)
+            await place.alter("UPDATE jobs SET locked_until = now() WHERE attempt = 2")
         await until(lambda: books().acked == 1 and books().in_hand == 0, 40)
         # the third where the connection ends just as the `Ack` is said
         assert books().superseded + books().unsettled + books().unknown == 1

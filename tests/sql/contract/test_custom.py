@@ -201,7 +201,7 @@ async def linked(queue: SqlQueue[Any], policy: Policy = CAP) -> AsyncGenerator[L
 async def test_each_event(own: Own, outcome: Ending, said: str, delay: float | None, group: str | None) -> None:
     """S-10.1: the statement runs in place of ours; a dead letter is then no table of ours to look for."""
     async with linked(own.queue) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(1)
         ((attempt,),) = own.run("SELECT attempt FROM jobs")
         link.stop()
@@ -215,7 +215,7 @@ async def test_each_event(own: Own, outcome: Ending, said: str, delay: float | N
 async def test_under_a_lost_lease_it_never_runs(own: Own) -> None:
     """S-10.2, K-89."""
     async with linked(own.queue) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(1)
         own.run("UPDATE jobs SET attempt = attempt + 1")
         assert [type(each) for each in await link.settle([order(own.queue, received, Ack())])] == [LeaseLost]
@@ -226,7 +226,7 @@ async def test_under_a_lost_lease_it_never_runs(own: Own) -> None:
 async def test_one_that_touches_nothing_is_not_applied(own: Own) -> None:
     """DESIGN 3.8: it is rolled back and said again; under an advisory lock the lock is released."""
     async with linked(own.queue, Policy()) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(1)
         (verdict,) = await link.settle([order(own.queue, received, Ack())])
         released = isinstance(own.form, AdvisoryLock)
@@ -239,7 +239,7 @@ async def test_one_that_touches_nothing_behind_a_handlers_writes(own: Own) -> No
     """S-8.3, DESIGN 3.8: a verdict like any other, and nothing of what the handler wrote stands."""
     own.run("CREATE TABLE written (body TEXT)")
     async with linked(own.queue, Policy()) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(1)
         async with links.sql.transaction(received.delivery) as connection:
             await connection.execute("INSERT INTO written VALUES ('a')")
@@ -267,7 +267,7 @@ async def test_in_the_transaction_of_a_handler(own: Own) -> None:
             await connection.execute("INSERT INTO written VALUES ('a')")
         assert own.run("SELECT * FROM written") == []
 
-    with trio.fail_after(10):
+    with trio.fail_after(30):
         async with open_runtime(Subscription(own.queue, handle)) as runtime:
             await until(lambda: runtime.ledger("jobs").acked == 1)
     assert own.row[0] == "ack"

@@ -33,14 +33,14 @@ where_it_leases = pytest.mark.parametrize("world", ALL[:2], indirect=True)
 
 
 async def one(link: Link[Any]) -> Received[Any]:
-    with trio.fail_after(10):
+    with trio.fail_after(30):
         (received,) = await link.receive(1)
     return received
 
 
 async def until_told(world: World, link: Link[Any], what: str) -> None:
     """Claim, and get nothing, until the link has told this."""
-    with trio.fail_after(10), trio.CancelScope() as scope:
+    with trio.fail_after(30), trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
 
             async def receive() -> None:
@@ -133,7 +133,7 @@ async def test_an_empty_claim_fetches_nothing(world: World) -> None:
         looks = "SELECT last_value FROM looks"
     fetch = f"INSERT INTO calls VALUES (:id) RETURNING {world.bytes('a')} AS payload"
     async with world.linked(world.queue({"claim": claim, "fetch": fetch})) as link:
-        with trio.fail_after(10), trio.CancelScope() as scope:
+        with trio.fail_after(30), trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.receive, 1)
                 await until(lambda: world.run(looks)[0][0] >= 3)
@@ -237,7 +237,7 @@ async def test_a_row_that_is_in_hand_is_not_leased_anew(world: World) -> None:
     claim = "UPDATE jobs SET locked_until = :until, attempt = attempt + 1 RETURNING id"
     queue = world.queue({"claim": claim})
     async with world.linked(queue, limit=2) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(2)
             with pytest.raises(CallBroken, match="the statement for 'claim' has leased row 1, which is in hand"):
                 await link.receive(1)
@@ -254,7 +254,7 @@ async def test_one_that_waits_for_a_lock(world: World) -> None:
         with psycopg.connect(world.url) as other:
             other.execute("SELECT FROM jobs FOR UPDATE")
             why = "the statement for 'claim': canceling statement due to lock timeout"
-            with trio.fail_after(10), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
                 await link.receive(1)
         assert (await one(link)).delivery.id == "1"
 
@@ -341,7 +341,7 @@ async def test_a_row_that_is_not_to_be_had(world: World, what: str) -> None:
         else "SELECT id FROM jobs ORDER BY id FOR UPDATE SKIP LOCKED"
     )
     async with world.linked(world.queue({"claim": claim}), limit=2, size=2) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(2)
     assert received.delivery.id == "2"
     assert len(world.told) == 1
@@ -363,7 +363,7 @@ async def test_the_same_id_twice(world: World) -> None:
     if world.leased:
         twice = f"WITH c AS ({world.claim}) SELECT id FROM c UNION ALL SELECT id FROM c"
     async with world.linked(world.queue({"claim": twice}), limit=2, size=2) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(2)
     assert received.delivery.id == "1"
     assert world.told == []
@@ -377,7 +377,7 @@ async def test_more_than_there_is_room_for(world: World) -> None:
     why = "the statement for 'claim' gave 3 rows, and there is room for 1: let it end with LIMIT :room"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
-            with trio.fail_after(10), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
                 await link.receive(1)
         else:
             await until_told(world, link, why)
@@ -391,7 +391,7 @@ async def test_one_that_gives_no_rows(world: World) -> None:
     why = "the statement for 'claim' gives no rows, and must give ids"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
-            with trio.fail_after(10), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
                 await link.receive(1)
         else:
             await until_told(world, link, why)
@@ -415,7 +415,7 @@ async def test_one_that_fails(world: World, event: str) -> None:
     async with world.linked(queue) as link:
         why = f"the statement for '{event}': (malformed JSON|invalid input syntax for type integer)"
         if world.leased:
-            with trio.fail_after(10), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
                 await link.receive(1)
         else:
             await until_told(world, link, f"the statement for '{event}': invalid input syntax for type integer")

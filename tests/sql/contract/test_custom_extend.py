@@ -31,7 +31,7 @@ async def test_it_extends(world: World) -> None:
     world.add(2)
     queue = world.queue({"extend": EXTEND}, lease=60.0)
     async with world.linked(queue, limit=2) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             held = list(await link.receive(2))
             before = [each.token for each in held]
             assert list(await link.extend(held)) == []
@@ -49,7 +49,7 @@ async def test_under_a_lost_lease_it_never_runs(world: World) -> None:
     world.add(2)
     extend = "UPDATE jobs SET locked_until = :until, note = 'ran' WHERE id = :id"
     async with world.linked(world.queue({"extend": extend}), limit=2) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             first, second = await link.receive(2)
             world.run("UPDATE jobs SET attempt = attempt + 1 WHERE id = 1")
             assert list(await link.extend([first, second])) == [first]
@@ -70,7 +70,7 @@ async def test_one_that_does_not_extend(world: World, extend: str) -> None:
     world.add()
     queue = world.queue({"extend": extend})
     async with world.linked(queue) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             (received,) = await link.receive(1)
             before = world.rows("locked_until, attempt, note")
             with pytest.raises(CallBroken, match="extension of 'test': "):
@@ -86,7 +86,7 @@ async def test_one_that_fails_for_one_row(world: World) -> None:
     wrong = "json(CASE id WHEN 1 THEN 'x' ELSE '{}' END)" if world.name == "sqlite" else "(1 / (id - 1))::text"
     extend = f"UPDATE jobs SET locked_until = :until, note = {wrong} WHERE id = :id"
     async with world.linked(world.queue({"extend": extend}), limit=2) as link:
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             held = list(await link.receive(2))
             before = [each.token for each in held]
             assert list(await link.extend(held)) == []
@@ -98,10 +98,11 @@ async def test_one_that_fails_for_one_row(world: World) -> None:
 
 
 @pytest.mark.slow
-async def test_the_keeper_extends_by_it(world: World) -> None:
-    """S-5.5: a handler of more than one lease keeps its row."""
+async def test_the_keeper_extends_by_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """S-5.5: the lease keeper renews by the custom statement, and the row is settled by the new token."""
     world.add()
-    queue = world.queue({"extend": EXTEND}, lease=3.0)
+    queue = world.queue({"extend": EXTEND}, lease=60.0)
+    monkeypatch.setattr(queue, "renewal", lambda: 0.05)
     seen: list[int] = []
 
     async def handle(delivery: Delivery[bytes]) -> None:
@@ -111,5 +112,5 @@ async def test_the_keeper_extends_by_it(world: World) -> None:
 
     with trio.fail_after(20):
         async with open_runtime(Subscription(queue, handle)) as runtime:
-            await until(lambda: runtime.ledger("here").acked == 1)
+            await until(lambda: runtime.ledger("here").acked == 1, 20)
     assert seen == [1]

@@ -22,6 +22,7 @@ from links.sql.sqlite.plans import unserved
 from links.sql.sqlite.schema import read_schema
 from settlement import Policy
 from settlement.sql import AdvisoryLock, Finish, MoveToTable
+from tests.faults.schedule import sized
 from tests.support.sqlite_kit import Database, attached, bodies, broker_of, finish, open_link, say
 
 pytestmark = pytest.mark.sqlite
@@ -252,10 +253,10 @@ async def test_a_nullable_column_of_the_order_is_told(
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
 def test_a_claim_reads_what_it_takes(roles: list[str], analyzed: bool, tmp_path: Path) -> None:
-    """Over the recommended index at 100 and at 20,000 rows, finished and foreign ones among them: the same steps."""
+    """Over the recommended index at 100 and at many rows, finished and foreign ones among them: the same steps."""
     table = described([*roles, "payload", "attempt"])
     steps: list[int] = []
-    for count in (100, 20_000):
+    for count in (100, sized(fast=2_000, full=2_000, long=20_000)):
         path = tmp_path / str(count)
         path.mkdir()
         database = created(path, table.ddl("sqlite"))
@@ -267,6 +268,7 @@ def test_a_claim_reads_what_it_takes(roles: list[str], analyzed: bool, tmp_path:
     assert steps[1] <= 1.5 * steps[0] + 50, steps
 
 
+@pytest.mark.slow
 def test_a_claim_of_a_hundred_thousand_rows_reads_what_it_takes(tmp_path: Path) -> None:
     """The same steps as of a hundred."""
     roles = max(SUBSETS, key=len)

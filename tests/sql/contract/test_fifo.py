@@ -15,13 +15,14 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import Finish
 from tests.servers.mysql import KINDS
 from tests.support.fifo_kit import FORMS, FifoTable, linked, nothing, some, whoever
+from tests.support.forms_kit import shorten_retry_delays
 from tests.support.sqlite_kit import finish, order, say, until
 
 SERVER = [pytest.mark.postgres, pytest.mark.servers]
 MARKS: dict[str, list[pytest.MarkDecorator]] = {
     "lease": SERVER,
     "row lock": SERVER,
-    "sqlite": [pytest.mark.sqlite],
+    "sqlite": [pytest.mark.sqlite, pytest.mark.slow],
     **{f"mariadb {form}": [pytest.mark.mysql, pytest.mark.servers] for form in ("lease", "row lock")},
     **{f"mysql {form}": [pytest.mark.mysql, pytest.mark.servers, pytest.mark.long] for form in ("lease", "row lock")},
 }
@@ -87,13 +88,13 @@ async def test_a_delay_moves_the_head_behind_those_that_are_due_earlier(fifo: Fi
     async with linked(queue) as link:
         received = await some(link)
         begun = trio.current_time()
-        assert await link.settle([order(queue, received, RetryAfter(1.0))]) == [None]
+        assert await link.settle([order(queue, received, RetryAfter(0.3))]) == [None]
         received = await some(link)
         assert received.delivery.body == b"b"
         assert await link.settle([order(queue, received, Ack())]) == [None]
         received = await some(link)
         assert (received.delivery.body, received.delivery.attempt) == (b"a", 2)
-        assert trio.current_time() > begun + 0.5
+        assert trio.current_time() > begun + 0.25  # a lower bound, which a slow machine cannot break
 
 
 @in_forms()
@@ -212,11 +213,12 @@ async def test_what_this_process_still_holds_blocks_its_group_here(fifo: FifoTab
 async def test_a_lease_that_is_over_is_not_renewed(fifo: FifoTable) -> None:
     """Another row, that had entered ahead, may be in work by then; so this one is lost, and its handler is told."""
     fifo.add(b"a", rank=1)
-    fifo.lease = 3.0  # so that it is not over before it is renewed
+    async with linked(fifo.queue()) as link:
+        assert await link.extend([await some(link)]) == []
+    fifo.lease = 0.3
     one, two = fifo.queue(), fifo.queue()
     async with linked(one) as first, linked(two) as second:
         received = await some(first)
-        assert await first.extend([received]) == []
         fifo.add(b"urgent", rank=0)
         await fifo.until_over()
         assert (await some(second)).delivery.body == b"urgent"
@@ -226,8 +228,9 @@ async def test_a_lease_that_is_over_is_not_renewed(fifo: FifoTable) -> None:
 
 
 @in_forms("lease", "sqlite")
-async def test_a_head_that_cannot_be_claimed_blocks_its_group(fifo: FifoTable) -> None:
+async def test_a_head_that_cannot_be_claimed_blocks_its_group(fifo: FifoTable, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is named *degraded* and never overtaken; when it can be claimed it comes first."""
+    shorten_retry_delays(monkeypatch)
     fifo.add(b"bad", b"b")
     if fifo.mysql:  # which has no index over a part of the rows
         fifo.run("UPDATE jobs SET attempt = 5 WHERE payload = 'b'")
@@ -240,9 +243,9 @@ async def test_a_head_that_cannot_be_claimed_blocks_its_group(fifo: FifoTable) -
     told: list[str | None] = []
     async with linked(fifo.queue()) as link:
         link.degraded = lambda _, why: told.append(why)
-        with trio.fail_after(10):
+        with trio.fail_after(30):
             while not told:
-                await nothing(link, 0.5)
+                await nothing(link)
         assert "row 1" in (told[-1] or "")
         fifo.run("DROP INDEX one ON jobs" if fifo.mysql else "DROP INDEX one")
         received = await some(link)

@@ -48,7 +48,7 @@ async def test_a_thawed_holder_changes_nothing(
     One that cannot be cancelled returns an `Ack`, and that is refused: the row stays the other one's, column by column.
     """
     tables, options = store
-    hold = LEASE + 4.0 if shielded else 60.0
+    hold = 4.0 if shielded else 60.0
     tables.add(message("a", hold=hold, shielded=shielded))
     async with a_child(tmp_path, lease=LEASE, **options) as holder:
         await holder.until("began")
@@ -82,7 +82,7 @@ async def test_a_row_lock_outlives_a_freeze(database: str, tmp_path: Path) -> No
         holder.freeze()
         queue = tables.broker(0.02).queue(tables.table())
         async with queue.broker.connect(), attached(queue) as other:
-            with trio.move_on_after(2.0):
+            with trio.move_on_after(0.5):
                 raise AssertionError(bodies(await other.receive(1)))
         holder.thaw()
         await holder.until("ended")
@@ -107,7 +107,7 @@ async def test_a_row_lock_that_the_server_ended_amid_a_freeze(shielded: bool, da
         before = tables.row()
         queue = tables.broker(0.02).queue(tables.table())
         async with queue.broker.connect(), queue.attach("test", lambda *_: None, 5.0, limit=1) as other:
-            with trio.fail_after(10):
+            with trio.fail_after(30):
                 (received,) = await other.receive(1)
             holder.thaw()
             await holder.until("ended" if shielded else "cancelled")

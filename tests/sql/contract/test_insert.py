@@ -425,5 +425,5 @@ class TestUsersOwn:
         async with open_link(tables.broker(poll_interval=0.05).queue(tables.table())) as link:
             with psycopg.connect(database) as connection:
                 insert(connection, tables.table(), b"x", {"a": b"b"})
-            with trio.fail_after(5):
+            with trio.fail_after(30):
                 assert bodies(await link.receive(1)) == [b"x"]

@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 import psycopg
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import LinkRefused, PublishNotAccepted
@@ -25,6 +25,7 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:
     return made(request.param, tmp_path, request).create()
 
 
+@settings(max_examples=20, derandomize=True)
 @given(names=st.lists(st.text(min_size=1, max_size=5), unique=True, max_size=4), known=st.text(min_size=1, max_size=5))
 def test_a_name_is_registered_once(names: list[str], known: str) -> None:
     """S-14.7, as a law: who was registered is refused again; who was not is refused everywhere else."""

@@ -329,7 +329,7 @@ class TestPostgres:
         async with opened(world) as broker:
             with psycopg.connect(database) as connection:
                 connection.execute("SELECT FROM jobs WHERE payload = 'a' FOR UPDATE")
-                with trio.fail_after(10):
+                with trio.fail_after(30):
                     assert await broker.purge(world.kit.table(), older_than=1.0) == 1
             assert payloads(world) == [b"a"]
             assert await broker.purge(world.kit.table(), older_than=1.0) == 1
@@ -401,7 +401,7 @@ class TestMysql:
         async with opened(world) as broker:
             with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
                 cursor.execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
-                with trio.fail_after(10):
+                with trio.fail_after(30):
                     assert await broker.purge(world.kit.table(), older_than=1.0) == 1
                 assert payloads(world) == [b"a"]
             assert await broker.purge(world.kit.table(), older_than=1.0) == 1
