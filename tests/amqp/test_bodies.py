@@ -152,7 +152,7 @@ async def test_what_cannot_be_read_is_passed_on_byte_for_byte(place: Place, cloc
     for raw, passed in zip(cases.values(), found, strict=True):
         assert passed.endswith(raw.removeprefix(ANNOTATIONS))
         assert raw.count(b"x-opt\x52\x07\xa3\x03x-y\x41") == passed.count(b"x-opt\x52\x07\xa3\x03x-y\x41")
-        assert place.is_rabbitmq or passed == raw
+        assert place.is_rabbitmq or passed.removeprefix(b"\x00\x53\x70\xc0\x02\x01\x41") == raw  # the durable header
 
 
 async def test_what_cannot_be_read_is_modified_by_a_retry(place: Place, clock: Clock | None) -> None:

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from links.amqp.wire.sections import Properties, Sections, split
-from links.amqp.wire.values import Other, Symbol, Timestamp, Undecodable, Value
+from links.amqp.wire.values import Other, Symbol, Timestamp, Undecodable, Value, elements, items
 from settlement.attempts import RETRY_HEADER
 from tests.faults.schedule import sized
 
@@ -389,3 +389,10 @@ def test_depth_costs_no_stack_and_sizes_no_time() -> None:
         nested = b"\xd0" + (len(nested) + 4).to_bytes(4) + b"\x00\x00\x00\x01" + nested
     assert isinstance(with_property(nested).application_properties["it"], Other)
     assert split(section(0x75, b"\xa0\x01x") * (size // 10)).body == b"x" * (size // 10)
+
+
+def test_a_list_or_map_with_fewer_values_than_its_count_is_undecodable() -> None:
+    with pytest.raises(Undecodable, match="not as many values"):
+        elements(b"\xc0\x03\x02\x50\x01", 0)
+    with pytest.raises(Undecodable, match="not as many keys and values"):
+        items(b"\xc1\x04\x02\xa1\x01k", 0)

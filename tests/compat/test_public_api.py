@@ -22,6 +22,8 @@ ACCEPTED = {
         # None means Drop(), except that a declared dead letter keeps the message. 3d93e6e released that default.
         "settlement.Policy: default of on_undecodable changed from Drop() to None",
         "settlement.policy.Policy: default of on_undecodable changed from Drop() to None",
+        # As for 3d93e6e below.
+        "links.amqp.AmqpBroker: default of durable changed from False to None",
         # Wiring between a broker and the objects that it creates, documented as such.
         "links.amqp.AmqpBroker.turns: removed",
         "links.sql.SqlBroker.attached: removed",
