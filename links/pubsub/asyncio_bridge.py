@@ -15,6 +15,7 @@ import concurrent.futures
 import importlib
 import logging
 import warnings
+from asyncio import SelectorEventLoop
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
@@ -128,7 +129,7 @@ class _ThreadBridge(AsyncioBridge):
     """Hosts a standard asyncio loop in a daemon thread."""
 
     def __init__(self) -> None:
-        super().__init__(asyncio.SelectorEventLoop())  # independent of the program's event loop policy
+        super().__init__(SelectorEventLoop())  # independent of the program's event loop policy
         self.loop.set_exception_handler(_report)
         self._token = trio.lowlevel.current_trio_token()
         self._stop = asyncio.Event()

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from typing import Any, Final, cast
 
 import google.auth
-import google.auth.credentials
-import google.auth.transport.grpc
-import google.auth.transport.requests
+import google.auth.credentials  # pyright: ignore[reportUnusedImport] -- used through `_auth`
+import google.auth.transport.grpc  # pyright: ignore[reportUnusedImport] -- used through `_auth`
+import google.auth.transport.requests  # pyright: ignore[reportUnusedImport] -- used through `_auth`
 import grpc
 import trio
 from google.auth.exceptions import GoogleAuthError

@@ -15,7 +15,7 @@ from typing import Any, Final
 import pytest
 import trio
 
-from links.pubsub import connection_life
+from links.pubsub import asyncio_bridge, connection_life
 from links.pubsub.embedded import service
 from links.pubsub.link import PubSubLink
 
@@ -80,7 +80,7 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
         def time(self) -> float:
             return clock.now
 
-    monkeypatch.setattr(asyncio, "SelectorEventLoop", lambda: ThreadLoop(Selector()))
+    monkeypatch.setattr(asyncio_bridge, "SelectorEventLoop", lambda: ThreadLoop(Selector()))
     monkeypatch.setattr(service, "time", SimpleNamespace(time=lambda: epoch + clock.now))
     for owner, name in [
         (connection_life, "_ready"),
