@@ -27,7 +27,7 @@ import trio
 from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import Outbox, OutboxTable, SqlBroker
-from settlement import Ack, Delivery, Outcome
+from settlement import Ack, Delivery, FailFast, Outcome, Policy
 
 SALES, KILLED_AT = 40, 17
 """How many sales, and after the commit of which of them the shop is killed."""
@@ -96,7 +96,8 @@ async def warehouse(path: Path, url: str) -> int:
             count: int = connection.execute("SELECT count(*) FROM outbox WHERE processed_at IS NULL").fetchone()[0]
             return count
 
-    service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse")
+    policy = Policy(on_undecodable=FailFast())
+    service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse", policy=policy)
     async with connected(outbox.broker), open_runtime(service) as runtime:
         with trio.move_on_after(PATIENCE):
             while waiting():  # noqa: ASYNC110 -- a table has no event

@@ -76,7 +76,7 @@ def made(  # noqa: PLR0917 -- by position, since keywords would cost more than t
     try:
         delivery.__class__ = Delivery
     except TypeError:  # Python refuses unless both classes have the same slots, which attrs does not promise
-        return Delivery(**{field.alias: getattr(delivery, field.name) for field in attrs.fields(Delivery)})
+        return Delivery(**{field.name.lstrip("_"): getattr(delivery, field.name) for field in attrs.fields(Delivery)})
     return delivery
 
 

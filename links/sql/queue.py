@@ -56,6 +56,7 @@ class SqlQueue(Source[R]):
         self.broker, self._database = database.broker, database
         self.table, self.group = table, group
         self.name = group if group is not None else table.name
+        self.decodes = table.row is not None
         self.lease = form.duration if isinstance(form, sql.Lease) else None
         self.settles = Settles.TOGETHER if self.lease is not None else Settles.ALONE
         self._limit = None if limit is None else positive("limit", limit)

@@ -22,6 +22,9 @@ async def each_call_starts_from_the_runtimes_context(trial: Trial) -> None:
         seen.add((caller, _SET_BY.get()))
         _SET_BY.set(caller)
 
+    def decode(_message: object) -> None:
+        enter("decode")
+
     def on_error(_delivery: Delivery[Any], _error: Exception) -> Ack:
         enter("on_error")
         return Ack()
@@ -37,7 +40,7 @@ async def each_call_starts_from_the_runtimes_context(trial: Trial) -> None:
         await handle_batch([delivery])
 
     options: dict[str, Any] = {
-        "decode": lambda _: enter("decode"),
+        "decode": decode,
         "policy": Policy(on_error=on_error, on_undecodable=on_error),
     }
     names = [await trial.queue() for _ in range(2 if trial.can.batch else 1)]

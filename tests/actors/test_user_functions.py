@@ -4,7 +4,10 @@ import dataclasses
 import inspect
 import json
 import operator
+import sqlite3
+from contextlib import closing
 from functools import partial, wraps
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -13,6 +16,7 @@ import trio
 
 from actors import BatchSubscription, HandlerFailed, Runtime, Subscription, open_runtime
 from links.memory import MemoryBroker
+from links.sql import SqlBroker, Table
 from settlement import Drop, FailFast, Policy
 from tests.actors.scenery import Clock, answers, numbered, stored
 
@@ -140,3 +144,13 @@ async def test_the_default_drop_is_announced_once(
         await trio.sleep(30)
         assert runtime.statistics()["q"].restarts == 1
     assert caplog.text.count(WARNING) == caplog.text.count("on_undecodable=FailFast()") == warnings
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("row", [Model, None])
+async def test_a_row_class_counts_as_a_decoder(row: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with closing(sqlite3.connect(tmp_path / "db")) as database:
+        database.executescript(Table("jobs", id="id", locked_until="lease").ddl("sqlite"))
+    queue = SqlBroker(f"sqlite:///{tmp_path}/db").queue(Table("jobs", id="id", locked_until="lease", row=row))
+    async with open_runtime(Subscription(queue, is_async)):
+        assert (WARNING in caplog.text) == (row is not None)
