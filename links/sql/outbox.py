@@ -95,7 +95,7 @@ class Outbox:
             raise TypeError(f"to must be a publisher of a broker, not {to!r}")
         if name in self._publishers:
             raise ValueError(f"name must be registered once, and {name!r} is already, for {self._publishers[name]!r}")
-        publisher = self._publishers[name] = OutboxPublisher(name, to, self._add, self._fingerprint, self.header)
+        publisher = self._publishers[name] = OutboxPublisher(name, to, self._add, self.header, self._fingerprint)
         return publisher
 
     def _publisher(self, name: str) -> OutboxPublisher:

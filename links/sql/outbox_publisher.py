@@ -19,8 +19,8 @@ class OutboxPublisher(Publisher):
         name: str,
         to: Publisher,
         record: Callable[[str, Letter], Awaitable[int]],
-        fingerprint: Callable[[int], Awaitable[bytes]],
         header: str,
+        fingerprint: Callable[[int], Awaitable[bytes]] | None = None,
     ) -> None:
         self.broker, self.name = to.broker, name
         self.to = to
@@ -54,5 +54,6 @@ class OutboxPublisher(Publisher):
         """
         headers = {name: value for name, value in letter.headers.items() if name != RECEIPTS}
         headers[self._header] = str(key).encode()
-        headers[fingerprint_header(self._header)] = fingerprint or await self._fingerprint(key)
+        if self._fingerprint is not None:
+            headers[fingerprint_header(self._header)] = fingerprint or await self._fingerprint(key)
         await self.to.send(Letter(letter.body, headers, letter.key, None, letter.original, durable=True))

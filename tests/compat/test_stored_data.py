@@ -10,7 +10,7 @@ import pytest
 
 from actors import Subscription, connected, open_runtime
 from links.memory import MemoryBroker
-from links.sql import Outbox, SqlBroker
+from links.sql import Outbox, OutboxPublisher, SqlBroker
 from settlement import Delivery, FailFast, Letter, Policy, Stored
 from tests.compat.stored_data import BINARY, DEAD_JOBS, DELAYS, HEADERS, JOBS, OUTBOX, until
 
@@ -79,6 +79,16 @@ async def test_outbox_records(sent_by: str, broker: SqlBroker, database: sqlite3
         assert (delivery.body, delivery.key) == (message.body, message.key)
         assert message.headers.items() <= delivery.headers.items()
     assert database.execute("SELECT count(*), count(processed_at) FROM outbox").fetchone() == (3, 3)
+
+
+async def test_an_outbox_publisher_takes_its_released_arguments() -> None:
+    async def record(name: str, message: Letter) -> int:
+        return 7
+
+    memory = MemoryBroker()
+    async with connected(memory):
+        await OutboxPublisher("orders", memory.publisher("orders"), record, OUTBOX_ID).publish(b"a")
+    assert [message.headers for message in memory.ready("orders")] == [{OUTBOX_ID: b"7"}]
 
 
 @pytest.mark.amqp
