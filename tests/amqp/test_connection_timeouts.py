@@ -40,7 +40,7 @@ async def test_a_mute_management_is_waited_for_once(
 ) -> None:
     """DESIGN 6, Counting: where the type of a queue cannot be read there is one warning for it, and work goes on."""
     embedded = rabbit_like()  # it takes /management for a queue, and answers nothing
-    broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
+    broker = AmqpBroker("amqp://localhost", connect=embedded.connect, durable=False)
     async with embedded.running():
         began = trio.current_time()
         subscriptions = [
@@ -72,7 +72,7 @@ async def test_a_link_of_a_publisher_that_is_never_answered_is_given_up(autojump
 async def test_a_copy_keeps_the_user_id_of_who_is_logged_in_now(autojump_clock: trio.testing.MockClock) -> None:
     """DESIGN 6: no user-id that is not ours; with several hosts, who we are is a matter of the connection."""
     embedded = EmbeddedBroker(users={"anna": "1", "otto": "2"})
-    broker = AmqpBroker(["amqp://anna:1@localhost", "amqp://otto:2@localhost"], connect=embedded.connect)
+    broker = AmqpBroker(["amqp://anna:1@localhost", "amqp://otto:2@localhost"], connect=embedded.connect, durable=False)
     async with embedded.running():
         for user in (b"anna", b"otto", b"anna"):
             async with broker.connect():
@@ -122,7 +122,7 @@ async def test_a_begin_that_was_lost_is_waited_for_once(
     async def connect() -> trio.abc.Stream:
         return Losing(await embedded.connect(), which)
 
-    broker = AmqpBroker("amqp://localhost", connect=connect)
+    broker = AmqpBroker("amqp://localhost", connect=connect, durable=False)
     async with embedded.running(), broker.connect():
         publisher = broker.publisher("orders")
         with trio.move_on_after(patience), suppress(PublishNotAccepted):
@@ -137,7 +137,7 @@ async def test_a_refusal_that_nobody_waits_for_is_not_the_next_addresss(autojump
     embedded = rabbit_like()
     embedded.refuses_by_session = True
     embedded.refuse("/queues/gone", Condition("amqp:not-found", "no queue 'gone'"))
-    broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
+    broker = AmqpBroker("amqp://localhost", connect=embedded.connect, durable=False)
     async with embedded.running(), broker.connect():
         embedded.peers[0].freeze()
         with trio.move_on_after(1):
