@@ -2,16 +2,61 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Any, Self
 
 import attrs
 import psycopg
+from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from links.sql import SqlBroker, Table
 from links.sql.postgres import ddl
+from links.sql.postgres.waiting import readable
 
-__all__ = ["PostgresTables"]
+__all__ = ["PostgresTables", "reusing_connections"]
+
+_AFFECTS_SESSIONS = re.compile(r"(ALTER|DROP) (DATABASE|ROLE|SYSTEM)|^SET|^SHOW|set_config|pg_terminate|_advisory_")
+"""After such a statement, an open connection may differ from a new one."""
+_pools: list[dict[str, psycopg.Connection[Any]]] = []
+"""For each open `reusing_connections` block, the idle connections by URL."""
+
+
+@contextmanager
+def reusing_connections() -> Generator[None, None, None]:
+    """Within the block, `PostgresTables` keeps its connections open between statements."""
+    _pools.append({})
+    try:
+        yield
+    finally:
+        _close_all(_pools.pop())
+
+
+def _close_all(idle: dict[str, psycopg.Connection[Any]]) -> None:
+    for url in list(idle):
+        if connection := idle.pop(url, None):
+            connection.close()
+
+
+@contextmanager
+def _connected(url: str, *, reusable: bool = True) -> Generator[psycopg.Connection[Any], None, None]:
+    """Yield a connection in autocommit that no other thread uses."""
+    idle = _pools[-1] if _pools else {}
+    connection = idle.pop(url, None)
+    if connection is not None and readable(connection.fileno()):  # the server has ended it
+        connection.close()
+    if connection is None or connection.closed:
+        connection = psycopg.connect(url, autocommit=True, prepare_threshold=None)
+    try:
+        yield connection
+    finally:
+        keep = _pools and reusable and connection.info.transaction_status == TransactionStatus.IDLE
+        if not keep or idle.setdefault(url, connection) is not connection:
+            connection.close()
+        if not reusable:
+            _close_all(idle)
 
 
 @attrs.define
@@ -62,12 +107,12 @@ class PostgresTables:
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
         """One statement of somebody else, in autocommit; its rows, where it gives some."""
-        with psycopg.connect(self.url, autocommit=True) as connection:
+        with _connected(self.url, reusable=not _AFFECTS_SESSIONS.search(statement)) as connection:
             cursor = connection.execute(statement.encode(), values or None)
             return cursor.fetchall() if cursor.description else []
 
     def add(self, *payloads: bytes, group: str | None = None) -> None:
-        with psycopg.connect(self.url, autocommit=True) as connection:
+        with _connected(self.url) as connection:
             for payload in payloads:
                 if group is None:
                     connection.execute("INSERT INTO jobs (payload) VALUES (%s)", [payload])
@@ -79,7 +124,7 @@ class PostgresTables:
         self.run(f"INSERT INTO {table} ({columns}) VALUES ({places})", *values.values())  # noqa: S608
 
     def rows(self, table: str = "jobs") -> list[dict[str, Any]]:
-        with psycopg.connect(self.url) as connection, connection.cursor(row_factory=dict_row) as cursor:
+        with _connected(self.url) as connection, connection.cursor(row_factory=dict_row) as cursor:
             return cursor.execute(f"SELECT * FROM {table} ORDER BY id".encode()).fetchall()  # noqa: S608
 
     def row(self, table: str = "jobs") -> dict[str, Any]:

@@ -24,6 +24,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.sql import AdvisoryLock, Lease, SqlQueue
+from links.sql.postgres import writer as postgres_writer
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 from tests.support.mysql_tables import MysqlTables
@@ -169,7 +170,8 @@ async def a_child(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncG
     """A process that serves, killed at the end of the block if it is there still.
 
     `options`: `url` of a PostgreSQL or `path` of an SQLite file; `lease` in seconds, None: row locks; `claimers`, a
-    broker and a runtime each; `concurrency`, `poll`. `ahead`: seconds by which its wall clock is ahead.
+    broker and a runtime each; `concurrency`, `poll`. `ahead`: seconds by which its wall clock is ahead. `reconnect`:
+    seconds for which a lost PostgreSQL connection is retried before the broker restarts.
     """
     environment = dict(os.environ)
     if ahead and FAKETIME.exists():
@@ -207,4 +209,5 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING)
     if "ahead" in given:
         _set_clock(given["ahead"])
+    postgres_writer.RECONNECT = given.get("reconnect", postgres_writer.RECONNECT)
     trio.run(_main, given)

@@ -16,7 +16,7 @@ from links.extras import unsupported_version
 
 __all__ = ["Ready", "Wait", "clear_prepared", "error_of", "force_autocommit", "rows_of", "wait_timeout"]
 
-_SUPPORTED: Final = ">=3.2.1,<=3.3.10"
+_SUPPORTED: Final = ">=3.2.1,<=3.3.11"
 """The releases known to work. Any other release that passes the check is accepted too."""
 _IN_PACKAGE: Final = (
     "waiting.Wait.RW",

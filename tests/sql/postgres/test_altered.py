@@ -181,7 +181,7 @@ async def test_an_added_column_without_a_place_stays(database: str) -> None:
     ],
 )
 async def test_what_no_longer_fits_is_refused_before_a_message_needs_it(
-    text: str, reason: str | None, database: str
+    text: str, reason: str | None, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What still fits goes on in the same life."""
     async with at_work(database) as (tables, queue, link):
@@ -192,6 +192,7 @@ async def test_what_no_longer_fits_is_refused_before_a_message_needs_it(
         name = "work" if text.endswith("work") else "jobs"
         tables.run(f"INSERT INTO {name} (body, heads) SELECT 'y', '{{}}' FROM generate_series(1, 2000)")
         if reason is not None:
+            monkeypatch.setattr("links.sql.postgres.looked.AGAIN", 0.2)
             await refused(link, reason)
             return
         received = await one(link)

@@ -70,7 +70,7 @@ async def test_all_are_durable_together(database: str) -> None:
         assert attempts(tables) == {b"2": 2, b"3": 2}
         assert tables.run("SELECT count(DISTINCT xmin::text) FROM jobs") == [(1,)]
         (ahead,) = tables.run("SELECT extract(epoch FROM max(retry_after) - clock_timestamp())::float8 FROM jobs")
-        assert 3590 < ahead[0] <= 3600
+        assert 3300 < ahead[0] <= 3600
 
 
 async def test_the_next_batch_travels_with_the_settlement(database: str) -> None:

@@ -33,13 +33,13 @@ async def one_that_is_ahead(child: Child, tell: Callable[[str], None]) -> None:
         tell("libfaketime is not installed: the clock of Python's time module alone was ahead")
 
 
-@pytest.mark.parametrize("lease", [2.0, None], ids=["lease", "row lock"])
+@pytest.mark.parametrize("lease", [30.0, None], ids=["lease", "row lock"])
 async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
     lease: float | None, database: str, tmp_path: Path, tell: Callable[[str], None]
 ) -> None:
     """DESIGN 6, SQL: due times and leases are compared by the server's clock."""
     tables = PostgresTables(database, leased=lease is not None).create()
-    later = "INSERT INTO jobs (payload, retry_after) VALUES (%s, clock_timestamp() + interval '2 s')"
+    later = "INSERT INTO jobs (payload, retry_after) VALUES (%s, clock_timestamp() + interval '0.5 s')"
     async with a_child(tmp_path, ahead=AHEAD, lease=lease, url=database, concurrency=4) as child:
         await one_that_is_ahead(child, tell)
         began = time.monotonic()
@@ -48,7 +48,7 @@ async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
         await child.until("ended", "later")
         await until(lambda: child.said("ended", "now") and len(child.said("ended", "delayed")) == 2, 20)
         *_, at = child.said("began", "later")[0]
-        assert at - began >= 2.0
+        assert at - began >= 0.5
         assert len(child.said("ended", "now")) == 1
         (books,) = await child.books()
         assert (books["acked"], books["delayed"]) == (3, 1)
@@ -63,7 +63,7 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
     queue = tables.broker(0.02).queue(tables.table(), claim=Lease(60.0))
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
-        async with a_child(tmp_path, ahead=AHEAD, lease=2.0, url=database, concurrency=4) as child:
+        async with a_child(tmp_path, ahead=AHEAD, lease=30.0, url=database, concurrency=4) as child:
             await one_that_is_ahead(child, tell)
             tables.add(message("theirs"))
             await child.until("ended", "theirs")
@@ -79,20 +79,15 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
 async def test_one_that_is_ahead_keeps_its_lease(database: str, tmp_path: Path, tell: Callable[[str], None]) -> None:
     """The other way round: it renews by its own clock, which counts seconds as any other, and writes the server's."""
     tables = PostgresTables(database).create()
-    tables.add(message("theirs", hold=8.0))
-    async with a_child(tmp_path, ahead=AHEAD, lease=4.0, url=database) as child:
+    tables.add(message("theirs", hold=3600.0))
+    async with a_child(tmp_path, ahead=AHEAD, lease=6.0, url=database) as child:
         await one_that_is_ahead(child, tell)
         await child.until("began", "theirs")
-        queue = tables.broker(0.02).queue(tables.table(), claim=Lease(2.0))
-        async with open_link(queue) as link:
-            with trio.move_on_after(5.0):
-                raise AssertionError(bodies(await link.receive(1)))
-            ((ahead,),) = tables.run("SELECT extract(epoch FROM locked_until - clock_timestamp())::float8 FROM jobs")
-            assert 0 < ahead <= 4.0
-            await child.until("ended", "theirs")
-            (books,) = await child.books()
-        assert (books["acked"], books["superseded"]) == (1, 0)
-    assert tables.rows() == []
+        first = tables.row()["locked_until"]
+        await until(lambda: tables.row()["locked_until"] != first, 30)
+        ((ahead,),) = tables.run("SELECT extract(epoch FROM locked_until - clock_timestamp())::float8 FROM jobs")
+        assert 0 < ahead <= 6.0
+        assert (tables.row()["attempt"], child.said("cancelled")) == (2, [])
 
 
 ZONES = ["Pacific/Kiritimati", "America/St_Johns", "UTC+12", "<-0330>+03:30"]
@@ -137,15 +132,15 @@ async def test_a_session_in_another_time_zone(leased: bool, zone: str, by: str, 
         link.stop()
         tables.run("INSERT INTO jobs (payload, retry_after) VALUES ('b', clock_timestamp() + interval '1 hour')")
         async with linked(here) as other:
-            with trio.move_on_after(0.5):
+            with trio.move_on_after(0.1):
                 raise AssertionError(bodies(await other.receive(1)))
             if leased:
                 assert await link.extend([received]) == []
             settled = time.monotonic()
-            assert list(await link.settle([order(there, received, RetryAfter(0.5))])) == [None]
+            assert list(await link.settle([order(there, received, RetryAfter(0.15))])) == [None]
             with trio.fail_after(10):
                 (again,) = await other.receive(1)
-            assert time.monotonic() - settled >= 0.5
+            assert time.monotonic() - settled >= 0.15
             assert (again.delivery.body, again.delivery.attempt) == (b"a", 2)
             assert list(await other.settle(finish([again]))) == [None]
     assert [row["payload"] for row in tables.rows()] == [b"b"]

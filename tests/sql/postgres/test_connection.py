@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 import socket
-import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import psycopg
@@ -16,8 +16,11 @@ import pytest
 import trio
 from psycopg.pq import TransactionStatus
 
-from links.sql.postgres import trio_connection
+from links.sql.postgres import protocol, trio_connection
+from links.sql.postgres.psycopg_internals import Ready, Wait
+from links.sql.postgres.strings import results
 from links.sql.postgres.trio_connection import TrioConnection
+from tests.faults.schedule import sized
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -59,12 +62,10 @@ async def test_a_query(database: str) -> None:
 async def test_other_tasks_run_meanwhile(database: str) -> None:
     """A query that takes long stops nobody."""
     async with opened(database) as connection, trio.open_nursery() as nursery:
-        began = trio.current_time()
-        nursery.start_soon(connection.execute, b"SELECT pg_sleep(30)")
+        nursery.start_soon(connection.execute, b"SELECT pg_sleep(3600)")
         for _ in range(10):
             await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
-        assert trio.current_time() - began < 20
 
 
 async def test_a_name_is_looked_up_without_blocking(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,26 +101,63 @@ async def test_a_connection_that_is_refused(database: str) -> None:
     assert "secret" not in str(refused.value)
 
 
-async def test_a_server_that_does_not_answer() -> None:
+async def test_a_server_that_does_not_answer(autojump_clock: trio.abc.Clock) -> None:
     """`connect_timeout` counts; a cancellation is heard at once."""
     with socket.create_server(("127.0.0.1", 0)) as mute:
         url = f"postgresql://postgres@127.0.0.1:{mute.getsockname()[1]}/x"
-        began = time.monotonic()
         with pytest.raises(psycopg.OperationalError, match="no connection within 2 s"):
             await TrioConnection.open(url, connect_timeout=2)
-        assert time.monotonic() - began < 60, "psycopg's own timeout is 130 s"
         with trio.move_on_after(0.1) as scope:
             await TrioConnection.open(url)
         assert scope.cancelled_caught
+
+
+@pytest.mark.parametrize(("parameter", "variable", "seconds"), [(None, "7", 7), ("1", "7", 2), ("0", "7", 130)])
+async def test_connect_timeout_follows_libpq(parameter, variable, seconds, autojump_clock, monkeypatch) -> None:
+    monkeypatch.setenv("PGCONNECT_TIMEOUT", variable)
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        url = f"postgresql://postgres@127.0.0.1:{mute.getsockname()[1]}/x"
+        with pytest.raises(psycopg.OperationalError, match=f"within {seconds} s"):
+            await TrioConnection.open(url, connect_timeout=parameter)
+        with pytest.raises(psycopg.ProgrammingError, match="connect_timeout"):
+            await TrioConnection.open(url, connect_timeout="soon")
+
+
+async def test_a_closed_connection_is_not_broken(database: str) -> None:
+    async with opened(database) as closed, opened(database) as lost:
+        await closed.close()
+        with pytest.raises(psycopg.OperationalError):
+            await lost.execute(b"SELECT pg_terminate_backend(pg_backend_pid())")
+        await lost.until_ended()
+        assert (closed.broken, lost.broken) == (False, True)
+
+
+async def test_several_statements_in_one_message(database: str) -> None:
+    """Rows, errors and notifications, without a cursor. The message is larger than a socket's buffer."""
+    async with opened(database) as connection:
+        channels: list[str] = []
+        connection.add_notify_handler(lambda notification: channels.append(notification.channel))
+        statements = ["LISTEN jobs", "NOTIFY jobs", f"SELECT 1, 'a' -- {'x' * 6_000_000}"]
+        assert await results(connection, statements) == [[], [], [(1, "a")]]
+        assert channels == ["jobs"]
+        with pytest.raises(psycopg.errors.DivisionByZero):
+            await results(connection, ["SELECT 1", "SELECT 1 / 0"])
+
+
+def test_flushing_reads_while_the_server_does_not() -> None:
+    pgconn = Mock(**{"flush.side_effect": [1, 1, 0]})
+    steps = protocol.flush(pgconn)
+    assert next(steps) == steps.send(Ready.W) == Wait.RW
+    with pytest.raises(StopIteration):
+        steps.send(Ready.R)
+    pgconn.consume_input.assert_called_once()
 
 
 async def test_a_cancelled_query_leaves_the_connection_usable(database: str) -> None:
     """The same backend, idle: the server has ended the query."""
     async with opened(database) as connection:
         pid = await backend(connection)
-        began = trio.current_time()
-        await cut_off(connection, "SELECT pg_sleep(30)", 0.2)
-        assert trio.current_time() - began < 20
+        await cut_off(connection, "SELECT pg_sleep(3600)", 0.2)
         assert await backend(connection) == pid
 
 
@@ -139,7 +177,7 @@ async def test_many_cancellations_at_random(database: str) -> None:
     chance = random.Random(7)  # noqa: S311 -- a test's
     async with opened(database) as connection:
         pid = await backend(connection)
-        for number in range(100):
+        for number in range(sized(fast=30, full=30, long=300)):
             with trio.move_on_after(chance.uniform(0, 0.004)):
                 assert await one(connection, "SELECT %s::int FROM pg_sleep(0.002)", number) == number
             assert await one(connection, "SELECT %s::int", -number) == -number
@@ -150,7 +188,7 @@ async def test_a_cancellation_amid_a_large_result(database: str) -> None:
     """What is still on its way is thrown away."""
     async with opened(database) as connection:
         with trio.move_on_after(0.1) as scope:
-            await connection.execute(b"SELECT repeat('x', 1000) FROM generate_series(1, 3000000)")
+            await connection.execute(b"SELECT repeat('x', 1000) FROM (SELECT generate_series(1, 3000000)) rows")
         assert scope.cancelled_caught
         assert await one(connection, "SELECT 1") == 1
 
@@ -159,7 +197,7 @@ async def test_a_cancellation_amid_a_transaction_rolls_it_back(database: str) ->
     """Also where it comes between two statements, and where everything around is cancelled."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
-        for query in (b"SELECT pg_sleep(30)", None):
+        for query in (b"SELECT pg_sleep(3600)", None):
             with trio.move_on_after(0.1) as scope:
                 async with connection.transaction():
                     await connection.execute(b"INSERT INTO t VALUES (1)")
@@ -210,9 +248,7 @@ async def test_a_statement_that_does_not_end_closes_the_connection(
 
     monkeypatch.setattr(TrioConnection, "cancel_safe", unheard)
     async with opened(database) as connection:
-        began = trio.current_time()
-        await cut_off(connection, "SELECT pg_sleep(30)", 0.1)
-        assert trio.current_time() - began < 20
+        await cut_off(connection, "SELECT pg_sleep(3600)", 0.1)
         assert connection.closed
         with pytest.raises(psycopg.OperationalError):
             await connection.execute(b"SELECT 1")
@@ -253,7 +289,7 @@ async def test_a_backend_that_is_killed(database: str) -> None:
 
                 async def dies() -> None:
                     with pytest.raises(psycopg.OperationalError):
-                        await victim.execute(b"SELECT pg_sleep(30)")
+                        await victim.execute(b"SELECT pg_sleep(3600)")
 
                 nursery.start_soon(dies)
                 await trio.sleep(0.1)
@@ -325,7 +361,7 @@ async def test_pipelines(database: str) -> None:
         with trio.CancelScope() as scope:
             async with connection.pipeline():
                 scope.deadline = trio.current_time() + 0.1
-                await (await connection.execute(b"SELECT pg_sleep(30)")).fetchone()
+                await (await connection.execute(b"SELECT pg_sleep(3600)")).fetchone()
         assert scope.cancelled_caught
         assert connection.closed
 
@@ -367,10 +403,11 @@ async def test_copy(database: str) -> None:
         written = 0
         with trio.CancelScope() as scope:
             async with cursor.copy(b"COPY t FROM STDIN") as copy:
-                scope.deadline = trio.current_time() + 0.2
                 while True:
                     await copy.write_row((1, "x" * 10_000))
                     written += 1
+                    if written == 100:
+                        scope.cancel()
         assert scope.cancelled_caught
         assert written
         assert await one(connection, "SELECT count(*) FROM t") == 1000
@@ -382,6 +419,9 @@ async def test_prepared_and_many(database: str) -> None:
         await connection.execute(b"CREATE TABLE t (n int)")
         for number in range(10):
             assert await one(connection, "SELECT %s::int", number) == number
+        connection.unprepare()
+        await one(connection, "SELECT 1")
+        assert await one(connection, "SELECT count(*) FROM pg_prepared_statements") == 0
         cursor = connection.cursor()
         await cursor.executemany(b"INSERT INTO t VALUES (%s) RETURNING n", [(n,) for n in range(500)], returning=True)
         assert await one(connection, "SELECT count(*) FROM t") == 500

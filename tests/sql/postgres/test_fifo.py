@@ -24,6 +24,7 @@ from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Line
 from settlement.sql import Lease, RowLock
+from tests.faults.schedule import sized
 from tests.support.fifo_kit import FifoTable, Losses, linked, nothing, some
 from tests.support.sqlite_kit import order, until
 
@@ -212,10 +213,12 @@ async def test_a_connection_that_is_ended_keeps_the_order(fifo: FifoTable) -> No
 
 @pytest.mark.parametrize("fifo", FORMS, indirect=True)
 async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -> None:
-    """Four groups, two brokers: 240 messages with random retries and delays; each is the head while it is in work."""
-    groups = tuple("abcd")
+    """Four groups, two brokers: messages with random retries and delays; each is the head while it is in work."""
+    groups, count = tuple("abcd"), sized(fast=20, full=20, long=60)
     for group in groups:
-        fifo.run("INSERT INTO jobs (payload, grp) SELECT n::text::bytea, ? FROM generate_series(1, 60) n", group)
+        fifo.run(
+            "INSERT INTO jobs (payload, grp) SELECT n::text::bytea, ? FROM generate_series(1, ?::int) n", group, count
+        )
     dice = random.Random(7)  # noqa: S311 -- chance, not secrecy
     outcomes: list[Outcome] = [Ack(), Retry(), RetryAfter(0.02)]
     working = dict.fromkeys(groups, 0)
@@ -242,7 +245,7 @@ async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -
     async with open_runtime(*one), open_runtime(*two):
         await until(lambda: not fifo.left(), 60)
     assert violations == []
-    assert calls > 240
+    assert calls > len(groups) * count
 
 
 def queues_of_one_broker(fifo: FifoTable, groups: tuple[str, ...]) -> list[Any]:
@@ -266,8 +269,9 @@ async def test_a_group_of_many_spellings_is_refused(fifo: FifoTable) -> None:
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("fifo", FORMS, indirect=True)
 async def test_a_claim_reads_little(fifo: FifoTable, analyzed: bool) -> None:
-    """10⁵ rows in other groups and 10⁴ in this one, by the recommended table: an index for all, and few pages."""
-    rows = "SELECT '', CASE WHEN n % 11 = 0 THEN 'g' ELSE 'g' || n % 50 END FROM generate_series(1, 110000) n"
+    """Thousands of rows in this group and ten times as many in others: an index for all, and few pages."""
+    count = sized(fast=33_000, full=33_000, long=110_000)
+    rows = f"SELECT '', CASE WHEN n % 11 = 0 THEN 'g' ELSE 'g' || n % 50 END FROM generate_series(1, {count}) n"
     fifo.run(f"INSERT INTO jobs (payload, grp) {rows}")
     if analyzed:
         fifo.run("ANALYZE jobs")

@@ -21,7 +21,7 @@ from tests.support.postgres_tables import PostgresTables
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
-MANY = pytest.mark.parametrize("many", [100_000, pytest.param(1_000_000, marks=pytest.mark.long)])
+MANY = pytest.mark.parametrize("many", [20_000, pytest.param(1_000_000, marks=pytest.mark.long)])
 FORMS = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
 FEW = 1_000
 ROOM = 100

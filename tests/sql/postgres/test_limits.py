@@ -1,4 +1,4 @@
-"""Both forms where something is in their way: a time limit of the server, a lock, a table that is gone, 50 MB."""
+"""Both forms where something is in their way: a time limit of the server, a lock, a table that is gone, size."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import trio
 from actors import Subscription, open_runtime
 from links.sql import Lease, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
+from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, broker_of, until
+from tests.support.sqlite_kit import broker_of, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -94,10 +95,10 @@ async def test_a_table_that_is_dropped_and_made_again(leased: bool, database: st
 
 
 @FORMS
-async def test_fifty_megabytes_from_publishing_to_the_dead_letter(leased: bool, database: str) -> None:
+async def test_megabytes_from_publishing_to_the_dead_letter(leased: bool, database: str) -> None:
     """Whole, through the runtime: published, handled twice and moved, beside small ones."""
     tables = PostgresTables(database, leased=leased).create()
-    body = bytes(range(256)) * (50 * 4096)
+    body = bytes(range(256)) * (sized(fast=4, full=4, long=50) * 4096)
     whole: list[bool] = []
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -128,7 +129,7 @@ LOCKS = {
 
 @pytest.mark.parametrize("lock", LOCKS)
 async def test_one_locked_row_keeps_no_other_lease_from_being_renewed(lock: str, database: str) -> None:
-    """DESIGN 6, SQL: a handler locks its own row on a connection of its own, for several lease lengths.
+    """DESIGN 6, SQL: a handler locks its own row on a connection of its own, while leases are renewed.
 
     What an insert needs does not conflict with a renewal; what a FOR UPDATE has is skipped, and costs its own lease.
     """
@@ -136,24 +137,31 @@ async def test_one_locked_row_keeps_no_other_lease_from_being_renewed(lock: str,
     tables.run("CREATE TABLE notes (job bigint REFERENCES jobs ON DELETE CASCADE)")
     tables.add(b"locked", b"other")
     began: list[bytes] = []
+    finished = trio.Event()
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         began.append(delivery.body)
         if delivery.body == b"other":
-            await trio.sleep(9.0)
+            await finished.wait()
         elif delivery.attempt == 1:
             with psycopg.connect(database) as own:
-                own.execute(LOCKS[lock].encode())
-                await trio.sleep(8.0)
+                await trio.to_thread.run_sync(own.execute, LOCKS[lock].encode())
+                await finished.wait()
         return Ack()
 
-    async with open_runtime(Subscription(queue_of(tables, 4.0), handler, concurrency=2)) as runtime:
-        await until(lambda: len(began) == 2)
-        rival = queue_of(tables, 4.0)
-        async with rival.broker.connect(), attached(rival) as link:
-            with trio.move_on_after(6.0):
-                assert bodies(await link.receive(1)) == [b"locked"]
-                assert lock == "SELECT FOR UPDATE"
+    async with open_runtime(Subscription(queue_of(tables, 6.0), handler, concurrency=2)) as runtime:
+        await until(lambda: len(began) == 2, 30)
+        first = {row["payload"]: row["locked_until"] for row in tables.rows()}
+
+        def renewed() -> set[bytes]:
+            return {row["payload"] for row in tables.rows() if row["locked_until"] != first[row["payload"]]}
+
+        await until(lambda: b"other" in renewed(), 30)
+        if lock == "SELECT FOR UPDATE":
+            await until(lambda: runtime.ledger("jobs").superseded, 30)
+        else:
+            await until(lambda: b"locked" in renewed(), 30)
+        finished.set()
         await until(lambda: b"other" not in [row["payload"] for row in tables.rows()], 15)
         assert runtime.ledger("jobs").superseded == (lock == "SELECT FOR UPDATE")
     assert began.count(b"other") == 1

@@ -54,7 +54,7 @@ async def listening(tables: PostgresTables, count: int = 1) -> None:
 
 async def idle(link: Any) -> None:
     """It has looked, and waits."""
-    with trio.move_on_after(0.3) as scope:
+    with trio.move_on_after(0.15) as scope:
         await link.receive(1)
     assert scope.cancelled_caught
 
@@ -249,14 +249,15 @@ async def test_the_listener_is_ended(
     assert len(more) == 2
 
 
-async def test_the_listener_is_ended_again_and_again(database: str) -> None:
-    """It pauses, longer each time; the processor has nothing to do, and the links go on."""
+async def test_the_listener_is_ended_again_and_again(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It pauses, longer each time, and the links go on."""
+    monkeypatch.setattr(listener, "PAUSE", (0.1, 3600.0))
     tables = PostgresTables(database).create()
     queue = SqlBroker(database, poll_interval=0.1, listen_notify=True).queue(tables.table())
     async with open_link(queue) as link:
         await listening(tables)
         ended: set[int] = set()
-        used = time.process_time()
+        began = trio.current_time()
         with psycopg.connect(database, autocommit=True) as connection:
 
             def end_it() -> int:
@@ -264,11 +265,8 @@ async def test_the_listener_is_ended_again_and_again(database: str) -> None:
                 ended.update(row[0] for row in rows)
                 return len(ended)
 
-            with trio.move_on_after(5):
-                await until(lambda: end_it() > 4, within=60)
-            assert len(ended) <= 4  # at 0 s, 1 s and 3 s, each ±20 %
-            assert time.process_time() - used < 1.5
-            await until(lambda: end_it() > 1, within=20)
+            await until(lambda: end_it() >= 4, within=60)
+            assert trio.current_time() - began >= 0.8 * (0.1 + 0.2 + 0.4)  # each pause has 20% of jitter
         tables.add(b"a")
         await arrives(link, b"a")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Generator
 from pathlib import Path
 
@@ -16,8 +17,8 @@ from tests.support.sqlite_kit import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
-DOWN = [6.0, pytest.param(120.0, marks=pytest.mark.long)]
-"""Seconds: so long that no other connection comes within what a writer waits for, which is five."""
+DOWN = [1.0, pytest.param(120.0, marks=pytest.mark.long)]
+"""Seconds for which the outage lasts after the service has logged it; longer than its `reconnect`."""
 FORMS = pytest.mark.parametrize("lease", [2.0, None, "{id}"], ids=["lease", "row lock", "advisory"])
 BACK = 45.0
 """Seconds after which it goes on at the latest: tries are 30 s apart at most, and a lease ends."""
@@ -63,12 +64,13 @@ async def test_a_server_that_goes_away(  # noqa: PLR0917 -- parameters
 ) -> None:
     """DESIGN 4, Weather: it waits without spending the machine, and goes on with what was there and what is new."""
     before = {f"before {number}" for number in range(20)}
-    async with a_child(tmp_path, url=own.url, lease=lease, concurrency=4) as child:
+    async with a_child(tmp_path, url=own.url, lease=lease, concurrency=4, reconnect=0.3) as child:
         tables.add(*[message(name, hold=1.0) for name in ("held", "held too")])
         publish(tables, *before)
         await child.until("began", "held")
         own.stop(crash=crash)
         try:
+            await until(lambda: child.errors, BACK)
             spent = child.seconds
             await trio.sleep(down)
             spent = child.seconds - spent
@@ -78,7 +80,7 @@ async def test_a_server_that_goes_away(  # noqa: PLR0917 -- parameters
         await all_are_done(tables, child, {*before, "held", "held too", "after"}, BACK)
         (books,) = await child.books()
     assert books["balanced"]
-    assert spent < 0.1 * down
+    assert spent < 0.1 + 0.1 * down, "seconds of CPU"
     tell(f"{spent / down:.1%} of a CPU in {down:g} s without a server")
 
 
@@ -91,7 +93,7 @@ async def test_a_server_that_takes_no_writes_for_a_while(
 
     A row lock whose transaction had begun before is sound, though no other connection may claim.
     """
-    async with a_child(tmp_path, url=own.url, lease=lease, concurrency=4) as child:
+    async with a_child(tmp_path, url=own.url, lease=lease, concurrency=4, reconnect=0.3) as child:
         tables.add(message("held", hold=1.0))
         publish(tables, "before")
         await child.until("ended", "before")
@@ -105,7 +107,8 @@ async def test_a_server_that_takes_no_writes_for_a_while(
                 if ended:
                     ours = b"FROM pg_stat_activity WHERE application_name = 'trio-settlement'"
                     admin.execute(b"SELECT pg_terminate_backend(pid) " + ours)
-            await trio.sleep(6.0)
+            await until(lambda: re.search("read-only|no writes|no other", child.errors), BACK)
+            await until(lambda: child.said("ended", "held") or child.said("cancelled", "held"), BACK)
             assert child.said("began", "meanwhile") == []
         finally:
             with psycopg.connect(own.url, autocommit=True, options="-c default_transaction_read_only=off") as admin:

@@ -22,7 +22,7 @@ from links.testing import CHECKS, Check
 from settlement import Ack, Delivery
 from settlement.sql import Finish, PutBack
 from tests.servers.pgbouncer import pgbouncer
-from tests.sql.postgres.test_conformance import SHAPES
+from tests.support.postgres_harness import SHAPES
 from tests.support.postgres_kit import a_database
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_kit import bodies, broker_of, open_link, order, say, until

@@ -12,6 +12,7 @@ import trio
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import Table
 from settlement import Letter
+from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_kit import bodies, open_link, until
 
@@ -325,9 +326,9 @@ async def test_a_trigger_that_ignores_one_of_many(database: str) -> None:
 
 
 async def test_many_large_letters(database: str) -> None:
-    """Three of 50 MB between small ones: each is a statement of its own, and all come."""
+    """Three that exceed the size of a batch, between small ones: each is a statement of its own, and all come."""
     tables = PostgresTables(database).create()
-    large = bytes(range(256)) * (50 * 4096)
+    large = bytes(range(256)) * (sized(fast=16, full=16, long=50) * 4096)
     broker = tables.broker()
     async with broker.connect():
         with trio.fail_after(120):

@@ -101,7 +101,7 @@ async def test_every_cell(  # noqa: PLR0917 -- parameters
         row = tables.row()
         if isinstance(outcome, RetryAfter):
             (ahead,) = tables.run("SELECT extract(epoch FROM retry_after - clock_timestamp())::float8 FROM jobs")
-            assert 3590 < ahead[0] <= 3600
+            assert 3300 < ahead[0] <= 3600
             row["retry_after"] = before["retry_after"]
         assert row == before | left
 

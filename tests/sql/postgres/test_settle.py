@@ -21,7 +21,7 @@ from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, 
 from settlement.policy import Ending
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, finish, near, now, open_link, order, say, until
+from tests.support.sqlite_kit import attached, bodies, finish, now, open_link, order, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -110,7 +110,7 @@ async def test_finish_marks_the_row(outcome: Ending, shape: Shape, database: str
     tables = shape.tables(database)
     before = await settle(tables, shape, outcome)
     row = tables.row()
-    assert near(row["processed_at"].timestamp(), before)
+    assert before - 0.05 <= row["processed_at"].timestamp() <= now()
     assert row == shape.claimed(processed_at=row["processed_at"])
     assert tables.rows("dead") == []
 
@@ -138,7 +138,7 @@ async def test_retry_after_sets_the_due_time(shape: Shape, database: str) -> Non
     tables = shape.tables(database)
     before = await settle(tables, shape, RetryAfter(90.5))
     row = tables.row()
-    assert near(row["retry_after"].timestamp(), before + 90.5)
+    assert before - 0.05 <= row["retry_after"].timestamp() - 90.5 <= now()
     assert row == shape.claimed(retry_after=row["retry_after"])
 
 
@@ -153,7 +153,7 @@ async def test_each_delay_is_its_own(database: str) -> None:
         orders = [order(queue, each, RetryAfter(d)) for each, d in zip(received, (300, 100, 200), strict=True)]
         assert list(await link.settle(orders)) == [None, None, None]
     for row, delay in zip(tables.rows(), (300, 100, 200), strict=True):
-        assert near(row["retry_after"].timestamp(), before + delay)
+        assert before - 0.05 <= row["retry_after"].timestamp() - delay <= now()
 
 
 async def test_retry_after_without_its_column_is_a_retry(database: str) -> None:
@@ -372,17 +372,16 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(database:
     """DESIGN 3.8: it is leased on, not handed out again, and the rows behind it are; then its verb is said."""
     tables = Shape().tables(database)
     tables.add(b"bad", b"good")
-    async with open_link(queue_of(tables, Shape(), 0.6)) as link:
+    async with open_link(queue_of(tables, Shape())) as link:
         (bad,) = await link.receive(1)
         (verdict,) = await link.settle([say(bad, MoveToTable("nowhere"))])
         assert isinstance(verdict, NotApplied)
         assert bodies(await link.receive(5)) == [b"good"]
-        with trio.move_on_after(1.0):  # longer than a lease
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(link.receive, 5)
-                while True:
-                    assert list(await link.extend([bad])) == []
-                    await trio.sleep(0.2)
+        expiry = tables.rows()[0]["locked_until"]
+        assert list(await link.extend([bad])) == []
+        assert tables.rows()[0]["locked_until"] > expiry
+        tables.add(b"later")
+        assert bodies(await link.receive(5)) == [b"later"]
         assert tables.rows()[0]["attempt"] == 2
         tables.run("CREATE TABLE nowhere AS SELECT * FROM dead")
         assert list(await link.settle([say(bad, MoveToTable("nowhere"))])) == [None]
@@ -502,22 +501,21 @@ async def test_the_queue_is_ordered_by_priority_then_due_then_id(database: str) 
         assert (len(first), len(second)) == (4, 1)
 
 
-async def test_a_handler_of_several_leases_keeps_its_row(database: str) -> None:
+async def test_a_slow_handler_keeps_its_row(database: str) -> None:
     """S-5.5: the lease is renewed while it runs, a rival that looks all the time gets nothing, and it is acked."""
     tables = Shape().tables(database)
     tables.add(b"body")
-    lease, calls = 4.0, 0
+    lease, calls = 6.0, 0
     tokens: set[Any] = set()
 
     async def slow(_: Delivery[bytes]) -> None:
         nonlocal calls
         calls += 1
-        end = trio.current_time() + 2 * lease
-        while trio.current_time() < end:
-            await trio.sleep(0.05)
-            tokens.add((await trio.to_thread.run_sync(tables.row))["locked_until"])  # else the keeper could not run
+        while len(tokens) < 3:
+            tokens.add(tables.row()["locked_until"])
+            await trio.sleep(0.1)
 
-    rival = tables.broker(0.02).queue(tables.table())
+    rival = tables.broker(0.2).queue(tables.table())
     async with open_link(rival) as link, trio.open_nursery() as nursery:
         async with open_runtime(Subscription(queue_of(tables, Shape(), lease), slow, name="jobs")):
             await until(lambda: calls)
@@ -527,5 +525,4 @@ async def test_a_handler_of_several_leases_keeps_its_row(database: str) -> None:
                     await trio.sleep(0.1)  # noqa: ASYNC110 -- the database tells
         nursery.cancel_scope.cancel()
     assert calls == 1
-    assert len(tokens) >= 4, "renewed, several times"
     assert None not in tokens

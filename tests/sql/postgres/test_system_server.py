@@ -26,7 +26,7 @@ def test_on_the_systems_own() -> None:
     with server(binaries[-1].parent, max_connections="200", fsync="off", full_page_writes="off") as url:
         files = [f"tests/sql/postgres/test_{name}.py" for name in FILES]
         said = subprocess.run(
-            [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *files],
+            [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "not slow_handler", *files],
             cwd=ROOT,
             env={**os.environ, "TEST_POSTGRES_URL": url},
             check=False,

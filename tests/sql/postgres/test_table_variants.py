@@ -232,7 +232,7 @@ async def test_a_handler_that_sets_something_on_a_lent_connection(how: str, data
 
 @FORMS
 async def test_somebody_locks_the_table_for_a_while(leased: bool, database: str) -> None:
-    """LOCK TABLE for three seconds, longer than a lease: nothing is lost, nothing handled twice."""
+    """LOCK TABLE until the library waits for it: nothing is lost, nothing handled twice."""
     tables = PostgresTables(database, leased=leased).create()
     tables.add(*[b"%d" % number for number in range(20)])
     seen: list[bytes] = []
@@ -245,12 +245,11 @@ async def test_somebody_locks_the_table_for_a_while(leased: bool, database: str)
     async with serving(tables.broker(0.05).queue(tables.table(), claim=claim), handler) as runtime:
         await until(lambda: len(seen) >= 3, 20)
 
-        def lock() -> None:
-            with psycopg.connect(database) as other:
-                other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
-                other.execute(b"SELECT pg_sleep(3)")
-
-        await trio.to_thread.run_sync(lock)
+        with psycopg.connect(database) as other:
+            await trio.to_thread.run_sync(other.execute, b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
+            await until(
+                lambda: tables.run("SELECT 1 FROM pg_locks WHERE relation = 'jobs'::regclass AND NOT granted"), 30
+            )
         await until(lambda: runtime.ledger("billing").acked == 20, 30)
     assert sorted(seen, key=int) == [b"%d" % number for number in range(20)]
 

@@ -16,6 +16,7 @@ from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.delivery import Letter
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
+from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_kit import bodies, broker_of, finish, open_link, say, until
 
@@ -407,9 +408,9 @@ async def test_what_a_trigger_writes_elsewhere_is_not_half_accepted(database: st
 
 
 async def test_a_large_payload_comes_whole(database: str) -> None:
-    """50 MB: published, claimed, extended and moved, while other tasks have their turns."""
+    """Megabytes: published, claimed, extended and moved, while other tasks have their turns."""
     tables = PostgresTables(database).create()
-    body = bytes(range(256)) * (50 * 4096)
+    body = bytes(range(256)) * (sized(fast=4, full=4, long=50) * 4096)
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
         await broker_of(queue).publisher(tables.table()).publish(body)

@@ -1,0 +1,14 @@
+"""Fixtures for all PostgreSQL tests."""
+
+import pytest
+
+from links.sql.postgres import writer
+from tests.support.postgres_tables import reusing_connections
+
+
+@pytest.fixture(autouse=True)
+def quick_connections(monkeypatch):
+    """Shorten the pause before a reconnect, and do not start a server process for each statement of a test."""
+    monkeypatch.setattr(writer, "_PAUSE", 0.05)
+    with reusing_connections():
+        yield
