@@ -12,10 +12,10 @@ import pytest
 import trio
 
 from tests.servers.mysql import Kind
-from tests.sql.postgres.test_load import CLAIMERS, Sent, asked, claimers, handled, overlaps, produce
 from tests.support.mysql_kit import Mysqls, a_database
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_consumer import message
+from tests.support.sql_load import CLAIMERS, Sent, asked, claimers, handled, overlaps, produce
 from tests.support.sqlite_kit import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers, pytest.mark.slow]
@@ -62,7 +62,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
             await until(all_hold_a_row, 60)
             async with trio.open_nursery() as nursery:
                 for who in range(4):
-                    nursery.start_soon(produce, tables, who, seconds, sent)
+                    await nursery.start(produce, tables, who, seconds, sent)
             await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
             books = [each for child in children for each in await child.books()]
             complaints = caplog.text + "".join(child.errors for child in children)
@@ -101,7 +101,7 @@ async def test_connections_are_killed_in_turn_under_load(  # noqa: PLR0917 -- pa
         async with claimers(tmp_path, url, 3.0 if tables.leased else lease) as children:
             async with trio.open_nursery() as nursery:
                 for who in range(4):
-                    nursery.start_soon(produce, tables, who, seconds, sent)
+                    await nursery.start(produce, tables, who, seconds, sent)
                 end = trio.current_time() + seconds
                 for victim in itertools.islice(itertools.cycle(victims), 3000):
                     if trio.current_time() > end and ended["sleeping"] and ended["any"]:
