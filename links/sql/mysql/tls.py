@@ -30,7 +30,15 @@ _PEEK_INTERVAL: Final = 0.01
 
 
 class TlsMode(enum.IntEnum):
-    """The values of the mysql client's `--ssl-mode`, from weakest to strictest."""
+    """The values of the mysql client's `--ssl-mode`, from weakest to strictest.
+
+    Attributes:
+        DISABLED: Never use TLS.
+        PREFERRED: Use TLS if the server offers it; verify nothing.
+        REQUIRED: Refuse a server without TLS; verify nothing.
+        VERIFY_CA: Also verify that a trusted authority signed the certificate.
+        VERIFY_IDENTITY: Also verify that the certificate was issued for the host.
+    """
 
     DISABLED = enum.auto()
     PREFERRED = enum.auto()
