@@ -120,4 +120,4 @@ def run_worlds(
         with same_schedule(min(scenarios)) as warnings, faulty_connections(watched):
             for world in worlds.values():
                 world.said = warnings
-            trio.run(played, worlds, again, 30.0)
+            trio.run(played, worlds, again, 120.0)

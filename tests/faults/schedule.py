@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import trio
 
-__all__ = ["chosen", "dice_of", "same_schedule", "sized", "steps"]
+__all__ = ["chosen", "covering_seeds", "dice_of", "same_schedule", "sized", "steps"]
 
 SIZE: Literal["fast", "full", "long"] = os.environ.get("SETTLEMENT_TESTS", "full")  # type: ignore[assignment]
 
@@ -28,6 +28,23 @@ def chosen(variable: str, otherwise: Sequence[int]) -> Sequence[int]:
         return otherwise
     first, _, last = asked.partition("-")
     return range(int(first), int(last or first) + 1)
+
+
+def covering_seeds(draw: Callable[[random.Random], Any], *, long: int, at_once: int = 5) -> list[Sequence[int]]:
+    """Return groups of seeds whose scenarios inject every kind of fault while a runtime is open.
+
+    Under `--long` these are all seeds below `long`; otherwise as few of them as fill whole groups.
+    """
+    seeds = [*range(long)]
+    if SIZE != "long":
+        scenarios = {seed: draw(dice_of(seed)) for seed in seeds}
+        kinds = {seed: {name for at, name in each.faults if at < each.end_at} for seed, each in scenarios.items()}
+        missing, seeds = set().union(*kinds.values()), []
+        while missing or len(seeds) % at_once:
+            seeds.append(max(kinds, key=lambda seed: len(kinds[seed] & missing)))
+            missing -= kinds.pop(seeds[-1])
+    selected = chosen("SETTLEMENT_SEED", seeds)
+    return [selected[at : at + at_once] for at in range(0, len(selected), at_once)]
 
 
 def dice_of(seed: int | None) -> random.Random:

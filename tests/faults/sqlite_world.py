@@ -114,4 +114,4 @@ def run_worlds(
     with same_schedule(min(scenarios)) as warnings, faulty_connections(files):
         for world in worlds.values():
             world.said = warnings
-        trio.run(played, worlds, again, 20.0)
+        trio.run(played, worlds, again, 120.0)

@@ -235,7 +235,9 @@ class Sweep:
 
     def cut(self, name: str, action: str, every: int) -> int:
         """Cut the scenario at each step (or every so many); how many points that were."""
-        points = chosen("SETTLEMENT_STEP", range(1 + sum(name.encode()) % every, self.whole(name) + 1, every))
+        points = chosen(
+            "SETTLEMENT_STEP", range(1 + sum((name + action).encode()) % every, self.whole(name) + 1, every)
+        )
         for at in points:
             self.run(name, action, at)
         return len(points)

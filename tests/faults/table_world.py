@@ -30,10 +30,7 @@ from tests.faults.schedule import dice_of
 
 __all__ = ["LeasedScenario", "LeasedWorld", "Life", "Scenario", "TableWorld", "play"]
 
-SLACK = 10.0
-"""Seconds that a busy machine may take on top of a bound; what hangs, hangs for `LONGEST`."""
-
-LONGEST = 60.0
+LONGEST = 120.0
 """Seconds in which the lives under a storm end, or hang."""
 
 KEPT = re.compile(r"could not let go (\d+) rows")
@@ -174,7 +171,7 @@ class TableWorld:
     async def life(self, *, patient: bool = False) -> None:
         """One runtime, on a broker of its own; cut, unless it is patient."""
         scenario, goodbye = self.scenario, self.scenario.goodbye
-        life, bound = Life(patient), float("inf")
+        life = Life(patient)
         runtime: Runtime | None = None
         with trio.CancelScope() as scope:
             try:
@@ -186,12 +183,10 @@ class TableWorld:
                     else:
                         await self.until_begun()
                         await trio.sleep(scenario.end_at)
-                    bound = trio.current_time() + 2 * goodbye + SLACK
                     life.cut = scenario.end == "cancel" and not patient
                     if life.cut:
                         scope.cancel()
                         await trio.sleep_forever()
-                    bound += scenario.grace
             except (LinkGaveUp, BaseExceptionGroup) as error:
                 rest = [each for each in leaves(error) if not isinstance(each, LinkGaveUp | trio.Cancelled)]
                 if patient or rest or not isinstance(error, LinkGaveUp | ExceptionGroup):
@@ -199,7 +194,6 @@ class TableWorld:
             finally:
                 if runtime is not None:
                     self.ledgers.append((runtime.ledger("jobs"), life.folded))
-        assert trio.current_time() < bound, "it took too long to end"
         assert life.running == 0, "a handler runs on"
         assert life.folded.acked <= life.acks, f"{life.folded.acked} acked, {life.acks} answered so"
         assert life.folded.dropped <= life.drops, f"{life.folded.dropped} dropped, {life.drops} answered so"

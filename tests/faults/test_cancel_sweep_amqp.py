@@ -20,7 +20,7 @@ from tests.faults.schedule import sized
 from tests.faults.sweep import ACTION, CAP, Answer, Case, Sweep, failing, stubborn
 from tests.faults.sweep import returning as returning_after
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 returning = partial(returning_after, pause=0.05)
 
@@ -60,14 +60,14 @@ WORDS = ("take_back", "finish")
 
 
 @pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION asks for another one")
-@pytest.mark.parametrize("quarter", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 4))])
+@pytest.mark.parametrize("quarter", range(4))
 def test_cancelled_at_every_step(quarter: int, tell: Callable[[str], None]) -> None:
     """A cancellation from outside, whenever it comes, loses nothing, says nothing wrong, and ends in time."""
-    SWEEP.cancelled(sized(fast=47, full=27, long=1), quarter, 4, sized(fast=30, full=80, long=1800), tell)
+    SWEEP.cancelled(sized(fast=47, full=47, long=1), quarter, 4, sized(fast=30, full=40, long=1800), tell)
 
 
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION asks for another one")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *WORDS])
 def test_weather_at_every_step(action: str, tell: Callable[[str], None]) -> None:
     """A drain, a cut, a silence, whatever the broker ends or takes back, whenever it comes, loses nothing either."""
-    SWEEP.struck(action, sized(fast=797, full=143, long=3), tell)
+    SWEEP.struck(action, sized(fast=797, full=479, long=3), tell)

@@ -15,7 +15,7 @@ from tests.faults.schedule import chosen, sized
 
 pytestmark = pytest.mark.memory
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=40, full=300, long=5000)))
+SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=120, long=5000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 
 import attrs
 import pytest
@@ -19,7 +20,7 @@ from links.sql import Lease
 from tests.faults.each_fault import each_of
 from tests.faults.mysql_faults import FAULTS
 from tests.faults.mysql_world import MysqlWorld, run_worlds
-from tests.faults.schedule import chosen, dice_of, sized
+from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.table_world import LeasedWorld
 from tests.faults.test_postgres import BEHIND, draw
 from tests.servers.mysql import Kind
@@ -27,7 +28,6 @@ from tests.support.mysql_kit import Mysqls
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=10, long=200)))
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only mysql -- tests/faults/test_mysql.py"
 WEATHER = (
     *("lock", "lock", "lock_table", "steal", "steal_and_finish", "steal_all", "sever_link", "close_dead"),
@@ -106,7 +106,7 @@ def test_each_fault_happens(kind: Kind, mysqls: Mysqls) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [SEEDS[at : at + 5] for at in range(0, len(SEEDS), 5)], ids=lambda seeds: f"{seeds[0]}"
+    "seeds", covering_seeds(partial(draw, faults=WEATHER), long=200), ids=lambda seeds: f"{seeds[0]}"
 )
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_weather(kind: Kind, seeds: Sequence[int], mysqls: Mysqls) -> None:

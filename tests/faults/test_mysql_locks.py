@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -25,13 +26,12 @@ from tests.faults.held_world import FORMS, HeldWorld, draw
 from tests.faults.mysql_faults import PINNED, QUIET
 from tests.faults.mysql_world import MysqlWorld, run_worlds
 from tests.faults.pinned_world import Work
-from tests.faults.schedule import chosen, dice_of, sized
+from tests.faults.schedule import covering_seeds, dice_of
 from tests.servers.mysql import Kind
 from tests.support.mysql_kit import Mysqls
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=10, long=150)))
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only mysql -- tests/faults/test_mysql_locks.py"
 AT_ONCE = 5
 WEATHER = dict.fromkeys(
@@ -164,9 +164,13 @@ def test_each_fault_happens(kind: Kind, form: str, mysqls: Mysqls) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [SEEDS[at : at + AT_ONCE] for at in range(0, len(SEEDS), AT_ONCE)], ids=lambda seeds: f"{seeds[0]}"
+    ("form", "seeds"),
+    [
+        pytest.param(form, seeds, id=f"{form}-{seeds[0]}")
+        for form in ("row_lock", "advisory")
+        for seeds in covering_seeds(partial(draw, form=form, weather=WEATHER), long=150, at_once=AT_ONCE)
+    ],
 )
-@pytest.mark.parametrize("form", ["row_lock", "advisory"])
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_weather(kind: Kind, form: str, seeds: Sequence[int], mysqls: Mysqls) -> None:
     """Nothing is lost, done twice at once or said twice, whoever else is at the database; some seeds at a time."""

@@ -32,12 +32,11 @@ from settlement import Policy, Retry
 from tests.faults.each_fault import each_of
 from tests.faults.postgres_faults import FAULTS, OURS
 from tests.faults.postgres_world import PostgresWorld, run_worlds
-from tests.faults.schedule import chosen, dice_of, sized
+from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.table_world import LeasedScenario, LeasedWorld
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=50, long=300)))
 BEHIND = re.compile(r": (\d+) verbs are said behind a claim")
 """They met a lock of others', so their places have not returned yet."""
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres.py"
@@ -129,9 +128,7 @@ def test_each_fault_happens(postgres: str) -> None:
     run_worlds(World, {0: attrs.evolve(draw(dice_of(0)), messages=40, concurrency=1)}, postgres, AGAIN, each_of(FAULTS))
 
 
-@pytest.mark.parametrize(
-    "seeds", [SEEDS[at : at + 5] for at in range(0, len(SEEDS), 5)], ids=lambda seeds: f"{seeds[0]}"
-)
+@pytest.mark.parametrize("seeds", covering_seeds(draw, long=300), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], postgres: str) -> None:
     """Nothing is lost or said twice, whoever else is at the database, and whenever a runtime is cut.
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -24,11 +25,10 @@ from tests.faults.held_world import FORMS, HeldScenario, HeldWorld, draw
 from tests.faults.pinned_world import Work
 from tests.faults.postgres_faults import AUDIT, COMMITS, OURS, PINNED, QUIET
 from tests.faults.postgres_world import PostgresWorld, run_worlds
-from tests.faults.schedule import chosen, dice_of, sized
+from tests.faults.schedule import covering_seeds, dice_of
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=40, long=150)))
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres_locks.py"
 AT_ONCE = 5  # with ten a loaded machine of two cores took longer than a world may
 LOCKS = """FROM pg_locks l JOIN pg_database d ON d.oid = l.database
@@ -153,9 +153,13 @@ def test_each_fault_happens(form: str, postgres: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [SEEDS[at : at + AT_ONCE] for at in range(0, len(SEEDS), AT_ONCE)], ids=lambda seeds: f"{seeds[0]}"
+    ("form", "seeds"),
+    [
+        pytest.param(form, seeds, id=f"{form}-{seeds[0]}")
+        for form in ("row_lock", "advisory")
+        for seeds in covering_seeds(partial(draw, form=form, weather=WEATHER), long=150, at_once=AT_ONCE)
+    ],
 )
-@pytest.mark.parametrize("form", ["row_lock", "advisory"])
 def test_weather(form: str, seeds: Sequence[int], postgres: str) -> None:
     """Nothing is lost, done twice at once or said twice, whoever else is at the database; some seeds at a time."""
     run_worlds(World, {seed: draw(dice_of(seed), form, WEATHER) for seed in seeds}, postgres, AGAIN)

@@ -30,7 +30,7 @@ import pytest
 from links.sql import Lease
 from settlement import Policy, Retry
 from tests.faults.each_fault import each_of
-from tests.faults.schedule import chosen, dice_of, sized
+from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.sqlite_faults import FAULTS, LEASED
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.faults.table_world import LeasedScenario, LeasedWorld
@@ -38,7 +38,6 @@ from tests.support.sqlite_kit import Database, Foreigner, stored
 
 pytestmark = pytest.mark.sqlite
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=60, long=400)))
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite.py"
 
 HOLDERS = """
@@ -154,9 +153,7 @@ def test_each_fault_happens(tmp_path: Path) -> None:
     run_worlds(World, {0: attrs.evolve(draw(dice_of(0)), messages=40, concurrency=1)}, tmp_path, AGAIN, each_of(FAULTS))
 
 
-@pytest.mark.parametrize(
-    "seeds", [SEEDS[at : at + 5] for at in range(0, len(SEEDS), 5)], ids=lambda seeds: f"{seeds[0]}"
-)
+@pytest.mark.parametrize("seeds", covering_seeds(draw, long=400), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
     """Nothing is lost or said twice, whoever else is at the file, and whenever a runtime is cut.
 

@@ -35,14 +35,13 @@ from settlement.ledger import Line
 from settlement.sql import AdvisoryLock
 from tests.faults.each_fault import each_of
 from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
-from tests.faults.schedule import chosen, dice_of, sized
+from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.sqlite_faults import COUNTED, FAULTS, UNTOLD
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.support.sqlite_kit import KEY, Foreigner, Unleased
 
 pytestmark = pytest.mark.sqlite
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=60, long=300)))
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite_advisory.py"
 AT_ONCE = 5
 
@@ -239,9 +238,7 @@ def test_each_fault_happens(tmp_path: Path) -> None:
     run_worlds(World, {0: attrs.evolve(draw(dice_of(0)), messages=40)}, tmp_path, AGAIN, each_of(FAULTS))
 
 
-@pytest.mark.parametrize(
-    "seeds", [SEEDS[at : at + AT_ONCE] for at in range(0, len(SEEDS), AT_ONCE)], ids=lambda seeds: f"{seeds[0]}"
-)
+@pytest.mark.parametrize("seeds", covering_seeds(draw, long=300, at_once=AT_ONCE), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
     """Nothing is lost, done twice at once or said twice, whoever else is at the file; some seeds at a time."""
     run_worlds(World, {seed: draw(dice_of(seed)) for seed in seeds}, tmp_path, AGAIN)
