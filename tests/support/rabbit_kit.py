@@ -2,7 +2,7 @@
 
     pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
-    async def test_this(rabbit: Rabbit) -> None:            # four times: every shape
+    async def test_this(rabbit: Rabbit) -> None:            # every shape
         name = await rabbit.queue()
 
     @shapes(version="4.3", kind="quorum")                   # of these
@@ -34,11 +34,13 @@ import pytest
 import trio
 
 from tests.servers import shared
-from tests.servers.rabbitmq import FROM_DEBIAN
+from tests.servers.rabbitmq import FROM_DEBIAN, VERSIONS
 from tests.support.availability import skip_if_unavailable
 
-SHAPES: Final = (("4.3", "quorum"), ("4.3", "classic"), ("4.0", "quorum"), ("4.0", "classic"))
+SHAPES: Final = tuple((version, kind) for version in VERSIONS for kind in ("quorum", "classic"))
 """Every version and kind of queue."""
+LONG_VERSION: Final = "4.0"
+"""The version that is tested only under `--long`."""
 GIVEN: Final = os.environ.get("TEST_AMQP_URL", "")
 """A broker of which no more is known than its URL."""
 
@@ -52,7 +54,7 @@ _MUTE: Final = 0.25
 @attrs.frozen
 class Node:
     version: str
-    """4.3 or 4.0; empty: the broker that was given."""
+    """One of `VERSIONS`; empty: the broker that was given."""
     url: str = attrs.field(repr=False)
     """As guest, where it is ours."""
     management_url: str | None = attrs.field(repr=False)
@@ -239,24 +241,28 @@ def count_ready(node: Node, queue: str) -> int:
 # --- for pytest
 
 
+def _param(shape: tuple[str, str]) -> Any:
+    return pytest.param(shape, marks=[pytest.mark.long] if shape[0] == LONG_VERSION else [])
+
+
 def shapes(version: str | None = None, kind: str | None = None) -> pytest.MarkDecorator:
     """The shapes that a test is for."""
-    chosen = [shape for shape in SHAPES if version in (None, shape[0]) and kind in (None, shape[1])]
+    chosen = [_param(shape) for shape in SHAPES if version in (None, shape[0]) and kind in (None, shape[1])]
     return pytest.mark.parametrize("rabbit", chosen, ids="-".join, indirect=True)
 
 
 any_broker = pytest.mark.parametrize(
     "rabbit",
-    [("", "")] if GIVEN else [("4.3", "quorum"), ("4.0", "quorum")],
+    [("", "")] if GIVEN else [_param((version, "quorum")) for version in VERSIONS],
     ids="-".join if not GIVEN else ["given"],
     indirect=True,
 )
 """A test that needs no more than a queue's name, attached to under the user of the URL."""
 
 
-@pytest.fixture(params=SHAPES, ids="-".join)
+@pytest.fixture(params=[_param(shape) for shape in SHAPES], ids="-".join)
 def rabbit(request: pytest.FixtureRequest) -> Generator[Rabbit, None, None]:
-    """What a test has of a node; four times, unless it says `shapes` or `any_broker`."""
+    """What a test has of a node; every shape, unless it says `shapes` or `any_broker`."""
     version, kind = request.param
     markers = {marker.name for marker in request.node.iter_markers()}
     assert markers >= {"amqp", "servers"}, "a test on RabbitMQ is marked amqp and servers"

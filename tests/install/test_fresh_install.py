@@ -1,0 +1,131 @@
+"""Install the library as a user does, outside the checkout and without the locks, and use it on real servers.
+
+Each test installs one extra into a new environment, so that no other package hides a missing dependency.
+"""
+
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import chdir, closing
+from pathlib import Path
+
+import psycopg
+import pytest
+import trio
+from hatchling.build import build_wheel
+from pymysql.constants import CLIENT
+from uv import find_uv_bin
+
+from tests.install.job import table
+from tests.servers import packages
+from tests.servers.pubsub import an_emulator
+from tests.support import mysql_kit
+from tests.support.availability import skip_if_unavailable
+from tests.support.rabbit_kit import shapes
+
+pytestmark = [pytest.mark.servers, pytest.mark.slow]
+ROOT = Path(__file__).parents[2]
+LONG_VARIANTS = ("lowest", "git", "python3.12", "python3.13", "python3.14")
+
+
+class Environment:
+    """A new virtual environment, in a folder that holds copies of the job and the examples."""
+
+    def __init__(self, folder, variant):
+        self.folder, self.variant, self.python = folder, variant, folder / ".venv" / "bin" / "python"
+        shutil.copytree(ROOT / "examples", folder / "examples")
+        shutil.copy(Path(__file__).with_name("job.py"), folder)
+        python = sys.executable
+        if variant.startswith("python"):
+            with skip_if_unavailable(variant):
+                python = packages.conda("python", variant.removeprefix("python")) / "bin" / "python"
+        self.run(find_uv_bin(), "venv", "--python", python, *(["--seed"] if variant == "git" else []))
+
+    def run(self, *command):
+        environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+        done = subprocess.run(
+            command, cwd=self.folder, env=environment, check=False, capture_output=True, text=True, timeout=600
+        )
+        sys.stderr.write(done.stderr)  # on failure, pytest shows which versions were installed
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def add(self, *requirements):
+        self.run(find_uv_bin(), "pip", "install", "--python", self.python, "--link-mode=copy", *requirements)
+
+    def install(self, extra=""):
+        name = f"trio-settlement[{extra}]"
+        if self.variant == "git":
+            self.run(self.python, "-m", "pip", "install", f"{name} @ git+{ROOT.as_uri()}")
+            return
+        if self.variant == "lowest":
+            self.add(
+                "--resolution=lowest-direct", "-r", ROOT / "pyproject.toml", *(["--extra", extra] if extra else [])
+            )
+        with chdir(ROOT):
+            wheel = self.folder / build_wheel(str(self.folder))
+        self.add(f"{name} @ {wheel.as_uri()}")
+
+    def check_job(self, transport, address, name="jobs"):
+        self.run(self.python, "job.py", transport, address, name)
+
+    def check_example(self, name, *arguments):
+        self.add("rich")
+        assert self.run(self.python, "-m", f"examples.{name}", *arguments).splitlines()[-1] == "books balance"
+
+
+@pytest.fixture(params=["newest", *(pytest.param(each, marks=pytest.mark.long) for each in LONG_VARIANTS)])
+def environment(request, tmp_path):
+    return Environment(tmp_path, request.param)
+
+
+@pytest.mark.sqlite
+def test_sqlite(environment, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
+        connection.executescript(table("jobs").ddl("sqlite"))
+    environment.install()
+    environment.check_job("sql", "sqlite:///jobs.db")
+    environment.check_example("orders")
+
+
+@pytest.mark.postgres
+def test_postgres(environment, database):
+    with psycopg.connect(database) as connection:
+        connection.execute(table("jobs").ddl("postgresql"))
+    environment.install("postgres")
+    environment.check_job("sql", database)
+    environment.check_example("own_table", "--url", database)
+
+
+@pytest.mark.mysql
+def test_mysql(environment, mysql_database):
+    with (
+        mysql_kit.connect(mysql_database, client_flag=CLIENT.MULTI_STATEMENTS) as connection,
+        connection.cursor() as cursor,
+    ):
+        cursor.execute(table("jobs").ddl("mysql"))
+    environment.install("mysql")
+    environment.check_job("sql", mysql_database)
+
+
+@pytest.mark.amqp
+@shapes("4.2", "quorum")
+def test_rabbitmq(environment, rabbit):
+    name = trio.run(rabbit.queue)
+    trio.run(rabbit.declare, f"dead_{name}")
+    environment.install("amqp")
+    environment.check_job("amqp", rabbit.url, name)
+    # The example's queues have fixed names, so it gets a virtual host of its own.
+    trio.run(rabbit.put, f"vhosts/{name}", {})
+    trio.run(rabbit.put, f"permissions/{name}/{rabbit.user}", dict.fromkeys(("configure", "write", "read"), ".*"))
+    environment.check_example("amqp_orders", "--url", f"{rabbit.url}/{name}")
+
+
+@pytest.mark.pubsub
+def test_pubsub(environment):
+    with skip_if_unavailable("the Pub/Sub emulator"), an_emulator() as emulator:  # the example's names are fixed
+        environment.install("pubsub")
+        environment.check_job("pubsub", emulator)
+        environment.check_example("pubsub_orders", "--emulator", emulator)
