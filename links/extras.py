@@ -15,7 +15,7 @@ __all__ = ["REQUIREMENTS", "install_command", "missing_extra", "unsupported_vers
 
 REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "amqp": ("python-qpid-proton>=0.40,<0.41",),
-    "postgres": ("psycopg[binary]>=3.2,<3.4",),
+    "postgres": ("psycopg[binary]>=3.2.1,<3.4",),
     "mysql": ("pymysql[rsa]>=1.1,<1.3",),
     "pubsub": ("google-cloud-pubsub>=2.30,<3", "trio-asyncio>=0.16,<0.17; python_version < '3.14'"),
 }

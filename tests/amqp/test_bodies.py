@@ -171,7 +171,7 @@ async def test_what_cannot_be_read_is_modified_by_a_retry(place: Place, clock: C
     await place.until_ready(name, 0)
 
 
-@places("4.0-quorum")
+@places("4.2-quorum", "4.0-quorum")
 async def test_retries_of_what_is_broken_end_at_the_cap_where_the_broker_counts(
     place: Place, clock: Clock | None
 ) -> None:

@@ -18,7 +18,7 @@ from links.amqp.embedded.broker import EmbeddedBroker
 from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
-from tests.support.rabbit_kit import Rabbit
+from tests.support.rabbit_kit import LONG_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp
 
@@ -99,6 +99,8 @@ RABBITS = {
     "4.3-quorum-hold": (("4.3", "quorum"), REAL_DELAYED, Hold(10)),
     "4.3-quorum-native": (("4.3", "quorum"), REAL_DELAYED, Native()),
     "4.3-classic": (("4.3", "classic"), attrs.evolve(REAL, counts_detach=True), Copies()),
+    "4.2-quorum": (("4.2", "quorum"), REAL, Copies()),
+    "4.2-classic": (("4.2", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies()),
     "4.0-quorum": (("4.0", "quorum"), REAL, Copies()),
     "4.0-classic": (("4.0", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies()),
 }
@@ -111,7 +113,9 @@ CASES = [
         delays,
         check,
         id=f"{name}-{check}",
-        marks=[] if isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS) else [pytest.mark.long],
+        marks=[]
+        if shape[0] != LONG_VERSION and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
+        else [pytest.mark.long],
     )
     for name, (shape, can, delays) in RABBITS.items()
     for check in CHECKS

@@ -224,7 +224,9 @@ async def test_hosts_are_tried_in_turn_and_credit_is_given_to_each(
 
 
 @pytest.mark.parametrize(
-    ("rabbit", "subscriptions"), [(("4.3", "classic"), 60), (("4.0", "classic"), 6)], indirect=["rabbit"]
+    ("rabbit", "subscriptions"),
+    [(("4.3", "classic"), 60), (("4.2", "classic"), 6), pytest.param(("4.0", "classic"), 6, marks=pytest.mark.long)],
+    indirect=["rabbit"],
 )
 async def test_many_links_on_one_connection_and_one_that_ends_alone(rabbit: Rabbit, subscriptions: int) -> None:
     """DESIGN 6: a session for each subscription, one for all publishers; RabbitMQ allows 64.

@@ -73,7 +73,7 @@ async def test_rhea_gets_what_we_sent_and_what_we_made_of_it(rhea: Rhea, rabbit:
     got = await rhea.run("consume.js", rabbit.url, address(dead), "--count", "4")
     assert sorted(only(got, "hash")) == sorted(digest(n) for n in range(4))
     [theirs] = [fact["application_properties"] for fact in got if fact.get("n") == 1]
-    copied = {"x-ruststream-retry-count": "1"} if (rabbit.node.version, rabbit.kind) == ("4.0", "classic") else {}
+    copied = {"x-ruststream-retry-count": "1"} if rabbit.node.version != "4.3" and rabbit.kind == "classic" else {}
     assert theirs == {"n": 1, "name": "Zoë", "urgent": True, **copied}
 
 

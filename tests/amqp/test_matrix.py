@@ -41,7 +41,7 @@ TRIES: Final = 25
 PROOF: Final = PATIENCE / 2
 """Seconds after which a flow with echo counts as not answered."""
 UNDELIVERABLE: Final = Disposition(State.MODIFIED, failed=True, undeliverable=True)
-SHAPES: Final = ("embedded", "4.3-quorum", "4.3-classic", "4.0-quorum", "4.0-classic")
+SHAPES: Final = ("embedded", "4.3-quorum", "4.3-classic", "4.2-quorum", "4.2-classic", "4.0-quorum", "4.0-classic")
 UNFLAGGED: Final = Disposition(State.MODIFIED)
 
 

@@ -33,7 +33,7 @@ from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.events import State
 from settlement import Ack, Delivery, Outcome
 from settlement.ledger import Line
-from tests.support.rabbit_kit import GIVEN, Rabbit, count_ready, node
+from tests.support.rabbit_kit import GIVEN, LONG_VERSION, Rabbit, count_ready, node
 from tests.support.wire_kit import Trace, Wire
 
 PATIENCE: Final = 20.0
@@ -73,6 +73,8 @@ SHAPES: Final[Mapping[str, Can]] = {
     "embedded-tcp": EMBEDDED,
     "4.3-quorum": Can(native=True),
     "4.3-classic": Can(counts_detach=True),
+    "4.2-quorum": Can(reads=Reads.TO_THE_BODY),
+    "4.2-classic": Can(counts=False, reads=Reads.TO_THE_BODY),
     "4.0-quorum": Can(reads=Reads.TO_THE_BODY),
     "4.0-classic": Can(counts=False, reads=Reads.TO_THE_BODY),
 }
@@ -310,7 +312,8 @@ def places(*shapes: str) -> pytest.MarkDecorator:
 
 
 def _param(shape: str) -> Any:
-    return pytest.param(shape, marks=[pytest.mark.servers] if shape in _RABBITS else [])
+    long = [pytest.mark.long] if shape.startswith(LONG_VERSION) else []
+    return pytest.param(shape, marks=[pytest.mark.servers, *long] if shape in _RABBITS else [])
 
 
 rabbits = places(*_RABBITS)
