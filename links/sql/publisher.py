@@ -8,6 +8,7 @@ from typing import Any
 
 from links.abc import Publisher
 from links.errors import CallBroken, ConnectionBroken, LinkBroken, PublishNotAccepted
+from links.sql.compatibility import accepts_broker
 from links.sql.database import Database
 from links.sql.jobs import Insert
 from links.sql.letters import dated
@@ -21,6 +22,7 @@ __all__ = ["SqlPublisher"]
 class SqlPublisher(Publisher):
     """Publishes to one table, and there to one group; made by `SqlBroker.publisher`."""
 
+    @accepts_broker
     def __init__(self, database: Database, table: Table[Any], group: str | None) -> None:
         self.broker, self.database = database.broker, database
         self.table, self.group = table, group

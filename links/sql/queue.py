@@ -7,12 +7,14 @@ import logging
 from collections.abc import AsyncGenerator, Hashable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
+from types import MappingProxyType
 from typing import Any, TypeVar, cast
 
 import trio
 
 from links.abc import Link, Lost, Publisher, Settles, Source, beside
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.sql.compatibility import accepts_broker
 from links.sql.custom import check_custom
 from links.sql.database import Database
 from links.sql.foreign_keys import moves_dead_letters, review
@@ -40,6 +42,7 @@ R = TypeVar("R")
 class SqlQueue(Source[R]):
     """Made by `SqlBroker.queue`."""
 
+    @accepts_broker
     def __init__(
         self,
         database: Database,
@@ -49,7 +52,7 @@ class SqlQueue(Source[R]):
         claim: sql.ClaimForm | None,
         limit: int | None,
         poll_interval: float,
-        custom: Mapping[str, str],
+        custom: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         table.check_group(group)
         self._form = form = database.dialect.form(claim, table)

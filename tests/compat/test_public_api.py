@@ -27,11 +27,11 @@ ACCEPTED = {
         # Wiring between a broker and the objects that it creates, documented as such.
         "links.amqp.AmqpBroker.turns: removed",
         "links.sql.SqlBroker.attached: removed",
+        # Both forms work; see test_old_constructors.py.
         "links.sql.SqlPublisher: parameter broker removed or moved",
         "links.sql.SqlPublisher: new required parameter database",
         "links.sql.SqlQueue: parameter broker removed or moved",
         "links.sql.SqlQueue: new required parameter database",
-        "links.sql.SqlQueue: new required parameter custom",
     },
     "3d93e6e": {
         # None publishes as False did, except that a message which replaces a removed one is durable.
