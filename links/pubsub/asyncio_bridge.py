@@ -15,7 +15,7 @@ import concurrent.futures
 import importlib
 import logging
 import warnings
-from asyncio import SelectorEventLoop
+from asyncio import SelectorEventLoop  # noqa: ASYNC106 -- a name of this module, so that tests can replace the clock
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple

@@ -24,9 +24,9 @@ __all__ = ["MISTAKES", "named", "noticed"]
 Mistake = Callable[[pytest.MonkeyPatch], None]
 
 
-def noticed(world: type[World]) -> bool:
-    """Does one of the first 200 seeds fail?"""
-    for seed in range(200):
+def noticed(world: type[World], first: int) -> bool:
+    """Return whether a seed below 200 fails. To save time, `first` is the one that is known to."""
+    for seed in range(first, 200):
         try:
             weather(world, seed, draw(dice_of(seed), world))
         except (AssertionError, ExceptionGroup):

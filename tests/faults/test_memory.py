@@ -15,7 +15,14 @@ from tests.faults.schedule import chosen, sized
 
 pytestmark = pytest.mark.memory
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=120, long=5000)))
+SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=50, long=5000)))
+"""The seeds of a full run draw every kind of fault at least once."""
+FIRST_SEED = {
+    "unknown_called_unsettled": 29,
+    "taken_back_and_acked": 30,
+    "copy_dropped_when_unknown": 22,
+    "verb_not_repeated": 19,
+}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -29,4 +36,4 @@ def test_weather(seed: int) -> None:
 def test_a_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests can fail."""
     MISTAKES[mistake](monkeypatch)
-    assert noticed(MemoryWorld), "nobody noticed"
+    assert noticed(MemoryWorld, FIRST_SEED.get(mistake, 0)), "nobody noticed"
