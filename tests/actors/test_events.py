@@ -1,13 +1,11 @@
 """actors.events and actors.books: observers hear facts, one that fails ends the runtime, the books still balance."""
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import logging
 
 import pytest
 import trio
 
-from actors import ObserverFailed, Subscription, open_runtime
+from actors import ObserverFailed, Runtime, Subscription, open_runtime
 from actors.events import Booked, Degraded, DrainBegan, Event, HandlerErred, Noticed, Recovered
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Drop, Ledger, Policy, Retry, RetryAfter
@@ -206,3 +204,8 @@ async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) ->
             await trio.sleep(1.0)
     assert [type(error) for error in caught.value.exceptions] == [ObserverFailed]
     assert len(told) == 1
+
+
+def test_an_observer_that_is_not_callable_is_refused():
+    with pytest.raises(TypeError, match="function of an event, not 'log'"):
+        Runtime(Subscription(MemoryBroker().queue("q"), answers()), observers=["log"])

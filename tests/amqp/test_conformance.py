@@ -18,6 +18,7 @@ from links.amqp.embedded.broker import EmbeddedBroker
 from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
+from tests.faults.amqp_story import virtual_wall
 from tests.support.rabbit_kit import LONG_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp
@@ -61,12 +62,15 @@ SHAPES: Mapping[str, tuple[Capabilities, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=str)
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    "shape", [pytest.param(name, marks=() if name == "copies" else pytest.mark.slow) for name in SHAPES]
+)
 async def test_the_embedded_broker_conforms(shape: str, check: Check, autojump_clock: trio.testing.MockClock) -> None:
     can, options = SHAPES[shape]
     embedded = EmbeddedBroker()
-    async with embedded.running():
-        await check(EmbeddedHarness(embedded, can, **options))
+    with virtual_wall():
+        async with embedded.running():
+            await check(EmbeddedHarness(embedded, can, **options))
 
 
 # --- RabbitMQ

@@ -226,3 +226,40 @@ async def test_a_pull(service: str, in_thread: Any) -> None:
             google.publisher.get_topic(topic=full("topic", name))
 
     await in_thread(service, check)
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_the_embedded_service_takes_nacks_and_acks_on_the_stream(address, in_thread, exactly_once):
+    def check(google):
+        name = google.make(enable_exactly_once_delivery=exactly_once, enable_message_ordering=True)
+        requests = queue.SimpleQueue()
+
+        def send(**fields):
+            requests.put(pubsub_v1.types.StreamingPullRequest(**fields))
+
+        google.publish(name, b"first", ordering_key="key")
+        google.publish(name, b"second", ordering_key="key")
+        send(subscription=full("subscription", name), stream_ack_deadline_seconds=600, max_outstanding_messages=1)
+        stream = google.subscriber.streaming_pull(requests=iter(requests.get, None), timeout=60)
+        confirmed = []
+
+        def receive():
+            for response in stream:
+                confirmed.extend(response.modify_ack_deadline_confirmation.ack_ids)
+                confirmed.extend(response.acknowledge_confirmation.ack_ids)
+                yield from response.received_messages
+
+        received = receive()
+        try:
+            first = next(received)
+            send(modify_deadline_ack_ids=[first.ack_id], modify_deadline_seconds=[0])
+            again = next(received)
+            send(ack_ids=[again.ack_id])
+            second = next(received)
+        finally:
+            requests.put(None)
+            stream.cancel()
+        assert [each.message.data for each in (first, again, second)] == [b"first", b"first", b"second"]
+        assert confirmed == ([first.ack_id, again.ack_id] if exactly_once else [])
+
+    await in_thread(address, check)
