@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.source_code import PATHS, for_each, imports_and_docstrings, name_of
 
+pytestmark = pytest.mark.slow
+
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ROOMS: dict[str, set[str]] = {
     "settlement": {"attrs"},

@@ -56,7 +56,9 @@ SHAPES = {
 
 @pytest.mark.memory
 @pytest.mark.parametrize("check", CHECKS, ids=str)
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    "shape", [pytest.param(name, marks=pytest.mark.slow if index else ()) for index, name in enumerate(SHAPES)]
+)
 async def test_memory_conforms(shape: str, check: Check, autojump_clock: trio.testing.MockClock) -> None:
     await check(MemoryHarness(SHAPES[shape]))
 

@@ -10,6 +10,8 @@ from zipfile import ZipFile
 import pytest
 from hatchling.build import build_wheel
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parent.parent
 PACKAGES = {"settlement", "actors", "links"}
 INFO = "trio_settlement-0.1.0.dist-info"

@@ -14,6 +14,8 @@ from links.sql.mysql import url as mysql_url
 from links.sql.postgres import url as postgres_url
 from tests.faults.schedule import sized
 
+pytestmark = pytest.mark.slow
+
 WORDS = ["tulip", "20319"]
 """Every password is made of these and of delimiters. The first is a valid host name, the second a valid port."""
 DELIMITERS = [*"@/?#:[]%&=,;+ '\"\\\n\0é℀\udc80", "://", "%ff", "%00", "%40", "[::1]"]

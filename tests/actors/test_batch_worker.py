@@ -1,7 +1,5 @@
 """actors.batch_worker: sizes, waits, outcomes and failures of batches (C-7.4 to C-7.7, OQ-28)."""
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import logging
 from collections.abc import Sequence
 

@@ -2,8 +2,6 @@
 3.6).
 """
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import logging
 from typing import Any
 

@@ -1,6 +1,5 @@
 """An outside cancel, Ctrl-C and crashes: everything ends in time, nothing is said, nothing is hidden (DESIGN 4)."""
 
-# pyright: reportPossiblyUnboundVariable=false
 # ruff: noqa: PT012 -- a scenario raises where it ends
 
 import signal

@@ -1,7 +1,5 @@
 """A drain, row by row of DESIGN 4: what is finished, what is given back, what hangs, and when it is over."""
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """actors.forwarding: what waits in a store is published when it is due, by a subscription of the runtime's own."""
 
-# pyright: reportPossiblyUnboundVariable=false
-
 from __future__ import annotations
 
 from itertools import pairwise

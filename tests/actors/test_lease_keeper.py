@@ -2,8 +2,6 @@
 3.4).
 """
 
-# pyright: reportPossiblyUnboundVariable=false
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -2,8 +2,6 @@
 3.7).
 """
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import logging
 from collections.abc import Sequence
 

@@ -1,6 +1,5 @@
 """The runtime as a user sees it: what enters, what leaves, what is shared, and the answers to failures (DESIGN 2)."""
 
-# pyright: reportPossiblyUnboundVariable=false
 # ruff: noqa: PT012 -- a scenario raises where it ends
 
 import threading

@@ -2,8 +2,6 @@
 3.9).
 """
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import random
 
 import pytest

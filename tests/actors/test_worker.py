@@ -1,7 +1,5 @@
 """actors.worker: limits, order, slots, and what becomes of a handler that is cancelled (DESIGN 3.1, 3.2, 3.5)."""
 
-# pyright: reportPossiblyUnboundVariable=false
-
 import logging
 import math
 from collections.abc import Callable

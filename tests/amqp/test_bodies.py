@@ -18,7 +18,7 @@ from settlement import DeadLetter, Drop, Policy, Retry
 from tests.support.amqp_kit import Embedded, Handler, Place, Reads, places, put, raw_of, take, until
 from tests.support.wire_kit import TRANSFER, Taking
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 ANNOTATIONS: Final = b"\x00\x53\x72\xc1\x10\x04\xa3\x05x-opt\x52\x07\xa3\x03x-y\x41"
 PROPERTIES: Final = b"\x00\x53\x73\xc0\x09\x03\xa1\x02id\x40\xa1\x01t"

@@ -32,7 +32,7 @@ from tests.support.dial_kit import (
     says_at_once,
 )
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 WRONG = "hush8"
 """A password that is in no error, either."""

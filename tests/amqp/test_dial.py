@@ -37,7 +37,7 @@ from tests.support.dial_kit import (
     until_the_end,
 )
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 

@@ -24,7 +24,7 @@ from tests.support.amqp_kit import Handler, Place, places, put, rabbits, raw_of,
 from tests.support.rabbit_kit import Rabbit, shapes
 from tests.support.sqlite_kit import Database
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 DATA = b"\x00\x53\x75\xa0\x01x"
 TRANSIENT = b"\x00\x53\x70\xc0\x09\x03\x42\x50\x07\x70\x00\x0f\x42\x40" + DATA

@@ -24,7 +24,7 @@ from links.amqp.wire.sections import split
 from links.amqp.wire.values import Timestamp
 from tests.support.amqp_client import client, message, seen, told
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 UNDELIVERABLE = Disposition(State.MODIFIED, failed=True, undeliverable=True)
 UNFLAGGED = Disposition(State.MODIFIED)

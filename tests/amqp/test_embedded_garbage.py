@@ -19,7 +19,7 @@ from links.amqp.wire.frames import ATTACH, BEGIN, DISPOSITION, FLOW, TRANSFER, p
 from links.amqp.wire.values import LIST, compound, string, variable
 from tests.faults.schedule import sized
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 HEADER = b"AMQP\x00\x01\x00\x00"
 NULL, TRUE, FALSE, EMPTY = b"\x40", b"\x41", b"\x42", b"\x45"

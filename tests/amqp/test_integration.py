@@ -19,7 +19,7 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
 from tests.support.amqp_kit import PATIENCE, Handler, Hanging, OnRabbitMQ, Place, dropped, never_lost, take, until
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 
 def numbered(count: int) -> list[bytes]:

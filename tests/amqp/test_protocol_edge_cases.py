@@ -33,7 +33,7 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.amqp import AT_MOST_ONCE, Modified
 from settlement.delays import Native, Scheduled
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 BODY = b"\x00\x53\x75\xa0\x01x"
 """A message: one data section, `x`."""

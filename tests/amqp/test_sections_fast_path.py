@@ -19,7 +19,7 @@ from settlement.delivery import Delivery, Letter, decoded
 from tests.faults.schedule import sized
 from tests.support.amqp_strategies import letters, messages
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 many = settings(database=None, max_examples=sized(fast=10, full=50, long=300))
 

@@ -15,7 +15,7 @@ from settlement.delivery import Letter
 from tests.faults import schedule
 from tests.support.amqp_strategies import ascii_text, letters, messages, sized
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 many = settings(database=None, max_examples=schedule.sized(fast=10, full=30, long=300))
 

@@ -26,7 +26,7 @@ from tests.support.stored_kit import World, serving, world
 
 __all__ = ["world"]
 
-pytestmark = [pytest.mark.amqp, pytest.mark.sqlite]
+pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.slow]
 
 RETRY = "x-ruststream-retry-count"
 NAMED = b"\x00\x53\x74\xc1\x0b\x02\xa1\x04lane\xa1\x02up"

@@ -20,7 +20,7 @@ from tests.support.stored_kit import World, check_shared_table, quick_retries, s
 
 __all__ = ["quick_retries", "world"]
 
-pytestmark = [pytest.mark.amqp, pytest.mark.sqlite]
+pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.slow]
 
 
 def service(world: World, handler: Handler, urls: str, identity: str | None = None) -> Subscription[bytes]:

@@ -23,7 +23,7 @@ from tests.support.stored_kit import World, quick_retries, serving, world
 
 __all__ = ["quick_retries", "world"]
 
-pytestmark = [pytest.mark.amqp, pytest.mark.sqlite]
+pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.slow]
 
 MESSAGE = b"\x00\x53\x75\xa0\x01x"
 ORDERS = '{"amqp-queue": "orders"}'

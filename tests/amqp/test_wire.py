@@ -16,7 +16,7 @@ from settlement.amqp import AT_MOST_ONCE, Delays
 from tests.support.amqp_kit import Handler, Place, dropped, until
 from tests.support.wire_kit import ATTACH, BEGIN, FLOW, TRANSFER, Taking, ids
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 State: TypeAlias = tuple[int, list[Any]]
 """Its descriptor and its fields."""

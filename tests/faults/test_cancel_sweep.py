@@ -19,7 +19,7 @@ from tests.faults.schedule import sized
 from tests.faults.sweep import ACTION, CAP, Answer, Case, Sweep, failing, returning, stubborn
 from tests.faults.world import DEAD, ELSEWHERE, QUEUE
 
-pytestmark = pytest.mark.memory
+pytestmark = [pytest.mark.memory, pytest.mark.slow]
 
 
 def slow(world: MemoryWorld) -> None:
@@ -85,7 +85,6 @@ def test_cancelled_at_every_step(tell: Callable[[str], None]) -> None:
     SWEEP.cancelled(sized(fast=60, full=5, long=1), 0, 1, sized(fast=30, full=300, long=300), tell)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION asks for another one")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *FAULTS])
 def test_weather_at_every_step(action: str, tell: Callable[[str], None]) -> None:

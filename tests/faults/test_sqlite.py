@@ -36,7 +36,7 @@ from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.faults.table_world import LeasedScenario, LeasedWorld
 from tests.support.sqlite_kit import Database, Foreigner, stored
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite.py"
 

@@ -40,7 +40,7 @@ from tests.faults.sqlite_faults import COUNTED, FAULTS, UNTOLD
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.support.sqlite_kit import KEY, Foreigner, Unleased
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite_advisory.py"
 AT_ONCE = 5

@@ -26,6 +26,8 @@ from settlement.plans import CapReached, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 from tests.faults.schedule import sized
 
+pytestmark = pytest.mark.slow
+
 some = settings(database=None, max_examples=sized(fast=3, full=10, long=50))
 many = settings(database=None, max_examples=sized(fast=50, full=250, long=1500))
 

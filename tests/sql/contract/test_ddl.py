@@ -25,7 +25,7 @@ from settlement.sql import AdvisoryLock, Finish, MoveToTable
 from tests.faults.schedule import sized
 from tests.support.sqlite_kit import Database, attached, bodies, broker_of, finish, open_link, say
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 OPTIONAL = {
     "payload": "body",
@@ -268,7 +268,6 @@ def test_a_claim_reads_what_it_takes(roles: list[str], analyzed: bool, tmp_path:
     assert steps[1] <= 1.5 * steps[0] + 50, steps
 
 
-@pytest.mark.slow
 def test_a_claim_of_a_hundred_thousand_rows_reads_what_it_takes(tmp_path: Path) -> None:
     """The same steps as of a hundred."""
     roles = max(SUBSETS, key=len)

@@ -21,6 +21,8 @@ from settlement.delivery import Letter
 from tests.support.outbox_kit import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, a_delivery, answering, made
 from tests.support.sqlite_kit import until
 
+pytestmark = pytest.mark.slow
+
 NO_HEADERS = attrs.evolve(RECORDS, headers=None)
 on_sqlite = pytest.mark.parametrize("tables", BOTH[:1], indirect=True)
 

@@ -19,6 +19,8 @@ from links.sql import Outbox, OutboxTable, SqlBroker, Table
 from settlement import Ack, Delivery
 from tests.support.outbox_kit import BOTH, RECORDS, RecordTables, Sent, a_delivery, answering, made
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=BOTH)
 def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:

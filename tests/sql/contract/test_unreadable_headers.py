@@ -16,6 +16,8 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy
 from tests.support.forms_kit import FORMS, ON_POSTGRES, Place, serving
 from tests.support.sqlite_kit import until
 
+pytestmark = pytest.mark.slow
+
 forms = pytest.mark.parametrize("form", FORMS)
 on_sqlite = pytest.mark.parametrize("form", [each for each in FORMS if "sqlite" in str(each.id)])
 BAD = "[1]"

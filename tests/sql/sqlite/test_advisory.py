@@ -27,7 +27,7 @@ from settlement.policy import DeadLetter, Ending
 from tests.support.sqlite_kit import KEY, Gate, Unleased, bodies, nothing_lost, order, until
 from tests.support.virtual_clock import VirtualClock
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 CAPPED = Policy(max_attempts=1, dead_letter="dead")
 
@@ -547,7 +547,6 @@ async def test_row_mode(database: Unleased) -> None:
         assert received.delivery.message == before
 
 
-@pytest.mark.slow
 async def test_through_the_runtime_no_key_is_twice_in_work(database: Unleased) -> None:
     """K-94: eight workers in two brokers, 200 rows of 10 keys, mixed outcomes: rows in = rows out."""
     with closing(sqlite3.connect(database.path)) as connection, connection:

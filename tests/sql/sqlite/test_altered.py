@@ -19,7 +19,7 @@ from settlement.delivery import Letter
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
 from tests.support.sqlite_kit import Database, attached, broker_of, finish, now, open_link, order, say, since, until
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 ROLES = {
     "payload": "body",

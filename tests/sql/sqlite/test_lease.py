@@ -32,7 +32,7 @@ from tests.support.sqlite_kit import (
 )
 from tests.support.virtual_clock import VirtualClock
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 
 @pytest.fixture

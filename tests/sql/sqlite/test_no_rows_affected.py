@@ -11,7 +11,7 @@ from links.sql import Lease
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
 from tests.support.sqlite_kit import Database, attached, bodies, finish, open_link, say, until
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 DEAF = "SELECT RAISE(IGNORE);"
 

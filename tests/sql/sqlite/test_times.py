@@ -22,7 +22,7 @@ from links.sql.sqlite.schema import read_schema
 from links.sql.sqlite.times import DEFAULTS, ENCODERS, is_default
 from tests.support.sqlite_kit import TIMES, Database, attached, bodies, open_link, stored, until
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 JOBS: Table[bytes] = Table(
     "jobs", id="id", payload="body", attempt="tries", retry_after="due", locked_until="lock", processed_at="done"

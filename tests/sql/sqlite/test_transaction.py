@@ -21,6 +21,8 @@ from tests.faults.schedule import sized
 from tests.support.sqlite_kit import KEY, Database, Foreigner, Gate, Unleased, broker_of, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
+pytestmark = pytest.mark.slow
+
 Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 NOTE = "INSERT INTO notes VALUES (?)"
 
@@ -468,7 +470,6 @@ async def test_no_connection_outlives_its_delivery(database: Database, monkeypat
 # --- weather
 
 
-@pytest.mark.slow
 async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(database: Database) -> None:
     """S-8.1: row and note change together: in any weather each row has one note."""
     dice = random.Random(7)  # noqa: S311 -- weather, not secrecy

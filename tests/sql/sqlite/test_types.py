@@ -17,7 +17,7 @@ from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.sqlite_kit import Database, attached, bodies, broker_of, finish, now, open_link, order, say, until
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 COLUMNS = {
     "id": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -17,7 +17,7 @@ from settlement import Ack, Delivery
 from tests.support.sqlite_kit import Database, Gate, bodies, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 BAD = "UPDATE ON jobs WHEN OLD.payload = x'626164' BEGIN"
 REFUSALS = {
@@ -86,7 +86,6 @@ async def test_a_claim_ahead_passes_over_it_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["abort", "rollback"])
-@pytest.mark.slow
 async def test_many_are_passed_without_a_hot_loop(
     virtual_clock: VirtualClock, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
