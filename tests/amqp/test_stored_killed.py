@@ -98,7 +98,8 @@ async def test_killed_at_any_step_nothing_is_lost(
     first = {call.body: call.at for call in reversed(handled) if call.attempt == 1}
     again = [call for call in handled if call.attempt > 1]
     assert {call.body for call in again} == set(SOME)
-    assert all(call.at - first[call.body] >= DELAY for call in again)
+    # Only copies wait: the broker redelivers an original that was unsettled at the kill at once, as attempt 2.
+    assert all(call.at - first[call.body] >= DELAY for call in again if call.is_copy)
     tell(f"killed where {POINTS[point - 1]}: {len(handled) - 24} repeats of 24 calls")
 
 
