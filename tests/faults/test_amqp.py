@@ -160,7 +160,10 @@ FIRST_SEED = {"unknown_called_unsettled": 6, "taken_back_and_acked": 10, "publis
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize(
+    "mistake",  # a link without credit is noticed only at the final timeout, after many simulated heartbeats
+    [pytest.param(name, marks=pytest.mark.long if name == "credit_given_once" else ()) for name in MISTAKES],
+)
 def test_a_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests can fail."""
     MISTAKES[mistake](monkeypatch)

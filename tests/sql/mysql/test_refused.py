@@ -190,7 +190,8 @@ async def test_rights_that_are_missing(mysql_database: str) -> None:
     ("change", "why"),
     [
         ({"netloc": "tests:wrong@{host}"}, "Access denied"),
-        ({"netloc": "nobody:secret@{host}"}, "Access denied"),
+        # MySQL picks a random authentication plugin for an unknown user; 8.4 may pick one that it has disabled.
+        ({"netloc": "nobody:secret@{host}"}, "Access denied|'mysql_native_password' is not loaded"),
         ({"path": "/there_is_none"}, "there_is_none"),
     ],
     ids=["password", "user", "database"],
