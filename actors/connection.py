@@ -13,11 +13,12 @@ import attrs
 import trio
 
 from actors.drain import HURRY, Drain
-from actors.events import Tell
+from actors.events import EventDispatcher
 from actors.startup import StartUp
 from actors.supervisor import Supervisor
-from links.abc import Broker, beside
+from links.abc import Broker, in_background
 from links.errors import LinkError, LinkRefused
+from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
 
 __all__ = ["Connection", "connected"]
@@ -26,22 +27,23 @@ __all__ = ["Connection", "connected"]
 class Connection:
     """Keeps one broker connected.
 
-    `goodbye`: seconds that a life has to close; `dependents`: who waits for it; `broke`: hears, after start-up, why it
+    `close_timeout`: seconds that a life has to close; `dependents`: who waits for it; `broke`: hears, after
+    start-up, why it
     is gone, and why it does not come back.
     """
 
     def __init__(
         self,
         broker: Broker,
-        goodbye: float,
+        close_timeout: float,
         drain: Drain,
-        tell: Tell,
+        tell: EventDispatcher,
         dependents: tuple[str, ...] = (),
         *,
         broke: Callable[[LinkError], None] | None = None,
     ) -> None:
         self.broker = broker
-        self._goodbye = goodbye
+        self._goodbye = close_timeout
         self._drain = drain
         self._dependents = dependents
         self._broke = broke
@@ -111,21 +113,22 @@ class _Started:
         self.call()
 
 
+@keyword_aliases(close_timeout="goodbye")
 @asynccontextmanager
-async def connected(broker: Broker, *, goodbye: float = 5.0) -> AsyncGenerator[None, None]:
+async def connected(broker: Broker, *, close_timeout: float = 5.0) -> AsyncGenerator[None, None]:
     """Keep a broker connected for the block, through weather: for publishers that no runtime reaches.
 
     Entered when it is connected; a runtime inside shares the connection and does not close it. Raises `LinkRefused`
     where the broker says no at first, `LinkGaveUp` after too much weather (the block is cancelled then), `RuntimeError`
     where somebody keeps that broker open already. An exception of the block leaves bare.
 
-    Cancellation: the connection is closed within `goodbye`.
+    Cancellation: the connection is closed within `close_timeout`.
 
     Args:
         broker: A broker of any transport.
-        goodbye: Seconds above 0 that closing may take; 5 by default.
+        close_timeout: Seconds above 0 that closing may take; 5 by default.
     """
-    connection = Connection(broker, goodbye, Drain(0.0, goodbye), Tell(()))
+    connection = Connection(broker, close_timeout, Drain(0.0, close_timeout), EventDispatcher(()))
     startup = StartUp([broker])
 
     async def run(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -137,10 +140,10 @@ async def connected(broker: Broker, *, goodbye: float = 5.0) -> AsyncGenerator[N
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
-                    connection.finish(trio.current_time() + goodbye)
+                    connection.finish(trio.current_time() + close_timeout)
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
 
     with broker.opened():
-        async with beside(run):
+        async with in_background(run):
             yield

@@ -19,10 +19,10 @@ HURRY = 0.5
 class Drain:
     """Owned by the runtime; everybody else reads."""
 
-    def __init__(self, grace: float, goodbye: float) -> None:
+    def __init__(self, grace: float, close_timeout: float) -> None:
         self.grace = seconds("grace", grace)
-        self.goodbye = seconds("goodbye", goodbye, zero=False)
-        self.exit = self.goodbye / 3
+        self.close_timeout = seconds("close_timeout", close_timeout, zero=False)
+        self.exit = self.close_timeout / 3
         """For a call under way, for the way out of its link, and for that of the connection: together one goodbye."""
         self.requested = trio.Event()
         self.grace_over = trio.Event()

@@ -1,6 +1,6 @@
 """What an observer is told: facts, in the past tense, by a plain synchronous call in the task that learned of them.
 
-The ledger is a fold over `Booked` alone, so an observer that keeps its own ledger ends with the same books.
+The ledger is a fold over `Recorded` alone, so an observer that keeps its own ledger ends with the same books.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import trio
 from actors.errors import ObserverFailed
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
-from settlement.ledger import Entry, Line
+from settlement.ledger import Entry, FinalStatus
 from settlement.plans import Notice
 from settlement.policy import Answer
 
@@ -25,12 +25,17 @@ __all__ = [
     "Booked",
     "Broke",
     "Degraded",
+    "Disconnected",
     "DrainBegan",
+    "DrainStarted",
     "Event",
     "GivenUp",
     "HandlerErred",
+    "HandlerRaised",
+    "NoticeIssued",
     "Noticed",
     "Observer",
+    "Recorded",
     "Recovered",
     "log",
 ]
@@ -50,7 +55,7 @@ class Attached:
 
 
 @attrs.frozen
-class Broke:
+class Disconnected:
     """A life ended in bad weather; the next one starts after `delay` seconds (None: when the connection is back).
 
     Attributes:
@@ -65,7 +70,7 @@ class Broke:
 
 
 @attrs.frozen
-class Booked:
+class Recorded:
     """An entry of a subscription's ledger, and the deliveries that it is about (none for copies).
 
     Attributes:
@@ -80,7 +85,7 @@ class Booked:
 
 
 @attrs.frozen
-class HandlerErred:
+class HandlerRaised:
     """A handler or decoder raised, and the policy answered.
 
     Attributes:
@@ -97,7 +102,7 @@ class HandlerErred:
 
 
 @attrs.frozen
-class Noticed:
+class NoticeIssued:
     """A plan carried a notice: the cap was reached, a delay cannot be kept, …
 
     Attributes:
@@ -118,14 +123,14 @@ class GivenUp:
     Attributes:
         subscription: Its name.
         delivery: The one it is about.
-        line: `Line.DROPPED` or `Line.DEAD_LETTERED`.
+        line: `FinalStatus.DROPPED` or `FinalStatus.DEAD_LETTERED`.
         why: The reason of `Drop(reason)`, else type and text of the failure that led here; empty where there was
             neither.
     """
 
     subscription: str
     delivery: Delivery[Any]
-    line: Line
+    line: FinalStatus
     why: str
 
 
@@ -154,15 +159,17 @@ class Recovered:
 
 
 @attrs.frozen
-class DrainBegan:
+class DrainStarted:
     """`Runtime.drain` was called."""
 
 
-Event: TypeAlias = Attached | Broke | Booked | HandlerErred | Noticed | GivenUp | Degraded | Recovered | DrainBegan
+Event: TypeAlias = (
+    Attached | Disconnected | Recorded | HandlerRaised | NoticeIssued | GivenUp | Degraded | Recovered | DrainStarted
+)
 Observer: TypeAlias = Callable[[Event], None]
 
 
-class Tell:
+class EventDispatcher:
     """Tells every observer. One that raises fails the runtime, but not who told: the books are kept to the end."""
 
     def __init__(self, observers: tuple[Observer, ...]) -> None:
@@ -201,3 +208,12 @@ def ids(deliveries: Iterable[Delivery[Any]]) -> str:
     """A few ids for a log line."""
     names = [delivery.id for delivery in deliveries]
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")  # noqa: PLR2004
+
+
+# Released names; see docs/compatibility.md.
+Booked = Recorded
+Broke = Disconnected
+DrainBegan = DrainStarted
+HandlerErred = HandlerRaised
+Noticed = NoticeIssued
+Tell = EventDispatcher

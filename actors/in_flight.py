@@ -13,11 +13,11 @@ from typing import Any, Protocol
 
 import trio
 
-from actors.books import Books
-from actors.messages import Owed
-from actors.owed_copies import OwedCopies
+from actors.delay_timer import DelayTimer
+from actors.messages import Republish
+from actors.recorder import LedgerRecorder
 from links.abc import Received, Settlement
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 
 __all__ = ["Holder", "InFlight"]
 
@@ -35,7 +35,9 @@ class Holder(Protocol):
 class InFlight:
     """The deliveries of one life. `rest`: the line of what nothing is said for."""
 
-    def __init__(self, limit: int, books: Books, copies: OwedCopies, rest: Line, held: int | None = None) -> None:
+    def __init__(
+        self, limit: int, books: LedgerRecorder, copies: DelayTimer, rest: FinalStatus, held: int | None = None
+    ) -> None:
         self.limit = limit
         self.taken = 0
         self.open: dict[Received[Any], Holder | Settlement | None] = {}
@@ -90,18 +92,18 @@ class InFlight:
 
     # --- ends
 
-    def ended(self, line: Line, batch: Sequence[Received[Any]]) -> None:
+    def ended(self, line: FinalStatus, batch: Sequence[Received[Any]]) -> None:
         """These have ended in `line`."""
         for received in batch:
             del self.open[received]
         self._books.ended(line, batch)
 
-    def proved(self, line: Line, batch: Sequence[Received[Any]]) -> None:
+    def proved(self, line: FinalStatus, batch: Sequence[Received[Any]]) -> None:
         """These have ended in `line`, but for those that the other side took back before it saw what was said."""
         take = self.open.pop
         self._books.ended(line, [received for received in batch if take(received, _GONE) is not _GONE])
 
-    def leave(self, received: Received[Any], line: Line | None = None) -> None:
+    def leave(self, received: Received[Any], line: FinalStatus | None = None) -> None:
         """Nothing is said for this one (it ends in `line`, else in `rest`), and nobody here works on it any more."""
         if received in self.open:
             self._unsaid(self.rest if line is None else line, received)
@@ -109,7 +111,7 @@ class InFlight:
         self.end_hold(received)
         self.free([received])
 
-    def lose(self, line: Line, received: Received[Any]) -> bool:
+    def lose(self, line: FinalStatus, received: Received[Any]) -> bool:
         """Somebody learned that it is no longer ours. Who works on it is stopped, and frees the place.
 
         False where nothing changes: it has ended already, or its settlement is on the wire and the verdict decides.
@@ -134,10 +136,10 @@ class InFlight:
         holder = self.open[received]
         if holder is not None and (isinstance(holder, Settlement) or not holder.cancel(received)):
             return False
-        self._unsaid(Line.SUPERSEDED, received)
+        self._unsaid(FinalStatus.SUPERSEDED, received)
         return True
 
-    def _unsaid(self, line: Line, received: Received[Any]) -> None:
+    def _unsaid(self, line: FinalStatus, received: Received[Any]) -> None:
         self.ended(line, [received])
         self.forget(received)
 
@@ -171,7 +173,7 @@ class InFlight:
     def owe(self, settlement: Settlement) -> None:
         """The verb was said, or may have been: hand the copy over into the room that was taken for it."""
         self._reserved.remove(settlement.received)
-        self._copies.owe(Owed(settlement.received.delivery, settlement.plan.after))
+        self._copies.owe(Republish(settlement.received.delivery, settlement.plan.after))
 
     def close(self) -> None:
         """The life is over: book what is open. What was with the link is unknown, and its copy goes out."""
@@ -182,5 +184,5 @@ class InFlight:
                 self.owe(settlement)
         for received in list(self._reserved):
             self.release(received)
-        self.ended(Line.UNKNOWN, [settlement.received for settlement in with_link])
+        self.ended(FinalStatus.UNKNOWN, [settlement.received for settlement in with_link])
         self.ended(self.rest, list(self.open))

@@ -20,8 +20,8 @@ import trio
 from actors.events import log
 from actors.in_flight import InFlight
 from links.abc import Link, Received, Settlement
-from links.errors import CallBroken
-from settlement.ledger import Line
+from links.errors import OperationFailed
+from settlement.ledger import FinalStatus
 
 __all__ = ["LeaseKeeper", "margin"]
 
@@ -73,11 +73,11 @@ class LeaseKeeper:
         with trio.move_on_at(deadline):
             try:
                 lost = await link.extend(held)
-            except CallBroken as error:
+            except OperationFailed as error:
                 log.warning("%s: leases were not extended: %s", self._subscription, error)
             else:
                 for received in lost:
-                    if self._in_flight.lose(Line.SUPERSEDED, received):
+                    if self._in_flight.lose(FinalStatus.SUPERSEDED, received):
                         self._log(received)
 
     def _held(self) -> list[Received[Any]]:

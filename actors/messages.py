@@ -8,17 +8,17 @@ import attrs
 
 from links.abc import Received
 from settlement.delivery import Delivery
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.plans import Step
 
-__all__ = ["Owed", "Said"]
+__all__ = ["Republish", "Said"]
 
-Said: TypeAlias = dict[Line, list[Received[Any]]]
+Said: TypeAlias = dict[FinalStatus, list[Received[Any]]]
 """Verbs that were said, by the line in which their deliveries end once that is proved (settler → prover)."""
 
 
 @attrs.frozen(eq=False)
-class Owed:
+class Republish:
     """A verb was said, or may have been: these steps are now the subscription's (settler → copies).
 
     Attributes:

@@ -12,17 +12,18 @@ from typing import Final
 import attrs
 import trio
 
-from actors.books import Books
+from actors.dead_letter_publisher import DeadLetterPublisher
+from actors.delay_timer import DelayTimer
 from actors.drain import Drain
-from actors.events import Tell, log
-from actors.letterbox import Letterbox
-from actors.link_life import LinkLife
-from actors.owed_copies import OwedCopies
+from actors.events import EventDispatcher, log
+from actors.link_actor import LinkActor
+from actors.recorder import LedgerRecorder
 from actors.startup import StartUp
 from actors.subscription import AnySubscription
 from actors.supervisor import Supervisor
-from links.abc import Presence
+from links.abc import ConnectionState
 from links.errors import ConnectionBroken, LinkError, LinkRefused
+from settlement.aliases import renamed_field
 from settlement.ledger import Ledger
 
 __all__ = ["RunningSubscription", "Statistics"]
@@ -31,6 +32,7 @@ STANDS: Final = 60.0
 """Seconds after which a connection is tried again that a link has found broken, and that stands all the same."""
 
 
+@renamed_field("in_hand", "in_flight")
 @attrs.frozen
 class Statistics:
     """What one subscription is doing now.
@@ -38,31 +40,36 @@ class Statistics:
     Attributes:
         attached: Is there a link?
         degraded: What does not work, in words; empty when all is well.
-        in_hand: Deliveries received and not ended.
+        in_flight: Deliveries received and not ended.
         waiting: Copies owed and not published.
         restarts: Lives of the link after the first.
     """
 
     attached: bool
     degraded: tuple[str, ...]
-    in_hand: int
+    in_hand: int = attrs.field(alias="in_flight")
     waiting: int
     restarts: int
+
+    @property
+    def in_flight(self) -> int:
+        """Deliveries that were received and have no final status yet."""
+        return self.in_hand
 
 
 class RunningSubscription:
     """The runtime's side of a `Subscription`."""
 
-    def __init__(self, subscription: AnySubscription, drain: Drain, tell: Tell) -> None:
+    def __init__(self, subscription: AnySubscription, drain: Drain, tell: EventDispatcher) -> None:
         self.subscription = subscription
         self.source = subscription.source
         self.drain = drain
         self.tell = tell
-        self.books = Books(subscription.name, tell)
-        self.letterbox = Letterbox(self.source.broker)
-        self.copies = OwedCopies(self.source.copies, self.letterbox, self.books, drain)
+        self.books = LedgerRecorder(subscription.name, tell)
+        self.letterbox = DeadLetterPublisher(self.source.broker)
+        self.copies = DelayTimer(self.source.copies, self.letterbox, self.books, drain)
         self._supervisor = Supervisor(subscription.name, tell)
-        self._life: LinkLife | None = None
+        self._life: LinkActor | None = None
         self._links = trio.CancelScope()
         self._mute = False
         """The last life attached, and broke before it had done one thing: attaching again proves nothing."""
@@ -82,7 +89,7 @@ class RunningSubscription:
                 await self.copies.finished()
             finally:
                 self.copies.close()
-                self.copies.finish(trio.current_time() + self.drain.goodbye)
+                self.copies.finish(trio.current_time() + self.drain.close_timeout)
 
     def _warn_of_default_drop(self) -> None:
         subscription = self.subscription
@@ -100,7 +107,7 @@ class RunningSubscription:
         seen = over = 0
 
         async def reconnected() -> None:
-            if broker.presence is not Presence.UP and not startup.tries(broker):
+            if broker.presence is not ConnectionState.UP and not startup.tries(broker):
                 startup.failed(name)  # somebody else keeps that broker, and it is between two lives
             with trio.move_on_after(STANDS):
                 await broker.until_up(after=over)
@@ -127,7 +134,7 @@ class RunningSubscription:
                     worked()
                     self.books.recover("the link")
 
-            self._life = LinkLife(self.subscription, self.books, self.letterbox, self.copies, self.drain)
+            self._life = LinkActor(self.subscription, self.books, self.letterbox, self.copies, self.drain)
             try:
                 await self._life.run(attached_now, worked_now, startup.gate)
             finally:
@@ -167,7 +174,7 @@ class RunningSubscription:
     @property
     def ledger(self) -> Ledger:
         """The books as they stand."""
-        return self.books.ledger.snapshot(in_hand=self._in_hand, waiting=self.copies.waiting)
+        return self.books.ledger.snapshot(in_flight=self._in_hand, waiting=self.copies.waiting)
 
     @property
     def statistics(self) -> Statistics:
@@ -175,7 +182,7 @@ class RunningSubscription:
         return Statistics(
             attached=self._supervisor.attached,
             degraded=tuple(f"{what}: {why}" for what, why in self.books.degraded.items()),
-            in_hand=self._in_hand,
+            in_flight=self._in_hand,
             waiting=self.copies.waiting,
             restarts=self._supervisor.restarts,
         )

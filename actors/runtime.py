@@ -1,7 +1,7 @@
 """The runtime: brokers ⊃ { supervised connections · subscriptions }, the drain, and what leaves when it fails.
 
 Owns every connection it opened and every running. Hears `drain`. A cancellation from outside reaches the lives first,
-then the copies, then the connections: 2 × `goodbye` in all.
+then the copies, then the connections: 2 × `close_timeout` in all.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ import trio
 
 from actors.connection import Connection
 from actors.drain import Drain
-from actors.events import DrainBegan, Observer, Tell, log
-from actors.forwarding import Forwarding, forwardings
+from actors.events import DrainStarted, EventDispatcher, Observer, log
 from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
+from actors.stored_delay_relay import Forwarding, forwardings
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import Broker, Publisher
 from links.errors import LinkError
+from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
 
@@ -36,7 +37,7 @@ class Runtime:
     Args:
         *subscriptions: 1 or more, each with a name of its own.
         grace: Seconds, 0 or more, that a drain gives to what is in hand; 15 by default.
-        goodbye: Seconds above 0 for last tries and copies together, and once more for the exits; 5 by default.
+        close_timeout: Seconds above 0 for last tries and copies together, and once more for the exits; 5 by default.
         observers: Plain functions of an event (`actors.events`), called where it was learned; one that raises ends the
             runtime with `ObserverFailed`.
 
@@ -47,17 +48,18 @@ class Runtime:
         block: Set by `open_runtime`: a block that is cancelled where the run fails.
     """
 
+    @keyword_aliases(close_timeout="goodbye")
     def __init__(
         self,
         *subscriptions: AnySubscription,
         grace: float = 15.0,
-        goodbye: float = 5.0,
+        close_timeout: float = 5.0,
         observers: Iterable[Observer] = (),
     ) -> None:
         if not subscriptions:
             raise ValueError("a runtime needs 1 subscription or more")
-        self._drain = Drain(grace, goodbye)
-        self._tell = Tell(tuple(observers))
+        self._drain = Drain(grace, close_timeout)
+        self._tell = EventDispatcher(tuple(observers))
         self._subscriptions: dict[str, RunningSubscription] = {}
         for subscription in subscriptions:
             if not isinstance(subscription, Subscription | BatchSubscription):
@@ -93,7 +95,7 @@ class Runtime:
     def _begin_drain(self) -> None:
         if not self._drain.requested.is_set():
             self._drain.requested.set()
-            self._tell(DrainBegan())
+            self._tell(DrainStarted())
 
     @property
     def draining(self) -> bool:
@@ -181,7 +183,7 @@ class Runtime:
             return
         await trio.sleep(drain.grace)
         drain.grace_over.set()
-        await trio.sleep(drain.goodbye)
+        await trio.sleep(drain.close_timeout)
         for running in self._subscriptions.values():
             running.stop()
 
@@ -235,9 +237,10 @@ def flat(group: BaseException, *, bare: bool = False) -> BaseException:
     return BaseExceptionGroup("the runtime failed", [*errors, *cancelled[:1]])
 
 
+@keyword_aliases(close_timeout="goodbye")
 @contextlib.asynccontextmanager
 async def open_runtime(
-    *subscriptions: AnySubscription, grace: float = 15.0, goodbye: float = 5.0, observers: Iterable[Observer] = ()
+    *subscriptions: AnySubscription, grace: float = 15.0, close_timeout: float = 5.0, observers: Iterable[Observer] = ()
 ) -> AsyncGenerator[Runtime, None]:
     """Run subscriptions beside a block: entered when every link is attached, drained when the block ends normally.
 
@@ -252,13 +255,13 @@ async def open_runtime(
     Args:
         *subscriptions: 1 or more, each with a name of its own.
         grace: Seconds, 0 or more, that a drain gives to what is in hand; 15 by default.
-        goodbye: Seconds above 0 for last tries and copies together, and once more for the exits; 5 by default.
+        close_timeout: Seconds above 0 for last tries and copies together, and once more for the exits; 5 by default.
         observers: Plain functions of an event (`actors.events`), called where it was learned.
 
     Yields:
         The `Runtime`, which is running.
     """
-    runtime = Runtime(*subscriptions, grace=grace, goodbye=goodbye, observers=observers)
+    runtime = Runtime(*subscriptions, grace=grace, close_timeout=close_timeout, observers=observers)
     try:
         async with trio.open_nursery() as nursery:
             await nursery.start(runtime.run)

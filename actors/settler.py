@@ -15,19 +15,22 @@ from typing import Any
 
 import trio
 
-from actors.books import Books
 from actors.drain import Drain
 from actors.events import log
 from actors.in_flight import InFlight
 from actors.messages import Said
-from actors.repeater import Repeater
+from actors.recorder import LedgerRecorder
+from actors.settlement_retrier import SettlementRetrier
 from links.abc import Link, Settlement
 from links.errors import AlreadySettled, LeaseLost, NotApplied, SettlementError, SettlementUnknown
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 
 __all__ = ["Settler"]
 
-_LINES: dict[type[SettlementError], Line] = {LeaseLost: Line.SUPERSEDED, AlreadySettled: Line.REFUSED}
+_LINES: dict[type[SettlementError], FinalStatus] = {
+    LeaseLost: FinalStatus.SUPERSEDED,
+    AlreadySettled: FinalStatus.REFUSED,
+}
 
 
 class Settler:
@@ -40,7 +43,7 @@ class Settler:
         self,
         link: Link[Any],
         in_flight: InFlight,
-        books: Books,
+        books: LedgerRecorder,
         drain: Drain,
         said: trio.MemorySendChannel[Said],
         *,
@@ -55,7 +58,7 @@ class Settler:
         self._serial = serial
         self._ready: list[Settlement] = []
         """Ordered, and not taken yet: behind the first one a wake is in the channel."""
-        self._repeater = Repeater(self.say, in_flight, books, drain)
+        self._repeater = SettlementRetrier(self.say, in_flight, books, drain)
 
     def order(self, settlement: Settlement, wake: trio.MemorySendChannel[None]) -> None:
         """Have this verb said with all that is ready then; never waits. `wake`: the caller's own end of the channel."""
@@ -133,7 +136,7 @@ class Settler:
             log.warning("%s: not applied, %s again in %g s: %s", which, settlement.plan.verb, wait, verdict)
             return
         if isinstance(verdict, SettlementUnknown):
-            line = Line.UNKNOWN
+            line = FinalStatus.UNKNOWN
             if settlement.plan.after:
                 self._in_flight.owe(settlement)
         else:

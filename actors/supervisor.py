@@ -13,8 +13,8 @@ from typing import cast
 import trio
 
 from actors.errors import LinkGaveUp
-from actors.events import Attached, Broke, Tell, log
-from actors.restarts import GiveUp, Restarts
+from actors.events import Attached, Disconnected, EventDispatcher, log
+from actors.restart_policy import GiveUp, RestartPolicy
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves, raise_bare
 
@@ -28,7 +28,7 @@ WEATHER = (LinkBroken, ConnectionBroken, LinkRefused)
 class Supervisor:
     """Supervises a link or a connection; `actors.link` and `actors.connection` say what a life of theirs is."""
 
-    def __init__(self, name: str, tell: Tell) -> None:
+    def __init__(self, name: str, tell: EventDispatcher) -> None:
         self.name = name
         self.restarts = 0
         self.attached = False
@@ -51,7 +51,7 @@ class Supervisor:
 
         Raises `LinkGaveUp` from the last break; everything that is no weather as it is.
         """
-        history = Restarts(trio.current_time())
+        history = RestartPolicy(trio.current_time())
 
         def attached() -> None:
             self.attached = True
@@ -85,7 +85,7 @@ class Supervisor:
             when = "with the connection" if delay is None else f"in {delay:.2f} s"
             said = str(broken)
             level("%s; next life %s", said if said.startswith(f"{self.name}:") else f"{self.name}: {said}", when)
-            self._tell(Broke(self.name, broken, delay))
+            self._tell(Disconnected(self.name, broken, delay))
             # a link whose connection is gone still pauses a little, so that it cannot spin while the broker is leaving
             if not await pause(0.01 if delay is None else delay):
                 return

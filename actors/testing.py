@@ -9,12 +9,12 @@ from actors.subscription import check_handler
 from settlement.delivery import NO_HEADERS, Delivery
 from settlement.outcomes import Ack, Outcome, is_outcome, no_outcome
 
-__all__ = ["a_delivery", "run_once"]
+__all__ = ["a_delivery", "make_delivery", "run_once"]
 
 T = TypeVar("T")
 
 
-def a_delivery(
+def make_delivery(
     message: T,
     *,
     body: bytes = b"",
@@ -57,7 +57,7 @@ async def run_once(handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], 
 
     Args:
         handler: As of a `Subscription`.
-        delivery: What it gets; `a_delivery` makes one.
+        delivery: What it gets; `make_delivery` makes one.
 
     Returns:
         `Ack()`, `Retry()`, `RetryAfter(delay)` or `Drop(reason)`.
@@ -70,3 +70,7 @@ async def run_once(handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], 
     if not is_outcome(outcome):
         raise no_outcome(outcome, name)
     return outcome
+
+
+# Released names; see docs/compatibility.md.
+a_delivery = make_delivery

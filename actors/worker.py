@@ -20,24 +20,24 @@ import attrs
 import trio
 
 from actors.backlog import Backlog
-from actors.books import Books
 from actors.drain import Drain
 from actors.errors import HandlerFailed
 from actors.events import ids, log
 from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
+from actors.recorder import LedgerRecorder
 from actors.settler import Settler
 from actors.subscription import AnySubscription, Subscription
 from actors.task_context import TaskContext
 from links.abc import Received, Settlement
 from settlement.delivery import Delivery, decoded
 from settlement.groups import raise_bare
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, is_outcome, no_outcome
 from settlement.plans import Plan, Wait
 from settlement.policy import Answer, Ending, FailFast
 
-__all__ = ["Answered", "SingleWorker", "Tools", "Worker"]
+__all__ = ["Answered", "SingleWorker", "Worker", "WorkerContext"]
 
 ACK = Ack()
 
@@ -47,7 +47,7 @@ _BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures)
 
 
 @attrs.frozen
-class Tools:
+class WorkerContext:
     """What a life gives to its workers.
 
     Attributes:
@@ -62,7 +62,7 @@ class Tools:
     """
 
     subscription: AnySubscription
-    books: Books
+    books: LedgerRecorder
     in_flight: InFlight
     keeper: LeaseKeeper | None
     settler: Settler
@@ -94,7 +94,7 @@ class Worker:
     _context: TaskContext
     """Set by `run`, in the worker's own task."""
 
-    def __init__(self, tools: Tools) -> None:
+    def __init__(self, tools: WorkerContext) -> None:
         self._subscription = tools.subscription
         self._source = tools.subscription.source
         self._policy = tools.subscription.policy
@@ -140,7 +140,7 @@ class Worker:
         """Asked before a handler starts: is it still ours? Else its place returns."""
         if received in self._in_flight.open and (self._keeper is None or not self._keeper.expired(received)):
             return True
-        self._in_flight.leave(received, Line.SUPERSEDED)
+        self._in_flight.leave(received, FinalStatus.SUPERSEDED)
         return False
 
     def _decoded(self, received: Received[Any]) -> Delivery[Any] | Answered:
@@ -326,7 +326,7 @@ class SingleWorker(Worker):
 
     _subscription: Subscription[Any]
 
-    def __init__(self, tools: Tools) -> None:
+    def __init__(self, tools: WorkerContext) -> None:
         super().__init__(tools)
         self._handler = self._in_time(self._subscription.handler)
 

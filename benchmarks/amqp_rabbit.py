@@ -19,7 +19,7 @@ from links.amqp.engine.settings import Settings
 from links.amqp.management import management
 from links.amqp.urls import login, parse
 from links.amqp.wire.messages import encode
-from settlement import Letter
+from settlement import OutgoingMessage
 from tests.servers.packages import Unavailable
 from tests.servers.rabbitmq import a_server
 
@@ -58,7 +58,7 @@ class Rabbit:
             await sender.attached()
             sent: list[Sent] = []
             for number in range(count):
-                letter = Letter(BODY, {**HEADERS, "message-id": b"%032d" % number})
+                letter = OutgoingMessage(BODY, {**HEADERS, "message-id": b"%032d" % number})
                 sent.append(await sender.send(encode(letter, durable=False)))
             for each in sent:
                 assert await each.answered() == ACCEPTED

@@ -10,10 +10,10 @@ import trio
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from benchmarks.rounds import LONGEST
 from links.abc import Received, Source
-from settlement import Ack, Delivery, Line, Outcome
+from settlement import Ack, Delivery, FinalStatus, Outcome
 
 
-def never_lost(received: Received[Any], line: Line) -> None:
+def never_lost(received: Received[Any], line: FinalStatus) -> None:
     """No delivery of a benchmark is taken back."""
     raise AssertionError(f"{received} was lost: {line}")
 

@@ -23,7 +23,7 @@ from benchmarks.drive import drive, handle, never_lost
 from benchmarks.result import Result
 from links.abc import Received, Settlement
 from links.memory import MemoryBroker, MemoryQueue
-from settlement import Letter, Line, Plan
+from settlement import FinalStatus, OutgoingMessage, Plan
 from settlement.memory import Accept
 
 CONCURRENCY = 32
@@ -33,7 +33,7 @@ PEER = "a nursery, a semaphore of 32 and a cancel scope per message"
 def broker(count: int, lease: float | None) -> tuple[MemoryBroker, MemoryQueue]:
     """A queue with `count` messages of 100 bytes."""
     made = MemoryBroker()
-    made.fill("orders", [Letter(b"x" * 100) for _ in range(count)])
+    made.fill("orders", [OutgoingMessage(b"x" * 100) for _ in range(count)])
     return made, made.queue("orders", lease=lease)
 
 
@@ -47,7 +47,7 @@ async def peer(count: int, lease: float | None) -> float:
     """CPU seconds for `count` messages through one task each."""
     made, queue = broker(count, lease)
     limit = trio.Semaphore(CONCURRENCY)
-    acknowledge = Plan(Line.ACKED, Accept())
+    acknowledge = Plan(FinalStatus.ACKED, Accept())
 
     async with made.connect(), queue.attach("peer", never_lost, 1.0) as link:
 
@@ -76,7 +76,7 @@ async def peer(count: int, lease: float | None) -> float:
 async def bare(count: int, lease: float | None) -> float:
     """CPU seconds for the link and the handler alone, in turn: what is left of ours is the runtime (DESIGN 3.2)."""
     made, queue = broker(count, lease)
-    acknowledge = Plan(Line.ACKED, Accept())
+    acknowledge = Plan(FinalStatus.ACKED, Accept())
 
     async with made.connect(), queue.attach("bare", never_lost, 1.0) as link:
         began = time.process_time()

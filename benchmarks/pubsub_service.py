@@ -92,7 +92,7 @@ def emulator() -> Generator[Service | None, None, None]:
 
 async def _serve(per_response: int) -> None:
     service = EmbeddedPubSub()
-    service.weather.per_response = per_response
+    service.faults.per_response = per_response
     async with service.serve() as address:
         print(address, flush=True)
         await trio.sleep_forever()

@@ -89,7 +89,7 @@ async def serve(
                 say(f"{orders.acked} orders acked")
             if orders.acked >= cancel_at:
                 nursery.cancel_scope.cancel()
-            elif orders.in_hand == dead.in_hand == 0 and (
+            elif orders.in_flight == dead.in_flight == 0 and (
                 await left() == 0 or trio.current_time() > moved + MOVES_WITHIN
             ):
                 runtime.drain()

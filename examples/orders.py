@@ -120,7 +120,7 @@ class Rows:
     """What a SELECT says, here and now."""
 
     open: int
-    in_hand: int
+    in_flight: int
     finished: int
     dead: int
     dead_open: int
@@ -251,7 +251,7 @@ async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Call
     prepare(database)
     before = select(database)
     if before.open:
-        say(f"resuming: {before.open} orders of an earlier run are open, {before.in_hand} of them were in hand")
+        say(f"resuming: {before.open} orders of an earlier run are open, {before.in_flight} of them were in hand")
     broker = SqlBroker(f"sqlite:///{database}")
     async with broker.connect():
         new = await publish(broker, lines, database)

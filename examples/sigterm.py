@@ -61,7 +61,7 @@ async def run(folder: Path) -> int:
         connection.executemany("INSERT INTO jobs (body) VALUES (?)", [(b"job",)] * (300 - left))
         connection.commit()
     broker = SqlBroker(f"sqlite:///{database}")
-    runtime = Runtime(Subscription(broker.queue(JOBS), work, concurrency=4), grace=15.0, goodbye=5.0)
+    runtime = Runtime(Subscription(broker.queue(JOBS), work, concurrency=4), grace=15.0, close_timeout=5.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
         nursery.start_soon(listen, runtime, nursery.cancel_scope)

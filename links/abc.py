@@ -6,27 +6,28 @@ deadline: its goodbye, the giving back of a half-taken `receive`, and a SQL sett
 
 from __future__ import annotations
 
-import inspect
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from enum import Enum
-from functools import partial, wraps
+from functools import partial
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 
 import attrs
 import trio
 
-from links.beside import beside
+from links.background import in_background
 from links.errors import NotConnected, SettlementError
+from settlement.aliases import InheritsKeywordAliases, keyword_aliases
 from settlement.callables import argument_problem
-from settlement.delivery import NO_HEADERS, Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Publish
 from settlement.policy import Ending, Policy
 
 __all__ = [
     "Broker",
+    "ConnectionState",
     "Link",
     "Lost",
     "Order",
@@ -34,16 +35,18 @@ __all__ = [
     "Publisher",
     "Received",
     "Settlement",
+    "SettlementMode",
     "Settles",
     "Source",
     "Verdict",
     "beside",
+    "in_background",
 ]
 
 R = TypeVar("R")
 
 
-class Settles(Enum):
+class SettlementMode(Enum):
     """How a link wants its verbs said.
 
     Attributes:
@@ -89,18 +92,13 @@ class Settlement:
     plan: Plan[Any]
 
 
-Order = Settlement
-"""The earlier name of `Settlement`."""
-
 Verdict: TypeAlias = SettlementError | None
 """None: the verb was said. Else why not."""
 
-Lost: TypeAlias = Callable[[Received[Any], Line], None]
+Lost: TypeAlias = Callable[[Received[Any], FinalStatus], None]
 """How a link tells that a delivery is no longer ours, and in which line it ends: `UNSETTLED` where its own connection
 broke, `SUPERSEDED` where the other side took it back. A plain call; nothing happens where it has ended already.
 The runtime's function may be called without the line, which means `UNSETTLED`."""
-
-_Settle: TypeAlias = Callable[[Any, Sequence[Settlement]], Coroutine[Any, Any, Sequence[Verdict]]]
 
 
 def accepting_line(lost: Callable[..., None]) -> Lost:
@@ -110,25 +108,10 @@ def accepting_line(lost: Callable[..., None]) -> Lost:
     return lost
 
 
-def _with_either_keyword(settle: _Settle) -> _Settle:
-    """Let `settle` take its argument as `orders=` or `settlements=`: both names were released.
-
-    Type checkers see a positional parameter, so they accept either name in an override.
-    """
-
-    @wraps(settle)
-    async def wrapper(self: object, *arguments: Any, **keywords: Any) -> Sequence[Verdict]:
-        if keywords:
-            arguments += tuple(keywords.pop(name) for name in ("orders", "settlements") if name in keywords)
-        return await settle(self, *arguments, **keywords)
-
-    return wrapper
-
-
 def _unheard(what: str, why: str | None) -> None: ...
 
 
-class Link(ABC, Generic[R]):
+class Link(InheritsKeywordAliases, ABC, Generic[R]):
     """One attached link: one life.
 
     Attributes:
@@ -142,17 +125,12 @@ class Link(ABC, Generic[R]):
     proves: bool = False
     degraded: Callable[[str, str | None], None] = staticmethod(_unheard)
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        settle = vars(cls).get("settle")
-        if inspect.isfunction(settle):
-            cls.settle = _with_either_keyword(settle)  # type: ignore[method-assign]
-
     @abstractmethod
-    async def receive(self, room: int) -> Sequence[Received[R]]:
-        """Wait for messages and hand over between 1 and `room` of them.
+    @keyword_aliases(limit="room")
+    async def receive(self, limit: int) -> Sequence[Received[R]]:
+        """Wait for messages and hand over between 1 and `limit` of them.
 
-        Raises `LinkBroken` or `ConnectionBroken` when the life is over, `CallBroken` when this call alone failed.
+        Raises `LinkBroken` or `ConnectionBroken` when the life is over, `OperationFailed` when this call alone failed.
 
         Cancellation: all or nothing; cancelled, it has taken nothing, or gives back what it took (bounded, shielded).
         """
@@ -162,8 +140,8 @@ class Link(ABC, Generic[R]):
         """Take nothing more: a drain has begun. `receive` is not called again."""
 
     @abstractmethod
-    @_with_either_keyword
-    async def settle(self, orders: Sequence[Settlement]) -> Sequence[Verdict]:
+    @keyword_aliases(settlements="orders")
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         """Say the verb of each settlement, in this order, and give one verdict for each.
 
         Two calls may be under way at once, for different deliveries. Every link accepts the argument by position, as
@@ -210,7 +188,8 @@ class Link(ABC, Generic[R]):
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """Extend the leases, move `expires` of those that were confirmed, and return those that are lost.
 
-        Raises as `receive`; after `CallBroken` the old expiry holds. It is not called for a delivery whose `settle` is
+        Raises as `receive`; after `OperationFailed` the old expiry holds. It is not called for a delivery whose
+        `settle` is
         under way; a `settle` that comes while it runs is the link's to put behind it.
 
         Cancellation: the old expiry holds.
@@ -221,13 +200,13 @@ class Link(ABC, Generic[R]):
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
         """Give these back now, where the transport can, uncounted where not `started` (AMQP: only those are).
 
-        Raises as `receive`; after `CallBroken` they go back with the link's goodbye, or when their lease ends.
+        Raises as `receive`; after `OperationFailed` they go back with the link's goodbye, or when their lease ends.
 
         Cancellation: what was not given back goes back with the link's goodbye.
         """
 
 
-class Source(ABC, Generic[R]):
+class Source(InheritsKeywordAliases, ABC, Generic[R]):
     """Where deliveries come from: a queue, a topic, a table, a subscription. Constructing one does no I/O.
 
     Attributes:
@@ -246,7 +225,7 @@ class Source(ABC, Generic[R]):
 
     name: str
     broker: Broker
-    settles: Settles = Settles.TOGETHER
+    settles: SettlementMode = SettlementMode.TOGETHER
     at_most_once: bool = False
     lease: float | None = None
     held: int | None = None
@@ -267,10 +246,19 @@ class Source(ABC, Generic[R]):
         """The decision table of this transport, with this source's facts filled in; pure."""
 
     @abstractmethod
+    @keyword_aliases(close_timeout="goodbye")
     def attach(
-        self, subscription: str, lost: Lost, goodbye: float, policy: Policy = Policy(), *, limit: int = 1, size: int = 1
+        self,
+        subscription: str,
+        lost: Lost,
+        close_timeout: float,
+        policy: Policy = Policy(),
+        *,
+        limit: int = 1,
+        size: int = 1,
     ) -> AbstractAsyncContextManager[Link[R]]:
-        """Attach a link for one life; on the way out it detaches and gives back what is unsettled, within `goodbye`.
+        """Attach a link for one life; on the way out it detaches and gives back what is unsettled, within
+        `close_timeout`.
 
         `limit`: how many deliveries may be unsettled at once, 1 or more; `size`: how many a handler takes at once. An
         override that does not declare these two is called without them.
@@ -303,7 +291,7 @@ class Source(ABC, Generic[R]):
         raise NotImplementedError("a source with a store knows how")
 
 
-class Publisher(ABC):
+class Publisher(InheritsKeywordAliases, ABC):
     """Publishes to one address. A `Destination`: it may be a policy's dead letter, also of another transport.
 
     Attributes:
@@ -327,14 +315,15 @@ class Publisher(ABC):
 
         Cancellation: the message was published or not.
         """
-        return await self.send(Letter(body, headers, key))
+        return await self.send(OutgoingMessage(body, headers, key))
 
     @abstractmethod
-    async def send(self, letter: Letter) -> str | None:
+    @keyword_aliases(message="letter")
+    async def send(self, message: OutgoingMessage) -> str | None:
         """Publish a letter; as `publish`."""
 
 
-class Presence(Enum):
+class ConnectionState(Enum):
     """Is this broker open, and is there a connection now?
 
     Attributes:
@@ -350,7 +339,7 @@ class Presence(Enum):
     CLOSED = "closed"
 
 
-class Broker(ABC):
+class Broker(InheritsKeywordAliases, ABC):
     """A broker: sources and publishers on it, and one connection at a time. Constructing one does no I/O.
 
     Attributes:
@@ -363,7 +352,7 @@ class Broker(ABC):
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.presence = Presence.NEW
+        self.presence = ConnectionState.NEW
         self.lives = 0
         """How many connections there have been: the number of the present one."""
         self._changed = trio.Event()
@@ -371,27 +360,31 @@ class Broker(ABC):
         """The `trio.run` that it is open in."""
 
     @abstractmethod
-    async def run(self, goodbye: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    @keyword_aliases(close_timeout="goodbye")
+    async def run(
+        self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """One life of the connection: connect, report `started` between `with self.up()`, run until cancelled.
 
         Raises `LinkRefused` where the other side says no, `ConnectionBroken` when the life is over.
 
-        Cancellation: the connection is closed within `goodbye`.
+        Cancellation: the connection is closed within `close_timeout`.
         """
 
     @abstractmethod
     def publisher(self, to: str) -> Publisher:
         """A publisher to this address; no I/O. Raises `ValueError` for an empty name."""
 
+    @keyword_aliases(close_timeout="goodbye")
     @asynccontextmanager
-    async def connect(self, goodbye: float = 5.0) -> AsyncGenerator[None, None]:
+    async def connect(self, close_timeout: float = 5.0) -> AsyncGenerator[None, None]:
         """Open this broker for the block, for one life: a runtime inside shares it and does not close it.
 
         When the connection breaks, the block is cancelled and `ConnectionBroken` leaves it. A connection that shall
         outlive weather is kept by a runtime, or by `actors.connected(broker)`. An exception of the block leaves bare.
         """
         with self.opened():
-            async with beside(partial(self.run, goodbye)):
+            async with in_background(partial(self.run, close_timeout)):
                 yield
 
     @contextmanager
@@ -400,26 +393,26 @@ class Broker(ABC):
         if self.is_open:
             raise RuntimeError(f"{self.name} is open already: share that connection, or make a second broker")
         self._home = trio.lowlevel.current_trio_token()
-        self._become(Presence.DOWN)
+        self._become(ConnectionState.DOWN)
         try:
             yield
         finally:
-            self._become(Presence.CLOSED)
+            self._become(ConnectionState.CLOSED)
 
     @contextmanager
     def up(self) -> Generator[None, None, None]:
         """There is a connection for the block; for implementations of `run`."""
         self.lives += 1
-        self._become(Presence.UP)
+        self._become(ConnectionState.UP)
         try:
             yield
         finally:
-            self._become(Presence.DOWN)
+            self._become(ConnectionState.DOWN)
 
     @property
     def is_open(self) -> bool:
         """Does somebody keep this broker open?"""
-        return self.presence in (Presence.DOWN, Presence.UP)
+        return self.presence in (ConnectionState.DOWN, ConnectionState.UP)
 
     async def until_up(self, after: int = 0) -> None:
         """Wait for a connection, later than life number `after`. Does not yield if there is one.
@@ -429,7 +422,7 @@ class Broker(ABC):
         """
         if self.is_open:
             self.check_home()
-        while self.presence is not Presence.UP or self.lives <= after:
+        while self.presence is not ConnectionState.UP or self.lives <= after:
             if not self.is_open:
                 raise NotConnected(
                     f"{self.name} is {self.presence.value}: enter open_runtime or actors.connected(broker) first"
@@ -441,7 +434,14 @@ class Broker(ABC):
         if self._home is not trio.lowlevel.current_trio_token():
             raise RuntimeError(f"{self.name} is open in another trio.run: come in by trio.from_thread.run")
 
-    def _become(self, presence: Presence) -> None:
+    def _become(self, presence: ConnectionState) -> None:
         self.presence = presence
         changed, self._changed = self._changed, trio.Event()
         changed.set()
+
+
+# Released names; see docs/compatibility.md.
+Order = Settlement
+Presence = ConnectionState
+Settles = SettlementMode
+beside = in_background

@@ -3,7 +3,7 @@
     LinkError
     ├── LinkBroken             weather: this link's life is over, the next one may do better
     ├── ConnectionBroken       weather: the connection's life is over, and with it the lives of its links
-    ├── CallBroken             weather: one call failed, the link lives on
+    ├── OperationFailed             weather: one call failed, the link lives on
     ├── LinkRefused            they said no: the queue is missing, the password is wrong, the table has no such column
     ├── NotConnected           nobody has opened this broker, or it was closed
     ├── PublishNotAccepted     they did not take this message
@@ -14,7 +14,7 @@
         └── SettlementUnknown  said, and no answer came
             └── TransactionEnded   the handler ended the transaction that was lent to it
 
-A `TransactionHeld` is a mistake of the program, not of the other side: a `RuntimeError`.
+A `TransactionUsageError` is a mistake of the program, not of the other side: a `RuntimeError`.
 
 No message, repr or note of these holds a credential.
 """
@@ -32,11 +32,13 @@ __all__ = [
     "LinkRefused",
     "NotApplied",
     "NotConnected",
+    "OperationFailed",
     "PublishNotAccepted",
     "SettlementError",
     "SettlementUnknown",
     "TransactionEnded",
     "TransactionHeld",
+    "TransactionUsageError",
 ]
 
 
@@ -54,7 +56,7 @@ class ConnectionBroken(LinkError):
     # DESIGN 4
 
 
-class CallBroken(LinkError):
+class OperationFailed(LinkError):
     """One call failed and changed nothing that its caller holds; the link lives on, try again."""
 
 
@@ -82,10 +84,6 @@ class AlreadySettled(SettlementError):
     """The message came settled, although at least once was asked for: nothing can be said of it, and it is gone."""
 
 
-LetGo = AlreadySettled
-"""The earlier name of `AlreadySettled`."""
-
-
 class NotApplied(SettlementError):
     """The verb was not carried out: the delivery stays unsettled and comes back."""
 
@@ -98,5 +96,11 @@ class TransactionEnded(SettlementUnknown):
     """The handler has committed or rolled back the transaction that was lent to it: what stands, nobody here knows."""
 
 
-class TransactionHeld(RuntimeError):
+class TransactionUsageError(RuntimeError):
     """A connection that was lent to a handler is used when it is lent no more."""
+
+
+# Released names; see docs/compatibility.md.
+CallBroken = OperationFailed
+LetGo = AlreadySettled
+TransactionHeld = TransactionUsageError

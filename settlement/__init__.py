@@ -7,10 +7,10 @@ from settlement.delays import Scheduled as Scheduled
 from settlement.delays import Stored as Stored
 from settlement.delivery import Delivery as Delivery
 from settlement.delivery import Destination as Destination
-from settlement.delivery import Letter as Letter
+from settlement.delivery import OutgoingMessage as OutgoingMessage
 from settlement.ledger import Balance as Balance
+from settlement.ledger import FinalStatus as FinalStatus
 from settlement.ledger import Ledger as Ledger
-from settlement.ledger import Line as Line
 from settlement.outcomes import Ack as Ack
 from settlement.outcomes import Drop as Drop
 from settlement.outcomes import Outcome as Outcome
@@ -22,3 +22,7 @@ from settlement.plans import Wait as Wait
 from settlement.policy import DeadLetter as DeadLetter
 from settlement.policy import FailFast as FailFast
 from settlement.policy import Policy as Policy
+
+# Released names; see docs/compatibility.md.
+Letter = OutgoingMessage
+Line = FinalStatus

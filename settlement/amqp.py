@@ -47,11 +47,11 @@ import attrs
 
 from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
-from settlement.delivery import Delivery, Destination, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, Destination, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish, Step, Unsayable, Wait
-from settlement.policy import DeadLetter, Ending, Policy, Turn
+from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
 __all__ = [
     "AT_LEAST_ONCE",
@@ -157,12 +157,12 @@ class Facts:
             )
 
 
-_ACK: Plan[Verb] = Plan(Line.ACKED, Accepted())
-_DROP: Plan[Verb] = Plan(Line.DROPPED, Rejected())
-_RETRY: Plan[Verb] = Plan(Line.RETRIED, Modified())
-_UNSAYABLE_ACK: Plan[Verb] = Plan(Line.REFUSED, None, notice=Unsayable("Ack"))
-_UNSAYABLE_DROP: Plan[Verb] = Plan(Line.REFUSED, None, notice=Unsayable("Drop"))
-_UNSAYABLE_RETRY: Plan[Verb] = Plan(Line.REFUSED, None, notice=Unsayable("Retry"))
+_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Accepted())
+_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Rejected())
+_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, Modified())
+_UNSAYABLE_ACK: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Ack"))
+_UNSAYABLE_DROP: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Drop"))
+_UNSAYABLE_RETRY: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Retry"))
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
@@ -178,15 +178,15 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
             return _dead_letter(delivery, policy, None)
         case Retry() | RetryAfter():
             match policy.turn(delivery.attempt):
-                case Turn.DEAD_LETTER:
+                case RetryDecision.DEAD_LETTER:
                     return _dead_letter(delivery, policy, policy.max_attempts)
-                case Turn.DISCARD:
-                    return Plan(Line.DROPPED, Rejected(), notice=CapReached(delivery.attempt, None))
-                case Turn.BACK if isinstance(outcome, RetryAfter):
+                case RetryDecision.DISCARD:
+                    return Plan(FinalStatus.DROPPED, Rejected(), notice=CapReached(delivery.attempt, None))
+                case RetryDecision.BACK if isinstance(outcome, RetryAfter):
                     return _later(outcome.delay, delivery, facts, policy)
-                case Turn.BACK if _needs_copy(delivery, policy):
-                    return _copy_first(Line.RETRIED, Publish(_copy(delivery, facts), facts.address))
-                case Turn.BACK:
+                case RetryDecision.BACK if _needs_copy(delivery, policy):
+                    return _copy_first(FinalStatus.RETRIED, Publish(_copy(delivery, facts), facts.address))
+                case RetryDecision.BACK:
                     return _RETRY
 
 
@@ -194,23 +194,25 @@ def _later(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) 
     match facts.delays:
         case Copies():
             copy = _copy(delivery, facts)
-            return Plan(Line.DELAYED, Rejected(), after=(Wait(delay), Publish(copy, facts.address)))
+            return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy, facts.address)))
         case Hold(max_delay=most):
             held = Wait(min(delay, most))
             cut = DelayIgnored(delay, f"longer than Hold(max_delay={most:g})", most) if delay > most else None
             if _needs_copy(delivery, policy):
-                return _copy_first(Line.DELAYED, held, Publish(_copy(delivery, facts), facts.address), notice=cut)
-            return Plan(Line.DELAYED, Modified(), before=(held,), instead=Modified(), notice=cut)
+                return _copy_first(
+                    FinalStatus.DELAYED, held, Publish(_copy(delivery, facts), facts.address), notice=cut
+                )
+            return Plan(FinalStatus.DELAYED, Modified(), before=(held,), instead=Modified(), notice=cut)
         case Native():
             if _needs_copy(delivery, policy):
-                return _copy_first(Line.DELAYED, Wait(delay), Publish(_copy(delivery, facts), facts.address))
+                return _copy_first(FinalStatus.DELAYED, Wait(delay), Publish(_copy(delivery, facts), facts.address))
             kept, cut = _sayable(delay)
-            return Plan(Line.DELAYED, Modified(kept), notice=cut)
+            return Plan(FinalStatus.DELAYED, Modified(kept), notice=cut)
         case Scheduled():
             kept, cut = _sayable(delay)
-            return _copy_first(Line.DELAYED, Publish(_copy(delivery, facts, kept), facts.address), notice=cut)
+            return _copy_first(FinalStatus.DELAYED, Publish(_copy(delivery, facts, kept), facts.address), notice=cut)
         case Stored(queue):
-            return _copy_first(Line.DELAYED, Publish(_copy(delivery, facts, delay), queue))
+            return _copy_first(FinalStatus.DELAYED, Publish(_copy(delivery, facts, delay), queue))
 
 
 def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
@@ -223,15 +225,15 @@ def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
             return _dead_letter_after(delivery, policy, None)
         case Retry() | RetryAfter():
             match policy.turn(delivery.attempt):
-                case Turn.DEAD_LETTER:
+                case RetryDecision.DEAD_LETTER:
                     return _dead_letter_after(delivery, policy, policy.max_attempts)
-                case Turn.DISCARD:
-                    return Plan(Line.REFUSED, None, notice=CapReached(delivery.attempt, None))
-                case Turn.BACK if isinstance(outcome, RetryAfter):
+                case RetryDecision.DISCARD:
+                    return Plan(FinalStatus.REFUSED, None, notice=CapReached(delivery.attempt, None))
+                case RetryDecision.BACK if isinstance(outcome, RetryAfter):
                     return _copied_later(outcome.delay, delivery, facts)
-                case Turn.BACK if _needs_copy(delivery, policy):
-                    return Plan(Line.RETRIED, None, after=(Publish(_copy(delivery, facts), facts.address),))
-                case Turn.BACK:
+                case RetryDecision.BACK if _needs_copy(delivery, policy):
+                    return Plan(FinalStatus.RETRIED, None, after=(Publish(_copy(delivery, facts), facts.address),))
+                case RetryDecision.BACK:
                     return _UNSAYABLE_RETRY
 
 
@@ -246,7 +248,7 @@ def _copied_later(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[V
             after = (Publish(_copy(delivery, facts, delay), queue),)
         case _:
             after = Wait(delay), Publish(_copy(delivery, facts), facts.address)
-    return Plan(Line.DELAYED, None, after=after, notice=cut)
+    return Plan(FinalStatus.DELAYED, None, after=after, notice=cut)
 
 
 def _sayable(delay: float) -> tuple[float, DelayIgnored | None]:
@@ -261,29 +263,29 @@ def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
     return policy.max_attempts is not None and delivery.redelivery_count is None
 
 
-def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None) -> Letter:
+def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None) -> OutgoingMessage:
     headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)
     # A retry copy returns to the same queue, so it needs no more durability than its original had.
-    return attrs.evolve(Letter.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
+    return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 
 
-def _copy_first(line: Line, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:
+def _copy_first(line: FinalStatus, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:
     """Publish, then *accept*: a rejected original would be stored a second time by the broker's own policy."""
     return Plan(line, Accepted(), before=before, instead=Modified(), notice=notice)
 
 
 def _dead_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
     letter, notice = _last_letter(delivery, policy, cap)
-    return Plan(Line.DEAD_LETTERED, Accepted(), before=(letter,), instead=Modified(), notice=notice)
+    return Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(letter,), instead=Modified(), notice=notice)
 
 
 def _dead_letter_after(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
     letter, notice = _last_letter(delivery, policy, cap)
-    return Plan(Line.DEAD_LETTERED, None, after=(letter,), notice=notice)
+    return Plan(FinalStatus.DEAD_LETTERED, None, after=(letter,), notice=notice)
 
 
 def _last_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> tuple[Publish, CapReached | None]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() needs a policy with dead_letter")
     notice = None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name)
-    return Publish(Letter.of(delivery), policy.dead_letter), notice
+    return Publish(OutgoingMessage.of(delivery), policy.dead_letter), notice

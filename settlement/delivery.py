@@ -1,4 +1,4 @@
-"""The two values that carry a message: a `Delivery` comes in, a `Letter` goes out."""
+"""The two values that carry a message: a `Delivery` comes in, a `OutgoingMessage` goes out."""
 
 from __future__ import annotations
 
@@ -10,7 +10,18 @@ import attrs
 
 from settlement.outcomes import seconds
 
-__all__ = ["NO_HEADERS", "Delivery", "Destination", "Letter", "check_letter", "decoded", "made", "name_of"]
+__all__ = [
+    "NO_HEADERS",
+    "Delivery",
+    "Destination",
+    "Letter",
+    "OutgoingMessage",
+    "check_letter",
+    "check_message",
+    "decoded",
+    "name_of",
+    "new_delivery",
+]
 
 T = TypeVar("T")
 
@@ -60,7 +71,7 @@ A frozen class sets each of its fields by a call of `object.__setattr__`, which 
 """
 
 
-def made(  # noqa: PLR0917 -- by position, since keywords would cost more than the fields
+def new_delivery(  # noqa: PLR0917 -- by position, since keywords would cost more than the fields
     body: bytes,
     message: T,
     headers: Mapping[str, bytes],
@@ -82,7 +93,7 @@ def made(  # noqa: PLR0917 -- by position, since keywords would cost more than t
 
 def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
     """The same delivery, with its message decoded."""
-    return made(
+    return new_delivery(
         delivery.body,
         message,
         delivery.headers,
@@ -106,7 +117,7 @@ class Destination(Protocol):
 
 
 @attrs.frozen(eq=False)
-class Letter:
+class OutgoingMessage:
     """What is published: a user's message, a copy, a dead letter.
 
     Attributes:
@@ -129,13 +140,13 @@ class Letter:
     durable: bool = attrs.field(default=False, kw_only=True)
 
     @classmethod
-    def of(cls, delivery: Delivery[Any], *, deliver_after: float | None = None) -> Letter:
+    def of(cls, delivery: Delivery[Any], *, deliver_after: float | None = None) -> OutgoingMessage:
         """Return a `durable` message that replaces `delivery`, with its body, headers and key unchanged."""
         # C-4.9
         return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery, durable=True)
 
 
-def check_letter(letter: Letter) -> None:
+def check_message(letter: OutgoingMessage) -> None:
     """Raise `ValueError` where a letter holds what none can hold: for transports, before they send it."""
     body: object = letter.body
     key: object = letter.key
@@ -157,3 +168,8 @@ def check_letter(letter: Letter) -> None:
 def name_of(to: str | Destination) -> str:
     """The name under which errors and logs speak of a destination."""
     return to if isinstance(to, str) else to.name
+
+
+# Released names; see docs/compatibility.md.
+Letter = OutgoingMessage
+check_letter = check_message

@@ -17,10 +17,23 @@ from typing import TypeAlias
 
 import attrs
 
-__all__ = ["Balance", "CopiesLost", "CopiesOwed", "CopiesPublished", "Ended", "Entry", "Ledger", "Line", "Took"]
+from settlement.aliases import keyword_aliases, renamed_field
+
+__all__ = [
+    "Balance",
+    "CopiesLost",
+    "CopiesOwed",
+    "CopiesPublished",
+    "Ended",
+    "Entry",
+    "FinalStatus",
+    "Ledger",
+    "Line",
+    "Took",
+]
 
 
-class Line(Enum):
+class FinalStatus(Enum):
     """How a delivery ended.
 
     Attributes:
@@ -66,7 +79,7 @@ class Ended:
         count: 1 or more; 1 by default.
     """
 
-    line: Line
+    line: FinalStatus
     count: int = 1
 
 
@@ -103,7 +116,7 @@ class CopiesLost:
     count: int = 1
 
 
-_FIELDS = {line: line.name.lower() for line in Line}
+_FIELDS = {line: line.name.lower() for line in FinalStatus}
 
 Entry: TypeAlias = Took | Ended | CopiesOwed | CopiesPublished | CopiesLost
 
@@ -134,6 +147,7 @@ class Balance:
         return f"{self.left} {self.name} = {terms}{verdict}"
 
 
+@renamed_field("in_hand", "in_flight")
 @attrs.define
 class Ledger:
     """The two books of one subscription, folded in place.
@@ -149,7 +163,7 @@ class Ledger:
         superseded: The lease was lost, or the other side took them back: they are somebody else's now.
         unsettled: Nothing was said for them: they come back.
         unknown: A verb was said and no answer came: they may come back.
-        in_hand: Counted from the deliveries that are open (`snapshot`), not from the other lines.
+        in_flight: Counted from the deliveries that are open (`snapshot`), not from the other lines.
         owed: Copies whose originals are gone, or may be (`Copies()`, at most once).
         published: Copies that the broker has confirmed.
         lost: Copies that were not confirmed when the goodbye ended: these messages are gone.
@@ -166,11 +180,16 @@ class Ledger:
     superseded: int = 0
     unsettled: int = 0
     unknown: int = 0
-    in_hand: int = 0
+    in_hand: int = attrs.field(default=0, alias="in_flight")
     owed: int = 0
     published: int = 0
     lost: int = 0
     waiting: int = 0
+
+    @property
+    def in_flight(self) -> int:
+        """Deliveries that were received and have no final status yet."""
+        return self.in_hand
 
     def enter(self, entry: Entry) -> None:
         """Fold one entry in. A count below 1 is a `ValueError`."""
@@ -190,15 +209,16 @@ class Ledger:
             case CopiesLost():
                 self.lost += count
 
-    def snapshot(self, *, in_hand: int, waiting: int) -> Ledger:
+    @keyword_aliases(in_flight="in_hand")
+    def snapshot(self, *, in_flight: int, waiting: int) -> Ledger:
         """A copy that no later entry changes, with what is open now."""
-        return attrs.evolve(self, in_hand=in_hand, waiting=waiting)
+        return attrs.evolve(self, in_flight=in_flight, waiting=waiting)
 
     @property
     def deliveries(self) -> Balance:
         """The first book's equation."""
-        ends = tuple((line.value, int(getattr(self, _FIELDS[line]))) for line in Line)
-        return Balance("received", self.received, (*ends, ("in hand", self.in_hand)))
+        ends = tuple((line.value, int(getattr(self, _FIELDS[line]))) for line in FinalStatus)
+        return Balance("received", self.received, (*ends, ("in hand", self.in_flight)))
 
     @property
     def copies(self) -> Balance:
@@ -210,3 +230,7 @@ class Ledger:
     def balanced(self) -> bool:
         """Do both books balance?"""
         return self.deliveries.difference == 0 and self.copies.difference == 0
+
+
+# Released names; see docs/compatibility.md.
+Line = FinalStatus

@@ -21,11 +21,11 @@ import attrs
 
 from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Native
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, Plan, Publish, Wait
-from settlement.policy import DeadLetter, Ending, Policy, Turn
+from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
 __all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "Verb", "decide"]
 
@@ -79,9 +79,9 @@ class Facts:
     retry_header: str = RETRY_HEADER
 
 
-_ACK: Plan[Verb] = Plan(Line.ACKED, Accept())
-_DROP: Plan[Verb] = Plan(Line.DROPPED, Reject())
-_RETRY: Plan[Verb] = Plan(Line.RETRIED, PutBack())
+_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Accept())
+_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Reject())
+_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack())
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
@@ -95,29 +95,29 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
             return _dead_letter(delivery, policy, None)
         case Retry() | RetryAfter():
             match policy.turn(delivery.attempt):
-                case Turn.DEAD_LETTER:
+                case RetryDecision.DEAD_LETTER:
                     return _dead_letter(delivery, policy, policy.max_attempts)
-                case Turn.DISCARD:
-                    return Plan(Line.DROPPED, Reject(), notice=CapReached(delivery.attempt, None))
-                case Turn.BACK:
+                case RetryDecision.DISCARD:
+                    return Plan(FinalStatus.DROPPED, Reject(), notice=CapReached(delivery.attempt, None))
+                case RetryDecision.BACK:
                     return _RETRY if isinstance(outcome, Retry) else _later(outcome.delay, delivery, facts)
 
 
 def _later(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
     if isinstance(facts.delays, Native):
-        return Plan(Line.DELAYED, PutBack(delay))
+        return Plan(FinalStatus.DELAYED, PutBack(delay))
     headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)
-    copy = attrs.evolve(Letter.of(delivery), headers=headers)
-    return Plan(Line.DELAYED, Reject(), after=(Wait(delay), Publish(copy, facts.queue)))
+    copy = attrs.evolve(OutgoingMessage.of(delivery), headers=headers)
+    return Plan(FinalStatus.DELAYED, Reject(), after=(Wait(delay), Publish(copy, facts.queue)))
 
 
 def _dead_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() needs a policy with dead_letter")
     return Plan(
-        Line.DEAD_LETTERED,
+        FinalStatus.DEAD_LETTERED,
         Accept(),
-        before=(Publish(Letter.of(delivery), policy.dead_letter),),
+        before=(Publish(OutgoingMessage.of(delivery), policy.dead_letter),),
         instead=PutBack(),
         notice=None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name),
     )

@@ -12,8 +12,8 @@ from typing import Generic, TypeAlias, TypeVar
 
 import attrs
 
-from settlement.delivery import Destination, Letter, name_of
-from settlement.ledger import Line
+from settlement.delivery import Destination, OutgoingMessage, name_of
+from settlement.ledger import FinalStatus
 
 __all__ = [
     "CapReached",
@@ -55,7 +55,7 @@ class Publish:
         to: A name on the delivery's own broker, or a publisher of another one.
     """
 
-    letter: Letter
+    letter: OutgoingMessage
     to: str | Destination
 
 
@@ -199,7 +199,7 @@ class Plan(Generic[V_co]):
         plain: Nothing but a verb, and nothing to tell anybody.
     """
 
-    line: Line
+    line: FinalStatus
     verb: V_co | None
     before: tuple[Step, ...] = ()
     after: tuple[Step, ...] = ()
@@ -208,7 +208,7 @@ class Plan(Generic[V_co]):
     plain: bool = attrs.field(init=False, repr=False, eq=False)
 
     def __attrs_post_init__(self) -> None:
-        told = self.notice is not None or self.line in (Line.DROPPED, Line.DEAD_LETTERED)
+        told = self.notice is not None or self.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
         object.__setattr__(self, "plain", not (self.before or self.after or told))
 
     def __str__(self) -> str:

@@ -17,7 +17,7 @@ from settlement.delivery import Delivery, Destination, name_of
 from settlement.groups import leaves
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 
-__all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "Turn", "positive"]
+__all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "RetryDecision", "Turn", "positive"]
 
 
 def positive(name: str, value: object) -> int:
@@ -50,7 +50,7 @@ _ANSWERS = (Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast)
 _LEGAL = "Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast, or a function of (delivery, error) giving one of them"
 
 
-class Turn(Enum):
+class RetryDecision(Enum):
     """What becomes of a delivery that shall be retried.
 
     Attributes:
@@ -136,14 +136,14 @@ class Policy:
         """Whether an undecodable message is dropped only because neither `on_undecodable` nor `dead_letter` is set."""
         return self.on_undecodable is None and self.dead_letter is None
 
-    def turn(self, attempt: int) -> Turn:
+    def turn(self, attempt: int) -> RetryDecision:
         """What a retry of a delivery of this attempt becomes."""
         # the table of C-3.4
         if self.max_attempts is None:
-            return Turn.BACK if self.dead_letter is None else Turn.DEAD_LETTER
+            return RetryDecision.BACK if self.dead_letter is None else RetryDecision.DEAD_LETTER
         if attempt < self.max_attempts:
-            return Turn.BACK
-        return Turn.DISCARD if self.dead_letter is None else Turn.DEAD_LETTER
+            return RetryDecision.BACK
+        return RetryDecision.DISCARD if self.dead_letter is None else RetryDecision.DEAD_LETTER
 
     def failed(self, delivery: Delivery[Any], error: Exception) -> Answer:
         """The answer to an exception out of the handler.
@@ -184,3 +184,7 @@ class Policy:
         if isinstance(given, DeadLetter) and self.dead_letter is None:
             raise ValueError("a function answered DeadLetter(), but the policy declares no dead_letter") from error
         return given
+
+
+# Released names; see docs/compatibility.md.
+Turn = RetryDecision

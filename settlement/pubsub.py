@@ -23,8 +23,8 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter, seconds
 from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
@@ -100,10 +100,10 @@ def check(facts: Facts, policy: Policy) -> None:
         raise ValueError(f"max_attempts must be a whole number, 5 to 100, not {cap}: {name!r} with dead_letter={to!r}")
 
 
-_ACK: Plan[Verb] = Plan(Line.ACKED, Acknowledge())
-_DROP: Plan[Verb] = Plan(Line.DROPPED, Acknowledge())
-_DROP_AT_CAP: Plan[Verb] = Plan(Line.DROPPED, Nack())
-_RETRY: Plan[Verb] = Plan(Line.RETRIED, Nack())
+_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Acknowledge())
+_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Acknowledge())
+_DROP_AT_CAP: Plan[Verb] = Plan(FinalStatus.DROPPED, Nack())
+_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, Nack())
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
@@ -120,9 +120,9 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case Retry():
             return _watched(_RETRY, delivery, facts)
         case RetryAfter(delay) if delay > facts.max_lease:
-            return Plan(Line.RETRIED, Nack(), notice=DelayBeyondLease(delay, facts.max_lease))
+            return Plan(FinalStatus.RETRIED, Nack(), notice=DelayBeyondLease(delay, facts.max_lease))
         case RetryAfter(delay):
-            held: Plan[Verb] = Plan(Line.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
+            held: Plan[Verb] = Plan(FinalStatus.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
             return _watched(held, delivery, facts)
 
 
@@ -135,5 +135,5 @@ def _watched(nack: Plan[Verb], delivery: Delivery[Any], facts: Facts) -> Plan[Ve
 def _dead_letter(delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() needs a policy with dead_letter")
-    letter = Publish(Letter.of(delivery), policy.dead_letter)
-    return Plan(Line.DEAD_LETTERED, Acknowledge(), before=(letter,), instead=Nack())
+    letter = Publish(OutgoingMessage.of(delivery), policy.dead_letter)
+    return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(letter,), instead=Nack())

@@ -26,11 +26,11 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter, seconds
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish
-from settlement.policy import DeadLetter, Ending, Policy, Turn
+from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
 __all__ = [
     "EVENTS",
@@ -305,10 +305,10 @@ def check(facts: Facts, policy: Policy) -> None:
         )
 
 
-_ACK: Plan[Verb] = Plan(Line.ACKED, Finish())
-_DROP: Plan[Verb] = Plan(Line.DROPPED, Finish())
-_RETRY: Plan[Verb] = Plan(Line.RETRIED, PutBack(count=False))
-_RETRY_COUNTED: Plan[Verb] = Plan(Line.RETRIED, PutBack(count=True))
+_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Finish())
+_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Finish())
+_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack(count=False))
+_RETRY_COUNTED: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack(count=True))
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
@@ -320,17 +320,17 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
 def _own(plan: Plan[Verb], outcome: Ending, facts: Facts, policy: Policy) -> Plan[Verb]:
     """The statement of the user's own as the verb, where there is one for this event."""
     delay = group = None
-    if plan.line is Line.DEAD_LETTERED:
+    if plan.line is FinalStatus.DEAD_LETTERED:
         event, group = "dead_letter", policy.dead_letter_name
     elif isinstance(outcome, RetryAfter):
         event, delay = "retry_after", outcome.delay
     else:
-        event = {Line.ACKED: "ack", Line.DROPPED: "drop"}.get(plan.line, "retry")
+        event = {FinalStatus.ACKED: "ack", FinalStatus.DROPPED: "drop"}.get(plan.line, "retry")
     text = facts.custom.get(event)
     if text is None:
         return plan
     if delay is not None:  # whatever keeps it, it is no column of ours
-        return Plan(Line.DELAYED, Custom(event, text, delay))
+        return Plan(FinalStatus.DELAYED, Custom(event, text, delay))
     return attrs.evolve(plan, verb=Custom(event, text, None, group))
 
 
@@ -343,7 +343,7 @@ def _usual(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case DeadLetter():
             return _dead_letter(delivery, facts, policy, None)
         case Retry() | RetryAfter():
-            if policy.turn(delivery.attempt) is not Turn.BACK:
+            if policy.turn(delivery.attempt) is not RetryDecision.BACK:
                 return _dead_letter(delivery, facts, policy, policy.max_attempts)
             if isinstance(outcome, RetryAfter):
                 return _later(outcome.delay, facts)
@@ -352,9 +352,9 @@ def _usual(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
 
 def _later(delay: float, facts: Facts) -> Plan[Verb]:
     if facts.has_retry_after:
-        return Plan(Line.DELAYED, Delay(delay, facts.counts))
+        return Plan(FinalStatus.DELAYED, Delay(delay, facts.counts))
     notice = DelayIgnored(delay, f"{facts.queue!r} has no retry_after column")
-    return Plan(Line.RETRIED, PutBack(facts.counts), notice=notice)
+    return Plan(FinalStatus.RETRIED, PutBack(facts.counts), notice=notice)
 
 
 def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, cap: int | None) -> Plan[Verb]:
@@ -363,11 +363,11 @@ def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, cap: int
         raise ValueError("DeadLetter() needs a policy with dead_letter")
     notice = None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name)
     if isinstance(to, str):
-        return Plan(Line.DEAD_LETTERED, MoveToGroup(to) if facts.has_group else MoveToTable(to), notice=notice)
+        return Plan(FinalStatus.DEAD_LETTERED, MoveToGroup(to) if facts.has_group else MoveToTable(to), notice=notice)
     return Plan(
-        Line.DEAD_LETTERED,
+        FinalStatus.DEAD_LETTERED,
         Finish(),
-        before=(Publish(Letter.of(delivery), to),),
+        before=(Publish(OutgoingMessage.of(delivery), to),),
         instead=PutBack(facts.counts),
         notice=notice,
     )

@@ -12,9 +12,9 @@ import pytest
 
 from tests.servers import shared
 from tests.support.availability import pytest_runtest_makereport
-from tests.support.mysql_kit import mariadb_database, mysql_database, mysql_databases, mysqls
-from tests.support.postgres_kit import database, databases, pooled, pooler, postgres
-from tests.support.rabbit_kit import rabbit
+from tests.support.mysql_fixtures import mariadb_database, mysql_database, mysql_databases, mysqls
+from tests.support.postgres_fixtures import database, databases, pooled, pooler, postgres
+from tests.support.rabbitmq_fixtures import rabbit
 
 __all__ = [
     "database",

@@ -10,7 +10,7 @@ import trio
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 ROOT = Path(__file__).parent.parent
 EXAMPLE = ROOT / "examples" / "amqp_orders.py"

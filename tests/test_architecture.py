@@ -16,8 +16,8 @@ SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ROOMS: dict[str, set[str]] = {
     "settlement": {"attrs"},
     "actors": SHARED,
-    "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.beside"},
-    "links.beside": {"trio", "settlement"},
+    "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background"},
+    "links.background": {"trio", "settlement"},
     "links.errors": {"attrs", "settlement"},
     "links.extras": set(),
     "links.memory": SHARED,
@@ -110,9 +110,9 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
         pytest.fail(" -> ".join(error.args[1]))
 
 
-@for_each([path for path in PATHS if within(name_of(path), "settlement")])
+@for_each([path for path in PATHS if within(name_of(path), "settlement") and path.stem != "aliases"])
 def test_settlement_never_awaits(path: Path) -> None:
-    """A decision is a plain function: nothing in settlement is async."""
+    """Decisions are synchronous. `aliases` is exempt because it wraps the async functions of other packages."""
     waits = (ast.AsyncFunctionDef, ast.Await, ast.AsyncFor, ast.AsyncWith)
     assert not [node.lineno for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, waits)]
 

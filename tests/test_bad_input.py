@@ -15,8 +15,8 @@ import trio
 import trio.testing
 
 from actors import BatchSubscription, HandlerFailed, Runtime, Subscription, open_runtime
-from actors.events import Broke, Event
-from actors.testing import a_delivery, run_once
+from actors.events import Disconnected, Event
+from actors.testing import make_delivery, run_once
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import (
@@ -115,7 +115,7 @@ ABOVE_ZERO: list[tuple[Callable[[Any], object], str]] = [
     (Lease, r"Lease\(duration\)"),
     (lambda value: subscription(within=value), "within"),
     (lambda value: batch(within=value), "within"),
-    (lambda value: runtime(goodbye=value), "goodbye"),
+    (lambda value: runtime(close_timeout=value), "close_timeout"),
     (lambda value: Hold(1, max_delay=value), "max_delay"),
     (lambda value: sql_broker(poll_interval=value), "poll_interval"),
     (lambda value: sql_queue(poll_interval=value), "poll_interval"),
@@ -288,7 +288,7 @@ async def test_run_once_says_the_same() -> None:
         TypeError,
         match=r"wrong: a handler must return Ack.*, not 'ack'",
     ):
-        await run_once(wrong, a_delivery(b""))
+        await run_once(wrong, make_delivery(b""))
 
 
 # --- a database that is not as described
@@ -498,7 +498,7 @@ async def test_a_lock_between_two_attaches_is_weather(impatient: None, tmp_path:
             broke = trio.Event()
 
             def hear(event: Event) -> None:
-                if isinstance(event, Broke):
+                if isinstance(event, Disconnected):
                     broke.set()
 
             async def release() -> None:

@@ -14,13 +14,13 @@ import pytest
 import trio
 import trio.testing
 
-from links.abc import Broker, Link, Lost, Presence, Publisher, Received, Settlement, Settles, Verdict
+from links.abc import Broker, ConnectionState, Link, Lost, Publisher, Received, Settlement, SettlementMode, Verdict
 from links.errors import LinkBroken, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker, MemoryLink, MemoryPublisher, MemoryQueue
 from links.sql import AdvisoryLock, Lease, SqlBroker, SqlQueue, Table
-from links.testing import CHECKS, Capabilities, Caps, Check, ConformanceError, Harness, Routing, run_all
-from settlement import Copies, Letter, Native, Plan, Policy
-from settlement.ledger import Line
+from links.testing import CHECKS, Capabilities, Check, ConformanceError, Harness, RetryLimitSupport, Routing, run_all
+from settlement import Copies, Native, OutgoingMessage, Plan, Policy
+from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, Verb
 
 
@@ -47,10 +47,12 @@ class MemoryHarness(Harness):
 
 SHAPES = {
     "together": Capabilities(virtual_time=True),
-    "alone": Capabilities(virtual_time=True, settles=Settles.ALONE),
+    "alone": Capabilities(virtual_time=True, settles=SettlementMode.ALONE),
     "lease": Capabilities(virtual_time=True, lease=5.0),
     "copies": Capabilities(virtual_time=True, native_delay=False),
-    "lease, alone, copies": Capabilities(virtual_time=True, native_delay=False, lease=5.0, settles=Settles.ALONE),
+    "lease, alone, copies": Capabilities(
+        virtual_time=True, native_delay=False, lease=5.0, settles=SettlementMode.ALONE
+    ),
 }
 
 
@@ -78,11 +80,11 @@ class SqliteHarness(Harness):
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=Caps.BOTH, twice=False)
+        can = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False)
         if self.keyed:
-            can = attrs.evolve(can, lease=None, settles=Settles.ALONE)
+            can = attrs.evolve(can, lease=None, settles=SettlementMode.ALONE)
         if self.bare:
-            can = attrs.evolve(can, caps=Caps.NONE, counts=False, counts_redeliveries=False, delays=False)
+            can = attrs.evolve(can, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False)
         self.capabilities = can
         with closing(sqlite3.connect(self.file)) as database:
             database.execute("PRAGMA journal_mode=WAL")
@@ -204,7 +206,9 @@ class SwallowsEveryThirdAck(Faulty):
 class RequeuesTwice(Faulty):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         verdicts = await self.inner.settle(settlements)
-        again = [Letter.of(order.received.delivery) for order in settlements if isinstance(order.plan.verb, PutBack)]
+        again = [
+            OutgoingMessage.of(order.received.delivery) for order in settlements if isinstance(order.plan.verb, PutBack)
+        ]
         for letter in again:
             self.inner.store.add(letter)
         self.inner.store.wake()
@@ -285,7 +289,7 @@ class TakesTheNewestFirst(Faulty):
 
 class CountsWhatIsGivenBack(Faulty):
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        await self.inner.settle([Settlement(each, Plan(Line.RETRIED, PutBack())) for each in unsettled])
+        await self.inner.settle([Settlement(each, Plan(FinalStatus.RETRIED, PutBack())) for each in unsettled])
 
 
 class FinishesWhatItForgets(Faulty):
@@ -312,18 +316,18 @@ class ExtendsInWordsOnly(Faulty):
 
 
 class LosesHeaders(MemoryPublisher):
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         await super().send(attrs.evolve(letter, headers={}))
 
 
 class DecodesHeaders(MemoryPublisher):
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         lossy = {name: value.decode(errors="replace").encode() for name, value in letter.headers.items()}
         await super().send(attrs.evolve(letter, headers=lossy))
 
 
 class NeverSaysClosed(MemoryPublisher):
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         with suppress(NotConnected):
             await super().send(letter)
 
@@ -331,10 +335,10 @@ class NeverSaysClosed(MemoryPublisher):
 class ConfirmsTooEarly(MemoryPublisher):
     """The message is only stored if somebody is attached to send it to."""
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         await trio.lowlevel.checkpoint()
         assert isinstance(self.broker, MemoryBroker)
-        if self.broker.presence is not Presence.UP or self.broker.store(self.name).links:
+        if self.broker.presence is not ConnectionState.UP or self.broker.store(self.name).links:
             await super().send(letter)
 
 
@@ -343,9 +347,16 @@ class FaultyQueue(MemoryQueue):
 
     @asynccontextmanager
     async def attach(
-        self, subscription: str, lost: Lost, goodbye: float, policy: Policy = Policy(), *, limit: int = 1, **_: int
+        self,
+        subscription: str,
+        lost: Lost,
+        close_timeout: float,
+        policy: Policy = Policy(),
+        *,
+        limit: int = 1,
+        **_: int,
     ) -> AsyncGenerator[Link[bytes], None]:
-        async with super().attach(subscription, lost, goodbye, policy, limit=limit) as link:
+        async with super().attach(subscription, lost, close_timeout, policy, limit=limit) as link:
             assert isinstance(link, MemoryLink)
             yield self.link(link)
 
@@ -425,7 +436,7 @@ class TakesInAnyOrder(Faulty):
 class RefusesBytes(MemoryPublisher):
     """No fault where header values are texts."""
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         for value in letter.headers.values():
             try:
                 value.decode()
@@ -441,7 +452,14 @@ class HasNoBacklog(FaultyQueue):
 
     @asynccontextmanager
     async def attach(
-        self, subscription: str, lost: Lost, goodbye: float, policy: Policy = Policy(), *, limit: int = 1, **_: int
+        self,
+        subscription: str,
+        lost: Lost,
+        close_timeout: float,
+        policy: Policy = Policy(),
+        *,
+        limit: int = 1,
+        **_: int,
     ) -> AsyncGenerator[Link[bytes], None]:
         assert isinstance(self.broker, MemoryBroker)
         store = self.broker.store(self.name)
@@ -449,7 +467,7 @@ class HasNoBacklog(FaultyQueue):
             store.fresh.clear()
             store.returned.clear()
             store.delayed.clear()
-        async with super().attach(subscription, lost, goodbye, policy, limit=limit) as link:
+        async with super().attach(subscription, lost, close_timeout, policy, limit=limit) as link:
             yield link
 
 
@@ -487,8 +505,8 @@ CLAIMS: Sequence[tuple[Capabilities, str]] = [
     (Capabilities(virtual_time=True, counts=False), "K-31"),
     (Capabilities(virtual_time=True, delays=False), "K-9"),
     (Capabilities(virtual_time=True, byte_headers=False), "K-11"),
-    (Capabilities(virtual_time=True, caps=Caps.BOTH), "K-33"),
-    (Capabilities(virtual_time=True, caps=Caps.NONE), "K-32"),
+    (Capabilities(virtual_time=True, caps=RetryLimitSupport.BOTH), "K-33"),
+    (Capabilities(virtual_time=True, caps=RetryLimitSupport.NONE), "K-32"),
     (Capabilities(virtual_time=True, batch=False), "K-50"),
 ]
 

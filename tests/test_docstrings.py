@@ -19,7 +19,7 @@ import actors.events
 import actors.testing
 import links.abc
 import links.memory
-from settlement import Delivery, Hold, Ledger, Letter, Plan, Policy
+from settlement import Delivery, Hold, Ledger, OutgoingMessage, Plan, Policy
 from tests.support.source_code import PATHS, for_each, imports_and_docstrings, name_of
 
 RULE = re.compile(r"\b(?:[A-Z]-[0-9]+(?:\.[0-9]+)?|DESIGN|CORE|SPEC)\b|(?<=\s)\([0-9]\.[0-9]+\)")
@@ -67,7 +67,7 @@ def test_what_is_no_rule(text: str) -> None:
 @for_each(values())
 def test_a_value_tells_its_fields(value: type[Any]) -> None:
     """`help(Policy)` says what each of its fields means."""
-    public = [field.name for field in attrs.fields(value) if not field.name.startswith("_")]
+    public = [field.alias for field in attrs.fields(value) if not field.name.startswith("_")]
     told = re.findall(
         r"^ {4}(\w+): \S", inspect.cleandoc(value.__doc__ or "").partition("Attributes:\n")[2], re.MULTILINE
     )
@@ -86,7 +86,7 @@ def test_a_value_tells_its_fields(value: type[Any]) -> None:
     ids=lambda enum: f"{enum.__module__}.{enum.__name__}",
 )
 def test_a_choice_tells_its_members(enum: type[Enum]) -> None:
-    """`help(Line)` says what each line means: in its docstring, or by its value."""
+    """`help(FinalStatus)` says what each line means: in its docstring, or by its value."""
     told = re.findall(r"^ {4}(\w+): \S", inspect.cleandoc(enum.__doc__ or ""), re.MULTILINE)
 
     assert all(each.name in told or (isinstance(each.value, str) and " " in each.value) for each in enum)
@@ -99,7 +99,7 @@ def test_a_choice_tells_its_members(enum: type[Enum]) -> None:
         actors.open_runtime,
         actors.connected,
         actors.testing.run_once,
-        actors.testing.a_delivery,
+        actors.testing.make_delivery,
         links.memory.MemoryBroker,
         links.memory.MemoryBroker("memory").queue,
     ],
@@ -115,7 +115,7 @@ def test_what_a_newcomer_meets_is_among_them() -> None:
     """The list above is of everything: it has what the first hour needs."""
     met = {
         Delivery,
-        Letter,
+        OutgoingMessage,
         Policy,
         Plan,
         Ledger,

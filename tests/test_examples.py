@@ -148,13 +148,13 @@ def test_killed_in_the_middle_it_resumes_and_no_order_is_acked_twice(
     process = running("--folder", tmp_path)
     kill_with_rows_in_hand(tmp_path, process)
     finished = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
-    in_hand = rows(tmp_path, "SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL")
+    in_flight = rows(tmp_path, "SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL")
     with closing(sqlite3.connect(tmp_path / "orders.db")) as connection, connection:
         connection.execute("UPDATE orders SET locked_until = locked_until - 3")  # instead of waiting for the leases
 
     code, said = run(tmp_path)
 
-    assert in_hand[0][0] != 0
+    assert in_flight[0][0] != 0
     assert code == 0, said
     assert "resuming: " in said
     assert said.rstrip().endswith("books balance")

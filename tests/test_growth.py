@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from actors import Subscription, open_runtime
 from links.memory import MemoryBroker
-from settlement import Ack, Delivery, Letter, Outcome, Retry
+from settlement import Ack, Delivery, Outcome, OutgoingMessage, Retry
 from tests.faults.schedule import sized
 
 pytestmark = [pytest.mark.memory, pytest.mark.slow]
@@ -48,11 +48,11 @@ def test_memory_does_not_grow_with_the_messages_that_have_passed(
             done.set()
         if handled % 7 == 0 and delivery.attempt == 1:
             return Retry()
-        broker.fill("orders", [Letter(b"x" * 100)])  # the backlog stays the same size
+        broker.fill("orders", [OutgoingMessage(b"x" * 100)])  # the backlog stays the same size
         return Ack()
 
     async def main() -> None:
-        broker.fill("orders", [Letter(b"x" * 100)] * BACKLOG)
+        broker.fill("orders", [OutgoingMessage(b"x" * 100)] * BACKLOG)
         subscription = Subscription(broker.queue("orders", lease=lease), handler, concurrency=32)
         async with open_runtime(subscription) as runtime:
             await done.wait()

@@ -17,8 +17,8 @@ from links.abc import Source
 from links.memory import MemoryBroker
 from links.sql import insert
 from settlement import Ack, Delivery, Outcome, Retry
-from tests.support.outbox_kit import BOTH, FINGERPRINT, RecordTables, made
-from tests.support.sqlite_kit import until
+from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RecordTables, made
+from tests.support.sqlite_fixtures import until
 
 PAGE = (Path(__file__).parent.parent / "docs" / "outbox.md").read_text()
 

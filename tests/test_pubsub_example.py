@@ -10,7 +10,7 @@ import trio
 
 pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
-from tests.support.pubsub_kit import emulator
+from tests.support.pubsub_fixtures import emulator
 
 ROOT = Path(__file__).parent.parent
 EXAMPLE = ROOT / "examples" / "pubsub_orders.py"
@@ -22,7 +22,7 @@ SABOTAGE = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import pubsub_orders
-from links.pubsub.verbs import Verbs
+from links.pubsub.ack_batcher import Verbs
 said = 0
 acknowledge = Verbs.acknowledge
 async def skipping(self, batch):

@@ -20,9 +20,9 @@ from links.errors import LinkRefused
 from links.sql import AdvisoryLock, SqlBroker
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
-from tests.support.mysql_kit import run
+from tests.support.mysql_fixtures import run
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, open_link, say
+from tests.support.sqlite_fixtures import attached, bodies, open_link, say
 
 PAGE = (Path(__file__).parent.parent / "docs" / "queue-tables.md").read_text()
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
 from links.amqp.addresses import Address, Queue, Raw, Topic
-from links.amqp.connecting_broker import ConnectingBroker
+from links.amqp.base_broker import ConnectingBroker
 from links.amqp.management import Management, management
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import AmqpSource

@@ -13,7 +13,7 @@ from links.amqp.wire.sections import Sections, quick, split, walk
 from links.amqp.wire.values import LONG_BINARY, Timestamp, Undecodable, skip
 from settlement.amqp import Accepted, Modified, Rejected
 from settlement.attempts import attempt
-from settlement.delivery import Delivery, made
+from settlement.delivery import Delivery, new_delivery
 
 __all__ = ["can_be_counted", "disposition", "due_at", "raw_of", "received"]
 
@@ -47,7 +47,7 @@ def received(
         if named and end - named > shortest and raw.find(retry, named, end) >= 0:
             copied = copies(raw, named, retry_header)
         name, key = identity(raw, properties)
-        delivery = made(
+        delivery = new_delivery(
             body,
             body,
             Headers(raw, properties, named),

@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from links.amqp.addresses import Address
-from links.amqp.connection_life import ConnectionLife
+from links.amqp.connection import ConnectionLife
 from links.amqp.rabbitmq import persists_by_default
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 

@@ -22,11 +22,11 @@ from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
-from links.amqp.unlearned import Unlearned
+from links.amqp.queue_type_probe import Unlearned
 from links.errors import AlreadySettled, LeaseLost, LinkBroken
 from settlement.amqp import Accepted
 from settlement.groups import alone, raise_bare
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 
 __all__ = ["AmqpLink"]
 
@@ -115,7 +115,7 @@ class AmqpLink(Link[bytes]):
         for arrival, held in taken:
             del self._held[arrival]
             self._receiver.concede(arrival)
-            self._lost(held, Line.SUPERSEDED)
+            self._lost(held, FinalStatus.SUPERSEDED)
 
     def stop(self) -> None:
         """Take the credit back; what comes all the same is released."""
@@ -218,8 +218,9 @@ class AmqpLink(Link[bytes]):
         if await unlearned.ask():
             self._unlearned = None
 
-    async def say_goodbye(self, goodbye: float) -> None:
-        """Detach and end the session, within `goodbye` seconds; shielded. After it every call raises `LinkBroken`.
+    async def say_goodbye(self, close_timeout: float) -> None:
+        """Detach and end the session, within `close_timeout` seconds; shielded. After it every call raises
+        `LinkBroken`.
 
         What no handler began is released in front of that, which no broker takes for a try; the detach may be one.
         So what is still on its way is waited for: for half of the goodbye, and no longer than 1 s, since there are
@@ -228,11 +229,11 @@ class AmqpLink(Link[bytes]):
         Cancellation: not heard before the deadline; then the end of the connection says the same.
         """
         receiver = self._receiver
-        with trio.CancelScope(deadline=trio.current_time() + goodbye, shield=True):
+        with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
             for arrival in [arrival for arrival, held in self._held.items() if not held.started]:
                 self._release(arrival)
             receiver.take_back()
-            with trio.move_on_after(min(goodbye / 2, DRAINED)):
+            with trio.move_on_after(min(close_timeout / 2, DRAINED)):
                 await receiver.emptied()
             receiver.detach()
             receiver.session.end()

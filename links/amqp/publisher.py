@@ -9,14 +9,14 @@ import attrs
 
 from links.abc import Publisher
 from links.amqp.addresses import Address
-from links.amqp.connecting_broker import ConnectingBroker
+from links.amqp.base_broker import ConnectingBroker
 from links.amqp.deliveries import due_at, raw_of
 from links.amqp.engine.events import State
 from links.amqp.engine.sender import Sent
 from links.amqp.wire.messages import copy, encode, with_annotation
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from settlement.attempts import header_count
-from settlement.delivery import Letter, check_letter
+from settlement.delivery import OutgoingMessage, check_message
 from settlement.plans import TooLong
 
 __all__ = ["AmqpPublisher", "Encoded"]
@@ -26,7 +26,7 @@ _ADDED: Final = 1024
 
 
 @attrs.frozen(eq=False)
-class Encoded(Letter):
+class Encoded(OutgoingMessage):
     """A letter whose body is a whole message, as this transport encoded it before: it goes out as it is.
 
     Attributes:
@@ -35,7 +35,7 @@ class Encoded(Letter):
         key: None by default.
         deliver_after: None by default.
         original: None by default.
-        durable: As in `Letter`.
+        durable: As in `OutgoingMessage`.
     """
 
 
@@ -56,7 +56,7 @@ class AmqpPublisher(Publisher):
         """May what it publishes come out of this source, of this broker?"""
         return self.address.is_place_of(source) and self._broker.shares_queues_with(broker)
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         """Send one message and wait until it is accepted; others may be on their way at the same time.
 
         A copy of a delivery of this transport is spliced from its raw form. Raises `PublishNotAccepted` where the peer
@@ -84,7 +84,7 @@ class AmqpPublisher(Publisher):
         if broker.durable is None and not letter.durable and raw_of(letter.original) is None:
             await broker.durability_check.check(broker.life, self.address)  # last, so that it cannot reorder messages
 
-    def excess(self, letter: Letter) -> TooLong | None:
+    def excess(self, letter: OutgoingMessage) -> TooLong | None:
         """How much too long a letter is for what is known of the peer; None: it fits, or nothing is known. Plain."""
         most = self._broker.life.most(self.address) if self._broker.lives else None
         raw = raw_of(letter.original)
@@ -104,9 +104,9 @@ class AmqpPublisher(Publisher):
             text = f"{self.name!r} on {self.broker.name}: {error}; nothing was sent"
             raise PublishNotAccepted(text) from error
 
-    def encoded(self, letter: Letter) -> bytes:
+    def encoded(self, letter: OutgoingMessage) -> bytes:
         """The message that is sent for it. Raises `ValueError` for what AMQP cannot carry. Plain."""
-        check_letter(letter)
+        check_message(letter)
         durable = letter.durable if self._broker.durable is None else self._broker.durable
         if isinstance(letter, Encoded):  # whoever is logged in now may be another than when it was stored
             return copy(letter.body, user=self._broker.user, lasting=False, durable=durable)

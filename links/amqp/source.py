@@ -13,16 +13,16 @@ import trio
 
 from links.abc import Broker, Link, Lost, Source
 from links.amqp.addresses import Address, Queue, Topic
-from links.amqp.connecting_broker import ConnectingBroker
-from links.amqp.connection_life import AGAIN, ATTACH, ConnectionLife
+from links.amqp.base_broker import ConnectingBroker
+from links.amqp.connection import AGAIN, ATTACH, ConnectionLife
 from links.amqp.deliveries import can_be_counted
 from links.amqp.engine.receiver import Receiver
-from links.amqp.fitting import fitted
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
+from links.amqp.queue_type_probe import Unlearned
 from links.amqp.rabbitmq import IS_A_STREAM, QueueInfo, advice, counts, delays_natively
+from links.amqp.size_limits import fitted
 from links.amqp.stored import StoringPublisher, address_of, check_broker, letter_of
-from links.amqp.unlearned import Unlearned
 from links.errors import LinkBroken, LinkRefused
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, Verb, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
@@ -137,7 +137,7 @@ class AmqpSource(Source[bytes]):
         self,
         subscription: str,
         lost: Lost,
-        goodbye: float,
+        close_timeout: float,
         policy: Policy = Policy(),
         *,
         limit: int = 1,  # noqa: ARG002 -- `receive` is told how much room there is
@@ -149,7 +149,7 @@ class AmqpSource(Source[bytes]):
         `LinkBroken`, also where `Native` hangs on what cannot be learned now; `ConnectionBroken`. On the way out it
         detaches: what is unsettled goes back.
 
-        Cancellation: the session is ended; the goodbye is shielded, within `goodbye`.
+        Cancellation: the session is ended; the goodbye is shielded, within `close_timeout`.
         """
         await self._broker.until_up()
         life = self._broker.life
@@ -171,7 +171,7 @@ class AmqpSource(Source[bytes]):
         try:
             yield link
         finally:
-            await link.say_goodbye(goodbye)  # noqa: ASYNC102 -- it shields itself, with a deadline
+            await link.say_goodbye(close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline
 
     def _named(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")

@@ -15,13 +15,13 @@ import attrs
 
 from links.abc import Publisher
 from links.amqp.addresses import Address, Queue, Raw, Topic
-from links.amqp.connecting_broker import ConnectingBroker
+from links.amqp.base_broker import ConnectingBroker
 from links.amqp.publisher import AmqpPublisher, Encoded
 from links.amqp.urls import parse
 from links.amqp.wire.sections import walk
 from links.amqp.wire.values import Undecodable
 from links.errors import PublishNotAccepted
-from settlement.delivery import Delivery, Letter
+from settlement.delivery import Delivery, OutgoingMessage
 from settlement.plans import TooLong
 
 __all__ = ["StoringPublisher", "address_of", "check_broker", "letter_of"]
@@ -45,7 +45,7 @@ class StoringPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<StoringPublisher to {self.name!r} on {self.broker.name}, for {self._to.name!r}>"
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         """Store one letter for its `deliver_after`; returns when that is committed.
 
         Raises as the store's publisher, and `PublishNotAccepted` where AMQP cannot carry the letter.
@@ -56,14 +56,14 @@ class StoringPublisher(Publisher):
             raw = self._to.encoded(_at_once(letter))
         except ValueError as mistake:
             raise PublishNotAccepted(f"{self._to.name!r}: {mistake}") from None
-        await self._into.send(Letter(raw, self._headers, deliver_after=letter.deliver_after))
+        await self._into.send(OutgoingMessage(raw, self._headers, deliver_after=letter.deliver_after))
 
-    def excess(self, letter: Letter) -> TooLong | None:
+    def excess(self, letter: OutgoingMessage) -> TooLong | None:
         """As `AmqpPublisher.excess`: what could never be forwarded is not stored."""
         return self._to.excess(_at_once(letter))
 
 
-def _at_once(letter: Letter) -> Letter:
+def _at_once(letter: OutgoingMessage) -> OutgoingMessage:
     """The letter as it goes out when its time has come."""
     return attrs.evolve(letter, deliver_after=None, durable=True)
 
@@ -95,7 +95,7 @@ def address_of(delivery: Delivery[Any]) -> Address:
     return _KINDS[said[0]](delivery.headers[said[0]].decode())
 
 
-def letter_of(delivery: Delivery[Any]) -> Letter:
+def letter_of(delivery: Delivery[Any]) -> OutgoingMessage:
     """A row's message. Raises `ValueError` for what is none: a peer would break the connection at it."""
     try:
         walk(delivery.body)

@@ -11,14 +11,14 @@ from random import Random
 
 import trio
 
-from links.abc import Presence, Settles
+from links.abc import ConnectionState, SettlementMode
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
 from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from settlement.memory import Delays
 from settlement.outcomes import seconds as _seconds
 
@@ -71,7 +71,7 @@ class MemoryBroker(StoringBroker):
         delays: Delays = _NATIVE,
         lease: float | None = None,
         limit: int | None = None,
-        settles: Settles = Settles.TOGETHER,
+        settles: SettlementMode = SettlementMode.TOGETHER,
     ) -> MemoryQueue:
         """A source of deliveries. Raises `ValueError` that names the argument and its legal range.
 
@@ -90,7 +90,7 @@ class MemoryBroker(StoringBroker):
 
     async def run(
         self,
-        goodbye: float = 5.0,  # noqa: ARG002 -- closing takes no time
+        close_timeout: float = 5.0,  # noqa: ARG002 -- closing takes no time
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
@@ -115,18 +115,18 @@ class MemoryBroker(StoringBroker):
 
     # --- what a test puts in and looks at
 
-    def fill(self, name: str, letters: Iterable[Letter | bytes]) -> None:
+    def fill(self, name: str, letters: Iterable[OutgoingMessage | bytes]) -> None:
         """Store many letters at once, connected or not, past the weather."""
         store = self.store(name)
         for letter in letters:
-            store.add(Letter(letter) if isinstance(letter, bytes) else letter)
+            store.add(OutgoingMessage(letter) if isinstance(letter, bytes) else letter)
         store.wake()
 
-    def ready(self, name: str) -> list[Letter]:
+    def ready(self, name: str) -> list[OutgoingMessage]:
         """What could be delivered now, in order."""
         return [message.letter() for message in self.store(name).ready()]
 
-    def delayed(self, name: str) -> list[Letter]:
+    def delayed(self, name: str) -> list[OutgoingMessage]:
         """What waits for its time, in order of time."""
         store = self.store(name)
         store.tick()
@@ -170,10 +170,10 @@ class MemoryBroker(StoringBroker):
         self._hang_up("the connection was severed")
 
     def sever_delivery(self, name: str, id: str) -> bool:  # noqa: A002 -- as Delivery.id
-        """Break the own connection of one delivery in hand (`Settles.ALONE`): it goes back. Was it there?"""
+        """Break the own connection of one delivery in hand (`SettlementMode.ALONE`): it goes back. Was it there?"""
         for link in self._links(name):
             for received, message in link.unsettled.items():
-                if message.id == id and link.settles is Settles.ALONE:
+                if message.id == id and link.settles is SettlementMode.ALONE:
                     link.sever(received)
                     return True
         return False
@@ -258,8 +258,8 @@ class MemoryBroker(StoringBroker):
         if self.severed.is_set():
             return
         self.severed.set()
-        if self.presence is Presence.UP:  # before `run` comes to it: nobody publishes on a broken connection
-            self._become(Presence.DOWN)
+        if self.presence is ConnectionState.UP:  # before `run` comes to it: nobody publishes on a broken connection
+            self._become(ConnectionState.DOWN)
         for store in [*self._stores.values()]:
             for link in [*store.links]:
                 link.end(ConnectionBroken, why)

@@ -12,12 +12,12 @@ from typing import NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Settles, Verdict, accepting_line
-from links.errors import CallBroken, LeaseLost, LinkError, NotApplied, SettlementUnknown
-from links.memory.log import Delivered, Said, Unsaid
+from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict, accepting_line
+from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
+from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore
-from settlement.delivery import made
-from settlement.ledger import Line
+from settlement.delivery import new_delivery
+from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
 
 __all__ = ["MemoryLink"]
@@ -28,7 +28,7 @@ _ACCEPT = Accept
 class MemoryLink(Link[bytes]):
     """One attached link."""
 
-    def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: Settles) -> None:
+    def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: SettlementMode) -> None:
         self.store = store
         self.lost = accepting_line(lost)
         self.lease = lease
@@ -190,7 +190,7 @@ class MemoryLink(Link[bytes]):
         (self._cut if received in self._saying else self._severed).add(received)
         self.store.return_unsettled(self.release(received), "its connection broke")
         self.store.wake()
-        self.lost(received, Line.UNSETTLED)
+        self.lost(received, FinalStatus.UNSETTLED)
 
     def release(self, received: Received[bytes]) -> MemoryMessage:
         """It is unsettled with this link no longer."""
@@ -208,7 +208,7 @@ class MemoryLink(Link[bytes]):
         weather = self.store.weather
         if weather.broken_calls:
             weather.broken_calls -= 1
-            raise CallBroken(f"{self.store.name!r} on {self.store.broker.name}: this call broke")
+            raise OperationFailed(f"{self.store.name!r} on {self.store.broker.name}: this call broke")
 
     async def _settle_slowly(self, settlements: Sequence[Settlement], seconds: float) -> None:
         asked = {settlement.received for settlement in settlements}
@@ -236,7 +236,7 @@ class MemoryLink(Link[bytes]):
         handed: list[Received[bytes]] = []
         for message in messages:
             body = message.body
-            delivery = made(
+            delivery = new_delivery(
                 body, body, message.headers, message.attempt, message.count, source, message.id, message.key
             )
             received = Received(delivery, message, expires)
@@ -260,7 +260,7 @@ class MemoryLink(Link[bytes]):
             case _:
                 raise TypeError(f"{verb!r} is no verb of links.memory")
         if self.store.log is not None:
-            self.store.log.append(Said(self.store.name, message.id, verb))
+            self.store.log.append(Settled(self.store.name, message.id, verb))
         return isinstance(verb, PutBack)
 
     def _not_ours(self, received: Received[bytes]) -> Verdict:
@@ -283,7 +283,7 @@ class MemoryLink(Link[bytes]):
             return None
         weather.refused_settlements -= 1
         if self.store.log is not None:
-            self.store.log.append(Unsaid(self.store.name, received.delivery.id, "refused"))
+            self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, "refused"))
         return NotApplied(f"message {received.delivery.id} of {self.store.name!r}: refused")
 
     def _unknown(self, settlement: Settlement) -> Verdict:
@@ -303,5 +303,5 @@ class MemoryLink(Link[bytes]):
 
     def _leave(self, received: Received[bytes], why: str) -> None:
         if self.store.log is not None:
-            self.store.log.append(Unsaid(self.store.name, received.delivery.id, why))
+            self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, why))
         self.forget(received)  # it goes back at once where its lease has run out already

@@ -13,7 +13,7 @@ import attrs
 
 from settlement.memory import PutBack, Reject, Verb
 
-__all__ = ["Delivered", "Entry", "Fates", "Published", "Returned", "Said", "Unsaid", "replay"]
+__all__ = ["Delivered", "Entry", "FinalStates", "Published", "Returned", "Settled", "SettlementFailed", "replay"]
 
 
 @attrs.frozen
@@ -45,7 +45,7 @@ class Delivered:
 
 
 @attrs.frozen
-class Said:
+class Settled:
     """The verb was carried out (whether its sayer learnt of it or not).
 
     Attributes:
@@ -60,7 +60,7 @@ class Said:
 
 
 @attrs.frozen
-class Unsaid:
+class SettlementFailed:
     """The verb was not carried out, and that was not for a lost lease: the message stays unsettled.
 
     Attributes:
@@ -92,11 +92,11 @@ class Returned:
     counted: bool = True
 
 
-Entry: TypeAlias = Published | Delivered | Said | Unsaid | Returned
+Entry: TypeAlias = Published | Delivered | Settled | SettlementFailed | Returned
 
 
 @attrs.frozen
-class Fates:
+class FinalStates:
     """Where each message of a log is at its end, by id: in exactly one of these, in order of getting there.
 
     Attributes:
@@ -112,7 +112,7 @@ class Fates:
     rejected: tuple[str, ...]
 
 
-def replay(log: Iterable[Entry]) -> Fates:
+def replay(log: Iterable[Entry]) -> FinalStates:
     """Follow every message through a whole log. Raises `ValueError` at the first entry that cannot be."""
     places: dict[str, str] = {}
 
@@ -127,16 +127,16 @@ def replay(log: Iterable[Entry]) -> Fates:
                 move(entry, "nowhere", "stored")
             case Delivered():
                 move(entry, "stored", "unsettled")
-            case Unsaid():
+            case SettlementFailed():
                 move(entry, "unsettled", "unsettled")
-            case Returned() | Said(verb=PutBack()):
+            case Returned() | Settled(verb=PutBack()):
                 move(entry, "unsettled", "stored")
-            case Said(verb=Reject()):
+            case Settled(verb=Reject()):
                 move(entry, "unsettled", "rejected")
-            case Said():
+            case Settled():
                 move(entry, "unsettled", "accepted")
 
     def at(place: str) -> tuple[str, ...]:
         return tuple(id for id, where in places.items() if where == place)  # noqa: A001 -- as Delivery.id
 
-    return Fates(at("stored"), at("unsettled"), at("accepted"), at("rejected"))
+    return FinalStates(at("stored"), at("unsettled"), at("accepted"), at("rejected"))

@@ -7,7 +7,7 @@ import trio
 from links.abc import Publisher
 from links.errors import LinkBroken, PublishNotAccepted
 from links.memory.store import MemoryStore, StoringBroker
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["MemoryPublisher"]
 
@@ -24,7 +24,7 @@ class MemoryPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<MemoryPublisher to {self.name!r} on {self.broker.name}>"
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         """Store a letter, as `Publisher.send` says.
 
         Cancellation: nothing was stored (it is stored at the end of the time that this takes).
@@ -43,7 +43,7 @@ class MemoryPublisher(Publisher):
         if severed.is_set():
             raise LinkBroken(f"{self.name!r} on {self.broker.name}: the connection broke while a message was sent")
 
-    def _store(self, store: MemoryStore, letter: Letter) -> None:
+    def _store(self, store: MemoryStore, letter: OutgoingMessage) -> None:
         """There is no checkpoint in here: a message is stored and confirmed, or not."""
         weather = store.weather
         if weather.closed:

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from links.abc import Link, Lost, Settles, Source
+from links.abc import Link, Lost, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.memory.link import MemoryLink
 from links.memory.publisher import MemoryPublisher
@@ -34,7 +34,7 @@ class MemoryQueue(Source[bytes]):
         delays: Delays,
         lease: float | None,
         limit: int | None,
-        settles: Settles,
+        settles: SettlementMode,
     ) -> None:
         if not name:
             raise ValueError("name must be 1 character or more, not an empty one")
@@ -71,7 +71,7 @@ class MemoryQueue(Source[bytes]):
         self,
         subscription: str,
         lost: Lost,
-        goodbye: float,  # noqa: ARG002 -- the goodbye takes no time
+        close_timeout: float,  # noqa: ARG002 -- the goodbye takes no time
         policy: Policy = Policy(),  # noqa: ARG002 -- takes every policy
         *,
         limit: int = 1,  # noqa: ARG002 -- `receive` is told how much room there is

@@ -19,13 +19,13 @@ from typing import Protocol
 import attrs
 import trio
 
-from links.abc import Broker, Received, Settles
+from links.abc import Broker, Received, SettlementMode
 from links.errors import LinkError, PublishNotAccepted
 from links.memory.log import Entry, Published, Returned
 from settlement.attempts import attempt, header_count
-from settlement.delivery import NO_HEADERS, Letter, check_letter
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 
-__all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "StoringBroker", "Weather"]
+__all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
 
 _STALE = 256
 """So many leases of settled deliveries may lie in the heap before it is made anew."""
@@ -55,13 +55,13 @@ class MemoryMessage:
     attempt: int
     count: int = 0
 
-    def letter(self) -> Letter:
+    def letter(self) -> OutgoingMessage:
         """As it was published."""
-        return Letter(self.body, self.headers, self.key)
+        return OutgoingMessage(self.body, self.headers, self.key)
 
 
 @attrs.define(eq=False)
-class Weather:
+class QueueFaults:
     """What is wrong with a queue now, or will be.
 
     Attributes:
@@ -94,7 +94,7 @@ class HoldingLink(Protocol):
     forgotten: set[Received[bytes]]
     """Unsettled still, and nothing more will be said for them."""
     lease: float | None
-    settles: Settles
+    settles: SettlementMode
 
     def is_lapsed(self, received: Received[bytes]) -> bool:
         """Has its lease run out, and is it unsettled with this link all the same?"""
@@ -139,7 +139,7 @@ class MemoryStore:
     def __init__(self, name: str, broker: StoringBroker) -> None:
         self.name = name
         self.broker = broker
-        self.weather = Weather()
+        self.weather = QueueFaults()
         self.links: list[HoldingLink] = []
         self.fresh: deque[MemoryMessage] = deque()
         """Ready, never handed out, in order of number: the common case, without a heap."""
@@ -164,7 +164,7 @@ class MemoryStore:
 
     # --- coming in
 
-    def add(self, letter: Letter) -> None:
+    def add(self, letter: OutgoingMessage) -> None:
         """Store a letter at the end of the queue. Raises `PublishNotAccepted`, and stores nothing, for what is none."""
         headers = _checked(letter)
         broker = self.broker
@@ -309,10 +309,10 @@ class MemoryStore:
         return sorted((*returned, *self.fresh), key=lambda message: message.number)
 
 
-def _checked(letter: Letter) -> Mapping[str, bytes]:
+def _checked(letter: OutgoingMessage) -> Mapping[str, bytes]:
     """The letter's headers, as nobody can change them any more."""
     try:
-        check_letter(letter)
+        check_message(letter)
     except ValueError as error:
         raise PublishNotAccepted(str(error)) from None
     return NO_HEADERS if letter.headers is NO_HEADERS else MappingProxyType(dict(letter.headers))

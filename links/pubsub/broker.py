@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from links.pubsub.connecting_broker import ConnectingBroker
+from links.pubsub.base_broker import ConnectingBroker
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource

@@ -18,11 +18,11 @@ from typing import Any, Final, NoReturn
 import trio
 
 from links.abc import Link, Received, Settlement, Verdict
-from links.errors import CallBroken, ConnectionBroken, LeaseLost, LinkError, NotApplied
-from links.pubsub.connection_life import ConnectionLife
-from links.pubsub.holdings import Held, Holdings
+from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
+from links.pubsub.ack_batcher import Verbs
+from links.pubsub.connection import ConnectionLife
+from links.pubsub.outstanding import Held, Holdings
 from links.pubsub.reader import Reader
-from links.pubsub.verbs import Verbs
 from settlement.pubsub import Acknowledge
 
 __all__ = ["PubSubLink"]
@@ -57,7 +57,7 @@ class PubSubLink(Link[bytes]):
         max_lease: float,
         renewal: Callable[[], float],
         cap: Callable[[], int | None],
-        goodbye: float,
+        close_timeout: float,
         reader: Callable[[PubSubLink], Reader],
     ) -> None:
         self.holdings = holdings
@@ -68,7 +68,7 @@ class PubSubLink(Link[bytes]):
         self._max_lease = max_lease
         self._renewal = renewal
         self._cap = cap
-        self._goodbye = goodbye
+        self._goodbye = close_timeout
         self.reader = reader(self)
         self._unsaid: list[Received[bytes]] = []
         """Nothing was said for these, and the goodbye nacks them, if it comes before their lease's end."""
@@ -197,7 +197,7 @@ class PubSubLink(Link[bytes]):
 
         That runs from the first time that a handler is seen to have it: what waits does not wear out.
 
-        Raises `CallBroken`, `ConnectionBroken`. Cancellation: the old expiry holds.
+        Raises `OperationFailed`, `ConnectionBroken`. Cancellation: the old expiry holds.
         """
         now = trio.current_time()
         self._limit(held, now)
@@ -278,7 +278,7 @@ class PubSubLink(Link[bytes]):
             with trio.move_on_at(min(received.expires or 0.0 for received in batch)):
                 try:
                     lost += await self._verbs.extend(batch, once=True)
-                except CallBroken as error:
+                except OperationFailed as error:
                     _log.warning("%s", error)
         for received in lost:
             self.holdings.lost(received, trio.current_time())

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from links.abc import Publisher
-from links.pubsub.connecting_broker import ConnectingBroker
-from links.pubsub.letters import fields
+from links.pubsub.base_broker import ConnectingBroker
+from links.pubsub.codec import fields
 from links.pubsub.wire import raw
-from settlement.delivery import NO_HEADERS, Letter
+from settlement.delivery import NO_HEADERS, OutgoingMessage
 
 __all__ = ["PubSubPublisher"]
 
@@ -37,9 +37,9 @@ class PubSubPublisher(Publisher):
         Raises as `links.abc.Publisher.publish`: `PublishNotAccepted` also for what no message may be, before anything
         is sent (https://cloud.google.com/pubsub/quotas#resource_limits). Cancellation: it was published or not.
         """
-        return await self.send(Letter(body, headers, key))
+        return await self.send(OutgoingMessage(body, headers, key))
 
-    async def send(self, letter: Letter) -> str:
+    async def send(self, letter: OutgoingMessage) -> str:
         """Publish a letter; as `publish`."""
         parts = fields(letter, self.name)
         message = _MESSAGE(data=parts.data, attributes=parts.attributes, ordering_key=parts.ordering_key)

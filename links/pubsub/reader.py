@@ -20,8 +20,8 @@ import grpc
 import trio
 
 from links.errors import ConnectionBroken, LinkBroken, LinkError
-from links.pubsub.answers import NOT_SENT, Failure
-from links.pubsub.connection_life import ConnectionLife, until_ready
+from links.pubsub.ack_results import NOT_SENT, Failure
+from links.pubsub.connection import ConnectionLife, until_ready
 from links.pubsub.topology import refusal
 from links.pubsub.wire import STREAMING_PULL, failure_of
 

@@ -18,9 +18,9 @@ import attrs
 import trio
 
 from links.errors import ConnectionBroken, LinkBroken, LinkError, NotConnected, PublishNotAccepted
-from links.pubsub.answers import Failure
-from links.pubsub.connection_life import CallFailed, ConnectionLife
-from links.pubsub.letters import MAX_BYTES
+from links.pubsub.ack_results import Failure
+from links.pubsub.codec import MAX_BYTES
+from links.pubsub.connection import CallFailed, ConnectionLife
 from links.pubsub.wire import PUBLISH
 
 __all__ = ["Sender"]

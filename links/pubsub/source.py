@@ -13,11 +13,11 @@ import trio
 
 from links.abc import Link, Lost, Source
 from links.errors import LinkError, LinkRefused
-from links.pubsub.connecting_broker import ConnectingBroker
-from links.pubsub.connection_life import ConnectionLife
-from links.pubsub.holdings import Holdings
+from links.pubsub.base_broker import ConnectingBroker
+from links.pubsub.connection import ConnectionLife
 from links.pubsub.link import PubSubLink
 from links.pubsub.names import resource_name
+from links.pubsub.outstanding import Holdings
 from links.pubsub.reader import Reader
 from links.pubsub.topology import Declared, Known, declare, look, make
 from links.pubsub.wire import STREAMING_PULL
@@ -110,7 +110,7 @@ class PubSubSource(Source[bytes]):
         self,
         subscription: str,
         lost: Lost,  # noqa: ARG002 -- the service takes nothing back without being asked
-        goodbye: float,
+        close_timeout: float,
         policy: Policy = Policy(),
         *,
         limit: int = 1,
@@ -123,13 +123,13 @@ class PubSubSource(Source[bytes]):
 
         Raises `LinkRefused` where there is no such subscription, or no right to it; `LinkBroken`, `ConnectionBroken`.
 
-        Cancellation: the goodbye is shielded, within `goodbye`.
+        Cancellation: the goodbye is shielded, within `close_timeout`.
         """
         await self._broker.until_up()
         life, declared = self._broker.life, self._declared(policy)
         with life.guest(), self._broker.declares(self.subscription, declared):
             known = await self._prepared(life, declared, subscription)
-            link = self._link(life, limit, goodbye, subscription)
+            link = self._link(life, limit, close_timeout, subscription)
             if known is not None:
                 link.learn(exact=known.exact, ordered=known.ordered, backoff=known.backoff)
             try:
@@ -145,7 +145,7 @@ class PubSubSource(Source[bytes]):
             except BaseExceptionGroup as group:
                 raise_bare(alone(group))
 
-    def _link(self, life: ConnectionLife, limit: int, goodbye: float, subscription: str) -> PubSubLink:
+    def _link(self, life: ConnectionLife, limit: int, close_timeout: float, subscription: str) -> PubSubLink:
         lease, most = self.lease or 0.0, self._facts.max_lease
         holdings = Holdings(self.name, lease=lease, messages=limit, size=self._bytes, retry_header=RETRY_HEADER)
         first = STREAMING_PULL.request(
@@ -184,7 +184,7 @@ class PubSubSource(Source[bytes]):
             max_lease=most,
             renewal=lambda: self.renewal() / 3,  # whoever gets it has time until the keeper's next renewal
             cap=lambda: self._facts.cap,
-            goodbye=goodbye,
+            close_timeout=close_timeout,
             reader=reader,
         )
 

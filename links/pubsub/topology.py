@@ -10,8 +10,8 @@ import attrs
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from links.errors import LinkBroken, LinkRefused
-from links.pubsub.answers import WEATHER, Failure
-from links.pubsub.connection_life import CallFailed, ConnectionLife
+from links.pubsub.ack_results import WEATHER, Failure
+from links.pubsub.connection import CallFailed, ConnectionLife
 from links.pubsub.wire import (
     CREATE_SUBSCRIPTION,
     CREATE_TOPIC,

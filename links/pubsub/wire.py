@@ -16,7 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.pubsub_v1.types import pubsub as _types
 from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMissingTypeStubs]
 
-from links.pubsub.answers import Failure
+from links.pubsub.ack_results import Failure
 
 __all__ = [
     "ACKNOWLEDGE",

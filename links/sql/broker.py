@@ -65,7 +65,7 @@ class SqlBroker(Broker):
         return self._database.life
 
     async def run(  # noqa: ASYNC128 -- the life calls started
-        self, goodbye: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """One life: connect, report started, serve until cancelled.
 
@@ -73,14 +73,14 @@ class SqlBroker(Broker):
         a mock clock; `ConnectionBroken` where a server is not reached, or ended the connections and gave no others
         within 5 s; of a file where others keep it locked for 10 s, the disk is full or fails, or it is taken away.
 
-        Cancellation: links say goodbye, then the connections are closed, within `goodbye`.
+        Cancellation: links say goodbye, then the connections are closed, within `close_timeout`.
         """
         if isinstance(trio.lowlevel.current_clock(), MockClock):
             raise LinkRefused(
                 f"{self.name}: this trio.run has a mock clock, and a database answers in real time: a mock clock runs "
                 "ahead of it; test in virtual time with MemoryBroker, or without autojump_clock"
             )
-        await self._database.run(goodbye, task_status.started)
+        await self._database.run(close_timeout, task_status.started)
 
     def queue(
         self,
@@ -172,7 +172,8 @@ class SqlBroker(Broker):
 
         Raises `ValueError` for a table without processed_at and no `dead_since`, a `dead_since` that plays a role or is
         said of all groups, and a group where the table has none; `LinkRefused` where table or columns are not such;
-        `CallBroken` where the database refuses a deletion; `LinkBroken` where the connection broke; `NotConnected`.
+        `OperationFailed` where the database refuses a deletion; `LinkBroken` where the connection broke;
+        `NotConnected`.
 
         Cancellation: what was deleted is deleted.
         """

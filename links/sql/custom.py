@@ -12,7 +12,7 @@ from functools import cache
 from types import MappingProxyType
 from typing import Any, Final
 
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from links.sql.jobs import Passing
 from links.sql.rows import Row, name_of
 from links.sql.table import Table
@@ -125,17 +125,17 @@ def for_psycopg(text: str) -> str:
 def ids_of(found: Sequence[Sequence[Any]], room: int) -> list[Any]:
     """The ids that a statement for claim gave, each once; NULL is none, as of a function that has found nothing.
 
-    Raises `CallBroken` for more than `room`, and for what is no id.
+    Raises `OperationFailed` for more than `room`, and for what is no id.
     """
     ids: dict[Any, None] = {}
     for row in found:
         key = row[0] if row else None
         if not isinstance(key, Hashable):
-            raise CallBroken(f"the statement for 'claim' must give ids, not {key!r}")
+            raise OperationFailed(f"the statement for 'claim' must give ids, not {key!r}")
         if key is not None:
             ids[key] = None
     if len(ids) > room:
-        raise CallBroken(
+        raise OperationFailed(
             f"the statement for 'claim' gave {len(ids)} rows, and there is room for {room}: let it end with LIMIT :room"
         )
     return list(ids)
@@ -145,7 +145,8 @@ def ours_of(ids: Sequence[Any], looked: Sequence[Row], passing: Passing, missing
     """The rows that are worked on, of those that a statement for claim gave; the others are `passing`'s.
 
     `looked`: of each that this claim holds, in their order, its place in `ids`, whether it may be claimed, and the row.
-    `missing`: why the others are not there. Raises `CallBroken` for one that is in hand already, and whose lease was
+    `missing`: why the others are not there. Raises `OperationFailed` for one that is in hand already, and whose
+    lease was
     written over: then nothing of the claim may stand.
     """
     there = {row[0] for row in looked}
@@ -155,7 +156,7 @@ def ours_of(ids: Sequence[Any], looked: Sequence[Row], passing: Passing, missing
             passing.failed[key] = ValueError(f"the statement for 'claim' gave it, but it is {missing}")
     for _, claimable, *row in looked:
         if row[0] in passing.held:
-            raise CallBroken(
+            raise OperationFailed(
                 f"the statement for 'claim' has leased row {name_of(row[0])}, which is in hand; let it take those "
                 "alone whose locked_until is NULL or over"
             )
@@ -191,9 +192,11 @@ def fetched(table: Table[Any], row: Row, names: Sequence[str], found: Sequence[S
 
 
 def yes(event: str, found: Sequence[Sequence[Any]]) -> bool:
-    """What a statement for lock or unlock has answered. Raises `CallBroken` where that is not one true or false."""
+    """What a statement for lock or unlock has answered. Raises `OperationFailed` where that is not one true or
+    false.
+    """
     answer = found[0][0] if len(found) == 1 and found[0] else None
     if answer not in (True, False):
         what = f"{answer!r}" if len(found) == 1 else f"{len(found)} rows"
-        raise CallBroken(f"the statement for {event!r} must give one row with true or false, not {what}")
+        raise OperationFailed(f"the statement for {event!r} must give one row with true or false, not {what}")
     return bool(answer)

@@ -36,18 +36,18 @@ class Database:
         assert self._life is not None, "asked for while up"  # noqa: S101 -- an invariant of ours
         return self._life
 
-    async def run(self, goodbye: float, started: Callable[[], None]) -> None:
+    async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
         """One life. Raises `LinkRefused`, `ConnectionBroken`.
 
-        Cancellation: links say goodbye, then the connections are closed, within `goodbye`.
+        Cancellation: links say goodbye, then the connections are closed, within `close_timeout`.
         """
         self._life = self.dialect.life(self.wake, first=self.broker.lives == 0)
-        await self._life.run(goodbye, self.broker.up, started)
+        await self._life.run(close_timeout, self.broker.up, started)
 
     async def ask(self, call: Call[T], where: str, *, again: bool = True) -> T:
         """Have this run, in the present life or the next one; `again`: also where the connection broke amid it.
 
-        `where`: what for, for errors. Raises `LinkBroken` unless `again`, `CallBroken`, another `LinkError` of the
+        `where`: what for, for errors. Raises `LinkBroken` unless `again`, `OperationFailed`, another `LinkError` of the
         call, and `NotConnected`. Cancellation: a call that has not begun is not run; another is, once.
         """
         while True:

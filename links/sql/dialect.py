@@ -104,11 +104,11 @@ class SqlLife(Protocol):
         ...
 
     async def run(
-        self, goodbye: float, up: Callable[[], AbstractContextManager[None]], started: Callable[[], None]
+        self, close_timeout: float, up: Callable[[], AbstractContextManager[None]], started: Callable[[], None]
     ) -> None:
         """Connect, serve until cancelled. Raises `LinkRefused`, `ConnectionBroken`.
 
-        Cancellation: links say goodbye, then the connections are closed, within `goodbye`.
+        Cancellation: links say goodbye, then the connections are closed, within `close_timeout`.
         """
         ...
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from links.abc import Publisher
-from settlement.delivery import Delivery, Letter
+from settlement.delivery import Delivery, OutgoingMessage
 from settlement.outcomes import Ack, Outcome
 
 __all__ = ["forward"]
@@ -34,7 +34,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
         raise TypeError(f"publisher must be a publisher of a broker, not {publisher!r}")
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
-        await publisher.send(Letter(delivery.body, delivery.headers, delivery.key, durable=True))
+        await publisher.send(OutgoingMessage(delivery.body, delivery.headers, delivery.key, durable=True))
         return Ack()
 
     return forwarded

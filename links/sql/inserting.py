@@ -16,7 +16,7 @@ from links.errors import PublishNotAccepted
 from links.sql.headers import dump
 from links.sql.letters import When, moment
 from links.sql.table import Table
-from settlement.delivery import NO_HEADERS, Letter, check_letter
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 
 __all__ = ["Binding", "Message", "Style", "Written", "insert", "insert_statement"]
 
@@ -84,7 +84,7 @@ def written(
     table.check_group(group)
     when = moment(delay, due)
     row = _message(table, body)
-    check_letter(Letter(b"", headers, key))
+    check_message(OutgoingMessage(b"", headers, key))
     roles = {
         "group": group,
         "headers": dump(headers) if headers else None,

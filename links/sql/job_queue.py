@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from links.errors import CallBroken, ConnectionBroken
+from links.errors import ConnectionBroken, OperationFailed
 from links.sql.jobs import Job
 
 __all__ = ["JobQueue"]
@@ -37,7 +37,7 @@ class JobQueue:
         if job not in self._pending:
             return False
         self._pending.remove(job)
-        job.fail(CallBroken(self._late(job)))
+        job.fail(OperationFailed(self._late(job)))
         job.finish()
         return True
 

@@ -13,13 +13,13 @@ import attrs
 import trio
 
 from links.abc import Received, Verdict
-from links.errors import CallBroken, LinkError, NotApplied
+from links.errors import LinkError, NotApplied, OperationFailed
 from links.sql.foreign_keys import ForeignKey
 from links.sql.lender import Lender
 from links.sql.letters import Columns
 from links.sql.rows import Row, Token
 from links.sql.table import Table
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from settlement.sql import ClaimForm, Verb
 
 __all__ = [
@@ -120,7 +120,7 @@ class Job:
         if isinstance(self.error, LinkError):
             raise type(self.error)(f"{doing}: {self.error}") from self.error.__cause__
         if self.error is not None:
-            raise CallBroken(f"{doing}: {self.error}") from self.error
+            raise OperationFailed(f"{doing}: {self.error}") from self.error
 
 
 class Look(Job):
@@ -324,7 +324,7 @@ class Insert(Job):
         self,
         table: Table[Any],
         group: str | None,
-        letters: Sequence[tuple[Any, Letter]],
+        letters: Sequence[tuple[Any, OutgoingMessage]],
         patience: float,
         *,
         once: bool = False,

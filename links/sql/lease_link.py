@@ -5,7 +5,7 @@ broker's writer; what a job brings is taken in by its `then`, in trio, whether o
 cancellation leaves no row behind: a claim that nobody waits for any more is given back, and the goodbye lets go the
 rest. A row whose verb was not applied stays held, since it is said again; what is held here is never claimed here, by
 any clock. What is shielded, and how long: the giving back of a cancelled claim, a settlement, the goodbye; each for one
-`goodbye` at most.
+`close_timeout` at most.
 
 A settlement and the next claim share one transaction and one hop: where the last claim was full, `settle` claims as
 many rows as it has settled, and holds them until `receive` asks.
@@ -22,7 +22,7 @@ from typing import NoReturn, TypeVar
 import trio
 
 from links.abc import Link, Received, Settlement, Verdict
-from links.errors import CallBroken, ConnectionBroken, LeaseLost, NotApplied, SettlementUnknown
+from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFailed, SettlementUnknown
 from links.sql.dialect import Writer
 from links.sql.holdings import Holdings
 from links.sql.jobs import Claim, Extend, Job, LeaseForm, Passing, Release, Saying, Settling
@@ -58,13 +58,13 @@ class LeaseLink(Link[R]):
         *,
         reader: RowReader[R],
         subscription: str,
-        goodbye: float,
+        close_timeout: float,
         limit: int,
     ) -> None:
         self._form, self._writer, self._wakes, self._tell = form, writer, wakes, tell
         self._reader = reader
         self._over = over
-        self._subscription, self._goodbye = subscription, max(goodbye, _HOP)
+        self._subscription, self._goodbye = subscription, max(close_timeout, _HOP)
         self._rows: Holdings[R] = Holdings(form.lease)
         self._ahead: deque[Received[R]] = deque()
         self._settling: set[Received[R]] = set()
@@ -87,7 +87,8 @@ class LeaseLink(Link[R]):
     async def receive(self, room: int) -> Sequence[Received[R]]:
         """Hand over what was claimed ahead, or claim; else wait for a wake or the next poll, and claim again.
 
-        Raises `CallBroken` where the claim failed or the file stayed locked, `ConnectionBroken` where the file failed.
+        Raises `OperationFailed` where the claim failed or the file stayed locked, `ConnectionBroken` where the file
+        failed.
 
         Cancellation: a claim that was under way is waited for and given back, its attempts as they were, shielded and
         within the goodbye.
@@ -274,7 +275,7 @@ class LeaseLink(Link[R]):
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """Lease again, in one transaction, those that are held and not being settled; return those that are lost.
 
-        Raises `CallBroken` where the statement failed or the file stayed locked, `ConnectionBroken`.
+        Raises `OperationFailed` where the statement failed or the file stayed locked, `ConnectionBroken`.
 
         Cancellation: the old expiry holds; where the thread had begun, the token moves on all the same.
         """
@@ -312,7 +313,7 @@ class LeaseLink(Link[R]):
         if job.failed:
             received, why = next(iter(job.failed.items()))
             if not job.tokens:
-                job.error = CallBroken(str(why))
+                job.error = OperationFailed(str(why))
                 job.error.__cause__ = why
                 return
             which = f"{len(job.failed)} not extended, such as row {received.delivery.id}: {why}"
@@ -356,7 +357,7 @@ class LeaseLink(Link[R]):
             job.check(f"giving back of {self._subscription!r}")
             for received, why in job.failed.items():
                 where = f"giving back of {self._subscription!r}, row {received.delivery.id}"
-                raise CallBroken(f"{where}: {why}") from why
+                raise OperationFailed(f"{where}: {why}") from why
 
     async def _still(self, some: Collection[Received[R]]) -> None:
         while not self._extending.isdisjoint(some):
@@ -388,7 +389,7 @@ class LeaseLink(Link[R]):
             self._wakes.wake()
 
     async def say_goodbye(self) -> None:
-        """Let go all that is still held: shielded, within `goodbye`; a failure is one warning.
+        """Let go all that is still held: shielded, within `close_timeout`; a failure is one warning.
 
         The attempt of a delivery whose handler was called stays counted, that of another is as before the claim.
         """

@@ -22,7 +22,7 @@ class Loan(Protocol):
     async def lend(self) -> Any:
         """The connection as a handler may have it; the first call begins the transaction.
 
-        Raises `CallBroken` where there is none to be had. Cancellation: what had begun before is as it was.
+        Raises `OperationFailed` where there is none to be had. Cancellation: what had begun before is as it was.
         """
         ...
 

@@ -16,7 +16,7 @@ import attrs
 from links.errors import PublishNotAccepted
 from links.sql.headers import dump, load_row
 from links.sql.table import Table
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from settlement.outcomes import seconds
 
 __all__ = ["Column", "Columns", "DueLetter", "When", "dated", "moment", "row_of", "span"]
@@ -42,7 +42,7 @@ def moment(delay: float | timedelta | None, due: datetime | None) -> When | None
 
 
 @attrs.frozen(eq=False)
-class DueLetter(Letter):
+class DueLetter(OutgoingMessage):
     """A letter that is due at an instant.
 
     Attributes:
@@ -60,12 +60,12 @@ class DueLetter(Letter):
 
 def dated(
     body: bytes, headers: Mapping[str, bytes], key: str | None, delay: float | timedelta | None, due: datetime | None
-) -> Letter:
+) -> OutgoingMessage:
     """A letter, due then. Raises `ValueError` as `moment`."""
     when = moment(delay, due)
     if isinstance(when, datetime):
         return DueLetter(body, headers, key, due=when)
-    return Letter(body, headers, key, when)
+    return OutgoingMessage(body, headers, key, when)
 
 
 class Column(Protocol):
@@ -102,7 +102,7 @@ class Columns(Protocol):
 def row_of(
     table: Table[Any],
     columns: Columns,
-    letter: Letter,
+    letter: OutgoingMessage,
     key: Any,
     *,
     group: str | None,
@@ -155,7 +155,7 @@ def row_of(
     return row
 
 
-def _message(table: Table[Any], columns: Columns, letter: Letter) -> dict[str, Any]:
+def _message(table: Table[Any], columns: Columns, letter: OutgoingMessage) -> dict[str, Any]:
     column = table.payload
     if column is None:
         try:

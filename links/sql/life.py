@@ -62,11 +62,12 @@ class Life:
         self._why: ConnectionBroken | None = None
 
     async def run(
-        self, goodbye: float, up: Callable[[], AbstractContextManager[None]], started: Callable[[], None]
+        self, close_timeout: float, up: Callable[[], AbstractContextManager[None]], started: Callable[[], None]
     ) -> None:
         """Connect, serve until cancelled. Raises `LinkRefused`, `ConnectionBroken`.
 
-        Cancellation: links say goodbye, then both connections are closed, within `goodbye`; a thread that hangs then is
+        Cancellation: links say goodbye, then both connections are closed, within `close_timeout`; a thread that
+            hangs then is
         left alone with its connection, which it closes when it ends.
         """
         end = math.inf
@@ -86,13 +87,13 @@ class Life:
                         while self._broken is None:
                             await self._changed.wait()
                 finally:
-                    end = trio.current_time() + goodbye
+                    end = trio.current_time() + close_timeout
                     self._why = self._broken
                     self._over.set()
-                    await self._wind_up(end, goodbye)  # noqa: ASYNC102 -- it shields itself, with a deadline
+                    await self._wind_up(end, close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline
                     nursery.cancel_scope.cancel()  # the writers are shielded, and end by themselves
         finally:
-            with trio.CancelScope(deadline=min(end, trio.current_time() + goodbye), shield=True):
+            with trio.CancelScope(deadline=min(end, trio.current_time() + close_timeout), shield=True):
                 async with trio.open_nursery() as nursery:
                     for writer in self._writers:
                         nursery.start_soon(writer.shut)
@@ -117,10 +118,10 @@ class Life:
         finally:
             self._change()
 
-    async def _wind_up(self, end: float, goodbye: float) -> None:
+    async def _wind_up(self, end: float, close_timeout: float) -> None:
         """Let the links say goodbye, while there is a connection for it; at nine tenths of the time, interrupt."""
         try:
-            with trio.CancelScope(deadline=end - goodbye / 10, shield=True):
+            with trio.CancelScope(deadline=end - close_timeout / 10, shield=True):
                 while self._links and self.queues.error is None:
                     await self._changed.wait()
                 for writer in self._writers:

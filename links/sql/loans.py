@@ -2,7 +2,8 @@
 
 Owns the loans, one for each delivery in hand at most. Hears handlers, by `Leased`; the link, by plain calls and
 `settle`. Tells the link's rows what has ended. A cancellation leaves no transaction behind: one that nobody says a verb
-for is given up, and its connection closed. Shielded is the end of those that are settled, for one `goodbye` at most.
+for is given up, and its connection closed. Shielded is the end of those that are settled, for one `close_timeout` at
+most.
 
 A transaction ends as its lease does or not at all: the row is finished in the same transaction by the token that holds
 it, so where the token is gone the writes are, too.
@@ -16,12 +17,12 @@ from typing import Any, TypeVar, cast
 import trio
 
 from links.abc import Received, Settlement, Verdict
-from links.errors import LeaseLost, NotApplied, TransactionHeld
+from links.errors import LeaseLost, NotApplied, TransactionUsageError
 from links.sql.holdings import Holdings
 from links.sql.lender import Lender, Loan
 from links.sql.transaction import Callbacks
 from settlement.delivery import Delivery
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.sql import Verb
 
 __all__ = ["Leased", "Loans"]
@@ -58,10 +59,10 @@ class Loans:
         rows: Holdings[Any],
         settling: Collection[Received[Any]],
         still: Callable[[Collection[Received[Any]]], Awaitable[None]],
-        goodbye: float,
+        close_timeout: float,
     ) -> None:
         self._lender, self._rows, self._settling, self._still = lender, rows, settling, still
-        self._goodbye = goodbye
+        self._goodbye = close_timeout
         self._at: dict[Leased, Loan] = {}
         self._lent: dict[Leased, Loan] = {}
         """Those that a handler has now."""
@@ -74,15 +75,16 @@ class Loans:
     async def lend(self, delivery: Delivery[Any], leased: Leased) -> Any:
         """The connection of this delivery's transaction, for its handler.
 
-        Raises `TransactionHeld` where it is in hand no more, or lent already; else as `Lender.loan` and `Loan.lend`.
+        Raises `TransactionUsageError` where it is in hand no more, or lent already; else as `Lender.loan` and
+        `Loan.lend`.
         Cancellation: nothing is lent.
         """
         which = f"{delivery.source!r}: delivery {delivery.id}"
         received = self._rows.held.get(leased.key)
         if received is None or _handle(received) is not leased or received in self._settling:
-            raise TransactionHeld(f"{which} is in hand no more")
+            raise TransactionUsageError(f"{which} is in hand no more")
         if leased in self._lent:
-            raise TransactionHeld(f"{which}: its connection is lent already")
+            raise TransactionUsageError(f"{which}: its connection is lent already")
         if (loan := self._at.get(leased)) is None:
             loan = self._at[leased] = self._lender.loan()
         self._lent[leased] = loan
@@ -91,7 +93,7 @@ class Loans:
                 await self._still([received])
             lent = await loan.lend()
             if self._at.get(leased) is not loan:
-                raise TransactionHeld(f"{which} is in hand no more")
+                raise TransactionUsageError(f"{which} is in hand no more")
         except BaseException:
             if self._at.get(leased) is not loan:  # it was settled or forgotten meanwhile
                 loan.give_up()
@@ -138,7 +140,7 @@ class Loans:
     async def _end(self, settlements: Sequence[Settlement]) -> dict[Settlement, Verdict]:
         """The verdicts of those of which nothing more is to be said."""
         loans = {each: self._at[_handle(each.received)] for each in settlements}
-        acked = {each for each, loan in loans.items() if each.plan.line is Line.ACKED and loan.open}
+        acked = {each for each, loan in loans.items() if each.plan.line is FinalStatus.ACKED and loan.open}
         done: dict[Settlement, Verdict] = {}
 
         async def end(each: Settlement, loan: Loan) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar, overload
 import trio
 
 from links.abc import Publisher
-from links.errors import CallBroken, ConnectionBroken, LinkBroken, LinkError, LinkRefused
+from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
 from links.errors import PublishNotAccepted as NotAccepted
 from links.sql.broker import SqlBroker
 from links.sql.inserting import Awaited, Blocking, Style, Written, written
@@ -29,7 +29,7 @@ from links.sql.receipts import RecordContent
 from links.sql.records import Record, Turn
 from links.sql.rows import name_of
 from links.sql.tracking import Tracking, check_name
-from settlement.delivery import NO_HEADERS, Delivery, Letter, check_letter
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.outcomes import Outcome, seconds
 
 __all__ = ["OUTBOX_ID", "Outbox"]
@@ -182,15 +182,15 @@ class Outbox:
         letters = self.table.letters
         return written(letters, body, headers, key=key, group=name, delay=None, due=None, id=None, once=False)
 
-    async def _add(self, name: str, letter: Letter) -> int:
+    async def _add(self, name: str, letter: OutgoingMessage) -> int:
         try:
-            check_letter(letter)
+            check_message(letter)
         except ValueError as mistake:
             raise NotAccepted(f"{name!r}: {mistake}") from None
         where = f"a record for {name!r} in table {self.table.table!r}"
         try:
             return await self._ask(self._records.add(name, letter), where, again=False)
-        except (CallBroken, LinkRefused) as error:
+        except (OperationFailed, LinkRefused) as error:
             raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
 
     # --- sending -----------------------------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Outbox:
     async def _send_stored(self, publisher: OutboxPublisher, record: Record) -> None:
         """Cancellation: sent or not."""
         content = self._content(record)
-        message = Letter(content.body, content.headers, None if record.key is None else name_of(record.key))
+        message = OutgoingMessage(content.body, content.headers, None if record.key is None else name_of(record.key))
         await publisher.send_record(record.id, message, content.fingerprint)
 
     def _content(self, record: Record) -> RecordContent:
@@ -230,7 +230,7 @@ class Outbox:
         """Read a record back, since the database may have reformatted it. Cancellation: no effect."""
         try:
             found = await self._ask(self._records.one(key), f"record {key} of table {self.table.table!r}")
-        except (CallBroken, LinkRefused) as error:
+        except (OperationFailed, LinkRefused) as error:
             raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
         return _NO_RECORD if found is None else self._content(found).fingerprint
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from links.abc import Publisher
 from links.sql.receipts import RECEIPTS, fingerprint_header
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["OutboxPublisher"]
 
@@ -18,7 +18,7 @@ class OutboxPublisher(Publisher):
         self,
         name: str,
         to: Publisher,
-        record: Callable[[str, Letter], Awaitable[int]],
+        record: Callable[[str, OutgoingMessage], Awaitable[int]],
         header: str,
         fingerprint: Callable[[int], Awaitable[bytes]] | None = None,
     ) -> None:
@@ -30,7 +30,7 @@ class OutboxPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<OutboxPublisher of {self.name!r} to {self.to.name!r} on {self.broker.name}>"
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         """Record the letter in a transaction of its own, and send it.
 
         Where the record is not written nothing is sent: `PublishNotAccepted` where the table cannot hold it, such as a
@@ -47,7 +47,7 @@ class OutboxPublisher(Publisher):
             error.add_note(f"record {key} of the outbox stays, and is sent when it is republished")
             raise
 
-    async def send_record(self, key: int, letter: Letter, fingerprint: bytes | None = None) -> None:
+    async def send_record(self, key: int, letter: OutgoingMessage, fingerprint: bytes | None = None) -> None:
         """Send a record's message durably. The record is read for its fingerprint unless that is given.
 
         Raises as `Publisher.publish`. Cancellation: sent or not.
@@ -56,4 +56,4 @@ class OutboxPublisher(Publisher):
         headers[self._header] = str(key).encode()
         if self._fingerprint is not None:
             headers[fingerprint_header(self._header)] = fingerprint or await self._fingerprint(key)
-        await self.to.send(Letter(letter.body, headers, letter.key, None, letter.original, durable=True))
+        await self.to.send(OutgoingMessage(letter.body, headers, letter.key, None, letter.original, durable=True))

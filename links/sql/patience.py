@@ -26,15 +26,15 @@ class Patience:
     does, but a goodbye in any case, and `PATIENCE` at most otherwise.
     """
 
-    def __init__(self, goodbye: float, expiries: Iterable[float | None]) -> None:
+    def __init__(self, close_timeout: float, expiries: Iterable[float | None]) -> None:
         ends = min((each for each in expiries if each is not None), default=math.inf)
-        self.length = max(goodbye, min(PATIENCE, ends - trio.current_time() - _SPARE))
+        self.length = max(close_timeout, min(PATIENCE, ends - trio.current_time() - _SPARE))
         """Seconds in all."""
-        self.landing = min(_LANDING, goodbye / 4)
-        self._goodbye = goodbye
+        self.landing = min(_LANDING, close_timeout / 4)
+        self._goodbye = close_timeout
         self._started = trio.current_time()
         self._end = self._started + self.length
-        self._round = self._started + goodbye
+        self._round = self._started + close_timeout
 
     @property
     def waited(self) -> float:

@@ -49,7 +49,7 @@ class Pin(Protocol):
         """Claim the first rows of the queue that can be had, up to `room`, but for those that are passed over.
 
         Raises `ConnectionBroken` where there is no connection, `LinkRefused` where the table is no queue any more,
-        `CallBroken` where the statement failed.
+        `OperationFailed` where the statement failed.
         """
         ...
 
@@ -66,7 +66,7 @@ class Pin(Protocol):
     async def lend(self) -> Any:
         """The connection as a handler may have it, within the claim: it ends no transaction.
 
-        Raises `ValueError` where this link may have none, `CallBroken` where there is none to be had.
+        Raises `ValueError` where this link may have none, `OperationFailed` where there is none to be had.
         """
         ...
 

@@ -6,7 +6,7 @@ the next one to look, and while there are rows they look side by side.
 
 Tells `lost` where a connection ended under a delivery: its claim has ended with it, and the row is free again. A
 cancellation leaves no row claimed: the connection of each slot is closed, at the latest. What is shielded, and how
-long: a settlement, the giving back and the goodbye, for one `goodbye` at most each.
+long: a settlement, the giving back and the goodbye, for one `close_timeout` at most each.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from links.sql.rows import Row, RowReader, UnreadableHeaders
 from links.sql.slot import Claimed, Order, Slot
 from links.sql.transaction import run_callbacks
 from links.sql.wakes import Tell, Wakes, wake_for
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.sql import Verb
 
 __all__ = ["PinnedLink"]
@@ -61,14 +61,14 @@ class PinnedLink(Link[R]):
         writer: Writer,
         reader: RowReader[R],
         subscription: str,
-        goodbye: float,
+        close_timeout: float,
         limit: int,
         size: int = 1,
     ) -> None:
         self._form, self._wakes, self._tell, self._lost = form, wakes, tell, lost
         self._reader = reader
         self._over = over
-        self.subscription, self.goodbye = subscription, goodbye
+        self.subscription, self.close_timeout = subscription, close_timeout
         self.size = min(size, limit)
         self._running = trio.CancelScope(shield=True)
         self._slots = [Slot(self, form.pin(writer, limit)) for _ in range(limit // self.size)]
@@ -156,11 +156,11 @@ class PinnedLink(Link[R]):
         Where a verb was not applied the claim lives on. Cancellation: shielded for a goodbye at most; so the verdicts
         are true, and a cancellation is noticed at the caller's next checkpoint.
         """
-        patience = Patience(self.goodbye, ())
+        patience = Patience(self.close_timeout, ())
         orders: dict[Slot, Order] = {}
         for slot, some in self._by_slot([each.received for each in settlements]).items():
             of = [each for each in settlements if each.received in some]
-            keep = all(each.plan.line is Line.ACKED for each in of)
+            keep = all(each.plan.line is FinalStatus.ACKED for each in of)
             order = orders[slot] = Order({each.received: each.plan.verb for each in of}, keep)
             if slot.rests:
                 await slot.settle(order)
@@ -218,9 +218,9 @@ class PinnedLink(Link[R]):
             await order.done.wait()
 
     async def say_goodbye(self) -> None:
-        """Let go all that is still held: shielded, within `goodbye`; then the connections are closed."""
+        """Let go all that is still held: shielded, within `close_timeout`; then the connections are closed."""
         self.stop()
-        with trio.move_on_after(self.goodbye, shield=True):
+        with trio.move_on_after(self.close_timeout, shield=True):
             while self._at or self._claims:
                 await self.give_back([*self._at])
                 if self._claims:  # it may count an attempt, and no handler will begin with it
@@ -319,7 +319,7 @@ class PinnedLink(Link[R]):
             self._ready.remove(received)
             return
         _log.warning("%s: the claim of delivery %s has ended: %s", self.subscription, received.delivery.id, why)
-        self._lost(received, Line.UNSETTLED)
+        self._lost(received, FinalStatus.UNSETTLED)
 
     def pass_over(self, received: Received[R], *, crossed: bool) -> None:
         """As `Owner.pass_over`."""

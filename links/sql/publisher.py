@@ -7,14 +7,14 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from links.abc import Publisher
-from links.errors import CallBroken, ConnectionBroken, LinkBroken, PublishNotAccepted
+from links.errors import ConnectionBroken, LinkBroken, OperationFailed, PublishNotAccepted
 from links.sql.compatibility import accepts_broker
 from links.sql.database import Database
 from links.sql.jobs import Insert
 from links.sql.letters import dated
 from links.sql.patience import PATIENCE
 from links.sql.table import Table
-from settlement.delivery import NO_HEADERS, Letter, check_letter
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 
 __all__ = ["SqlPublisher"]
 
@@ -51,7 +51,7 @@ class SqlPublisher(Publisher):
         """
         await self.send(dated(body, headers, key, delay, due))
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         """Insert one row and commit it; wakes this broker's queue on the same table and group.
 
         In row mode the body is a JSON object of the row's columns.
@@ -82,7 +82,7 @@ class SqlPublisher(Publisher):
         """
         return await self._insert([(id, dated(body, headers, key, delay, due))], once=True) > 0
 
-    async def publish_many(self, letters: Sequence[Letter | bytes]) -> None:
+    async def publish_many(self, letters: Sequence[OutgoingMessage | bytes]) -> None:
         """Publish all in one transaction, or none. Raises as `send`, saying which of the letters was not accepted.
 
         A letter is delayed by its own `deliver_after`, seconds.
@@ -90,12 +90,14 @@ class SqlPublisher(Publisher):
         Cancellation: all were inserted or none.
         """
         if letters:
-            await self._insert([(None, each if isinstance(each, Letter) else Letter(each)) for each in letters])
+            await self._insert(
+                [(None, each if isinstance(each, OutgoingMessage) else OutgoingMessage(each)) for each in letters]
+            )
 
-    async def _insert(self, letters: Sequence[tuple[Any, Letter]], *, once: bool = False) -> int:
+    async def _insert(self, letters: Sequence[tuple[Any, OutgoingMessage]], *, once: bool = False) -> int:
         for number, (_, letter) in enumerate(letters, 1):
             try:
-                check_letter(letter)
+                check_message(letter)
             except ValueError as mistake:
                 which = f", letter {number} of {len(letters)}" if len(letters) > 1 else ""
                 raise PublishNotAccepted(f"{self.name!r}{which}: {mistake}") from None
@@ -113,7 +115,7 @@ class SqlPublisher(Publisher):
                     raise LinkBroken(f"{self.name!r}: {error}; the row may be there or not") from error
                 case PublishNotAccepted() as error if not job.which:
                     raise error
-                case CallBroken() as error:
+                case OperationFailed() as error:
                     raise PublishNotAccepted(f"{self.name!r}: {error}") from None
                 case error:
                     raise PublishNotAccepted(f"{self.name!r}{job.which}: {error}") from error

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from links.abc import Link, Lost, Publisher, Settles, Source, beside
+from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.compatibility import accepts_broker
 from links.sql.custom import check_custom
@@ -61,7 +61,7 @@ class SqlQueue(Source[R]):
         self.name = group if group is not None else table.name
         self.decodes = table.row is not None
         self.lease = form.duration if isinstance(form, sql.Lease) else None
-        self.settles = Settles.TOGETHER if self.lease is not None else Settles.ALONE
+        self.settles = SettlementMode.TOGETHER if self.lease is not None else SettlementMode.ALONE
         self._limit = None if limit is None else positive("limit", limit)
         if table.fifo and limit is not None:
             self._refuse_more("limit", limit)
@@ -192,7 +192,7 @@ class SqlQueue(Source[R]):
         self,
         subscription: str,
         lost: Lost,
-        goodbye: float,
+        close_timeout: float,
         policy: Policy = Policy(),
         *,
         limit: int = 1,
@@ -205,7 +205,7 @@ class SqlQueue(Source[R]):
         Raises `LinkRefused` naming subscription, table, column and the way out; `ConnectionBroken`; `LinkBroken` where
         others keep the file locked for 10 s, or a connection of its own broke.
 
-        Cancellation: rows that were claimed are let go, shielded and within `goodbye`.
+        Cancellation: rows that were claimed are let go, shielded and within `close_timeout`.
         """
         await self._refuse_itself(subscription, policy)
         await self.broker.until_up()  # behind what takes a while: else this life may be over, or never have begun
@@ -237,7 +237,7 @@ class SqlQueue(Source[R]):
             self._check_foreign_keys(subscription, form, policy)
             for line in form.warnings:
                 _log.warning("%s", line)
-            async with self._linked(form, wakes, subscription, goodbye, lost, (limit, size), policy) as link:
+            async with self._linked(form, wakes, subscription, close_timeout, lost, (limit, size), policy) as link:
                 yield link
 
     @asynccontextmanager
@@ -246,7 +246,7 @@ class SqlQueue(Source[R]):
         form: Form,
         wakes: Wakes,
         subscription: str,
-        goodbye: float,
+        close_timeout: float,
         lost: Lost,
         room: tuple[int, int],
         policy: Policy,
@@ -256,7 +256,7 @@ class SqlQueue(Source[R]):
         if self.lease is not None:
             leased = cast("LeaseForm", form)
             link: LeaseLink[R] = LeaseLink(
-                leased, life.queues, life.until_over, wakes, tell, goodbye=goodbye, limit=room[0], **names
+                leased, life.queues, life.until_over, wakes, tell, close_timeout=close_timeout, limit=room[0], **names
             )
             try:
                 yield link
@@ -270,12 +270,12 @@ class SqlQueue(Source[R]):
             tell,
             lost,
             writer=life.queues,
-            goodbye=goodbye,
+            close_timeout=close_timeout,
             limit=room[0],
             size=room[1],
             **names,
         )
-        async with beside(pinned.run):
+        async with in_background(pinned.run):
             try:
                 yield pinned
             finally:

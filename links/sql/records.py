@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Protocol
 
 from links.sql.inserting import Style, Written
 from links.sql.jobs import Call
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["Record", "Records", "Turn"]
 
@@ -67,7 +67,7 @@ class Records(Protocol):
         """May the table be one? Gives the instant `age` seconds ago, by the database's clock. Raises `LinkRefused`."""
         ...
 
-    def add(self, name: str, letter: Letter) -> Call[int]:
+    def add(self, name: str, letter: OutgoingMessage) -> Call[int]:
         """Write a record; its id. Raises `PublishNotAccepted`."""
         ...
 

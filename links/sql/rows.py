@@ -10,7 +10,7 @@ from links.sql.headers import dump_row, load
 from links.sql.row_class import maker
 from links.sql.table import Table
 from settlement.attempts import attempt, header_count
-from settlement.delivery import NO_HEADERS, Delivery, made
+from settlement.delivery import NO_HEADERS, Delivery, new_delivery
 from settlement.policy import Policy
 
 __all__ = ["BadText", "Row", "RowReader", "Token", "UnreadableHeaders", "body_of", "name_of"]
@@ -119,7 +119,7 @@ class RowReader(Generic[R]):
         else:  # the header counts, as where there is no such column (S-4.9)
             before = attempt(header_count(headers), None)
             unreadable = ValueError(f"the attempt is no whole number: {count!r} after this claim")
-        delivery: Delivery[R] = made(
+        delivery: Delivery[R] = new_delivery(
             body,
             message,
             headers,

@@ -21,14 +21,14 @@ import trio
 
 from links.abc import Received, Verdict
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     LinkRefused,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
     TransactionEnded,
-    TransactionHeld,
+    TransactionUsageError,
 )
 from links.sql.jobs import Passing
 from links.sql.pin import Pin
@@ -87,7 +87,7 @@ class Owner(Protocol):
     """The link, as its slots see it. Plain calls, but for `turn`."""
 
     subscription: str
-    goodbye: float
+    close_timeout: float
     """Seconds for an order."""
     size: int
     """Rows of one claim, at most."""
@@ -203,7 +203,7 @@ class Slot:
     async def lend(self, delivery: Delivery[Any], claimed: Claimed) -> Any:
         """The connection that holds this delivery's row by this claim, for its handler.
 
-        Raises `TransactionHeld` where it holds it no more, or is lent already, and `ValueError` in a batch.
+        Raises `TransactionUsageError` where it holds it no more, or is lent already, and `ValueError` in a batch.
         Cancellation: nothing is lent.
         """
         if self._owner.size > 1:
@@ -213,7 +213,9 @@ class Slot:
             )
         self._check_held(delivery, claimed)
         if self._lent:
-            raise TransactionHeld(f"{delivery.source!r}: the connection of delivery {delivery.id} is lent already")
+            raise TransactionUsageError(
+                f"{delivery.source!r}: the connection of delivery {delivery.id} is lent already"
+            )
         self._lent = self._borrowed = True
         try:
             while self._watch is not None:
@@ -228,9 +230,9 @@ class Slot:
         return lent
 
     def _check_held(self, delivery: Delivery[Any], claimed: Claimed) -> None:
-        """Raises `TransactionHeld`."""
+        """Raises `TransactionUsageError`."""
         if not self._rows or self.claimed is not claimed or self._orders:
-            raise TransactionHeld(f"{delivery.source!r}: delivery {delivery.id} is in hand no more")
+            raise TransactionUsageError(f"{delivery.source!r}: delivery {delivery.id} is in hand no more")
 
     def take_back(self) -> None:
         """It is lent no more; a plain call."""
@@ -265,10 +267,10 @@ class Slot:
                 with trio.move_on_after(CLAIM) as limit:
                     rows = await self.pin.claim(passing, self._owner.room)
                 if limit.cancelled_caught:
-                    trouble = CallBroken(f"{self._owner.subscription!r}: no answer to a claim within {CLAIM:g} s")
+                    trouble = OperationFailed(f"{self._owner.subscription!r}: no answer to a claim within {CLAIM:g} s")
             except LinkRefused as error:
                 self._owner.refuse(error)
-            except (ConnectionBroken, CallBroken) as error:
+            except (ConnectionBroken, OperationFailed) as error:
                 trouble = error
             finally:
                 self._rows = self._owner.looked(self, rows, passing)
@@ -340,7 +342,7 @@ class Slot:
         order.verdicts.update(dict.fromkeys(dropped))
         found: Sequence[Row] | None = None
         passing = self._owner.following(self) if said and len(said) == len(self._rows) else None
-        with trio.move_on_after(self._owner.goodbye, shield=True) as self._at_work:
+        with trio.move_on_after(self._owner.close_timeout, shield=True) as self._at_work:
             if order.undo:
                 await self.pin.undo()
             if let_go:
@@ -392,7 +394,7 @@ class Slot:
         for received in [*self._rows]:
             self._end(received)
         if not used and not all(started for _, started in rows):
-            with trio.move_on_after(self._owner.goodbye, shield=True):
+            with trio.move_on_after(self._owner.close_timeout, shield=True):
                 await self.pin.let_go(rows, whole=True)
 
     def _lose_all(self, why: str) -> None:

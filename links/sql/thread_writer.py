@@ -19,7 +19,7 @@ from typing import Protocol
 
 import trio
 
-from links.errors import CallBroken, ConnectionBroken
+from links.errors import ConnectionBroken, OperationFailed
 from links.sql.job_queue import JobQueue
 from links.sql.jobs import Job
 from links.sql.patience import PATIENCE
@@ -146,7 +146,7 @@ class ThreadWriter(JobQueue):
         if (why := self._connection.barred()) is None:
             super().submit(job)
         else:
-            job.fail(CallBroken(why))
+            job.fail(OperationFailed(why))
             job.finish()
 
     # --- hops ----------------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class ThreadWriter(JobQueue):
         self._pending[:0] = [job for job in jobs if now < job.deadline]
         for job in jobs:
             if now >= job.deadline:
-                job.fail(CallBroken(self._held(job.since)))
+                job.fail(OperationFailed(self._held(job.since)))
                 job.finish()
 
     # --- life ----------------------------------------------------------------------------------------------------

@@ -15,15 +15,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import trio
 
-from links.errors import CallBroken, LinkError, NotConnected
+from links.errors import LinkError, NotConnected, OperationFailed
 from links.sql.database import Database
 from links.sql.outbox_table import OutboxTable
 from links.sql.receipts import RecordContent, fingerprint_header, receipt_for
 from links.sql.records import Records
 from links.sql.rows import name_of
 from links.sql.transaction import after_transaction
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Ended, Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import Ended, FinalStatus
 from settlement.outcomes import Ack, Drop, Outcome, Retry
 
 __all__ = ["Tracking", "check_name"]
@@ -37,7 +37,7 @@ _REMEMBERED: Final = 10_000
 _RECEIPT_TRIES: Final = 16
 """Attempts to add a receipt while other consumers add theirs."""
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
-_FINISHED: Final = (Line.ACKED, Line.DROPPED, Line.DEAD_LETTERED)
+_FINISHED: Final = (FinalStatus.ACKED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
 
 def check_name(name: object, what: str = "name") -> None:
@@ -89,7 +89,7 @@ class Tracking:
         self._observing = False
         self._marked: set[tuple[str, str, _Reference]] = set()
         """Deliveries in flight whose records are marked. Filled only if there is an observer, which empties it."""
-        self._pending: dict[Letter, _Reference] = {}
+        self._pending: dict[OutgoingMessage, _Reference] = {}
         """Messages that the observer saw end, and whose records are not marked yet."""
         self.news = trio.Event()
         """Set when `_pending` grows."""
@@ -144,11 +144,11 @@ class Tracking:
         await trio.lowlevel.checkpoint_if_cancelled()  # a handler that swallowed `Cancelled` has no outcome
         if outcome is not None and not isinstance(outcome, Ack | Drop):
             return outcome
-        intended = Line.DROPPED if isinstance(outcome, Drop) else Line.ACKED
+        intended = FinalStatus.DROPPED if isinstance(outcome, Drop) else FinalStatus.ACKED
 
-        async def mark(status: Line) -> None:
+        async def mark(status: FinalStatus) -> None:
             # A dropped message earns no receipt: its broker may keep it as a dead letter, to be replayed.
-            earned = receipt if unchanged and status is intended is Line.ACKED else None
+            earned = receipt if unchanged and status is intended is FinalStatus.ACKED else None
             if status in _FINISHED and await self._mark(reference, delivery, content, earned):
                 self._note_marked(delivery, reference)
 
@@ -168,7 +168,7 @@ class Tracking:
         key = int(value)
         return _Reference(name, key) if -(2**63) <= key < 2**63 else None
 
-    async def _find(self, reference: _Reference, message: Delivery[Any] | Letter) -> RecordContent | None:
+    async def _find(self, reference: _Reference, message: Delivery[Any] | OutgoingMessage) -> RecordContent | None:
         """Read the message's record; None if this outbox has none. Raises `LinkError`. Cancellation: no effect."""
         record = await self._ask(self._records.one(reference.id), self._where(reference))
         # The name column may ignore case. The statements that mark apply its real collation.
@@ -195,7 +195,7 @@ class Tracking:
     async def _mark(
         self,
         reference: _Reference,
-        message: Delivery[Any] | Letter,
+        message: Delivery[Any] | OutgoingMessage,
         content: RecordContent | None = None,
         receipt: bytes | None = None,
     ) -> bool:
@@ -207,12 +207,12 @@ class Tracking:
             content = content or await self._find(reference, message)
             if content is None:
                 return True
-            refusal: CallBroken | None = None
+            refusal: OperationFailed | None = None
             if self._table.headers and self._table.processed_at:
                 try:
                     if await self._mark_with_receipt(reference, message, content, receipt):
                         return True
-                except CallBroken as error:  # such as a column that is too short, or may not be updated
+                except OperationFailed as error:  # such as a column that is too short, or may not be updated
                     refusal = error
             await self._ask(self._records.mark(*reference), self._where(reference))
         except LinkError as error:
@@ -227,7 +227,11 @@ class Tracking:
         return True
 
     async def _mark_with_receipt(
-        self, reference: _Reference, message: Delivery[Any] | Letter, content: RecordContent, receipt: bytes | None
+        self,
+        reference: _Reference,
+        message: Delivery[Any] | OutgoingMessage,
+        content: RecordContent,
+        receipt: bytes | None,
     ) -> bool:
         """Mark the record and update its receipts by compare-and-set. Return False if it still needs a plain mark.
 
@@ -280,7 +284,7 @@ class Tracking:
             _log.warning("%s: not marked, so it is sent again: too many wait for that", self._where(reference))
             return
         body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed
-        self._pending[Letter(body, dict(delivery.headers))] = reference
+        self._pending[OutgoingMessage(body, dict(delivery.headers))] = reference
         self.news.set()
 
     async def mark_observed(self) -> None:

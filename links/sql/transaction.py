@@ -12,13 +12,13 @@ import trio
 from links.abc import Settlement, Verdict
 from links.sql.patience import Patience
 from settlement.delivery import Delivery
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 
 __all__ = ["Callbacks", "Lends", "after_transaction", "run_callbacks", "transaction"]
 
 _log = logging.getLogger("trio_settlement")
 
-Callbacks: TypeAlias = list[tuple[Callable[[Line], Awaitable[None]], str]]
+Callbacks: TypeAlias = list[tuple[Callable[[FinalStatus], Awaitable[None]], str]]
 """The callbacks given to `after_transaction`, each with its warning."""
 
 
@@ -30,7 +30,8 @@ class Lends(Protocol):
     """None until the handler begins its transaction."""
 
     async def lend(self, delivery: Delivery[Any]) -> Any:
-        """The connection, for its handler. Raises `TransactionHeld`; `ValueError`, `CallBroken` where there is none.
+        """The connection, for its handler. Raises `TransactionUsageError`; `ValueError`, `OperationFailed` where
+        there is none.
 
         Cancellation: nothing is lent.
         """
@@ -51,10 +52,11 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
             return Ack()
 
     What is written there is committed by the handler's `Ack`, in one transaction with the row's own end; by any other
-    outcome, a failure or a cancellation it is undone. Everything behind the block raises `TransactionHeld`.
+    outcome, a failure or a cancellation it is undone. Everything behind the block raises `TransactionUsageError`.
 
     PostgreSQL: a `psycopg.AsyncConnection`; savepoints are `connection.transaction()`. Neither commit nor rollback nor
-    close works on it (`TransactionHeld`); a handler that ends the transaction by SQL is found out when its outcome is
+    close works on it (`TransactionUsageError`); a handler that ends the transaction by SQL is found out when its
+    outcome is
     said: *unknown*, `TransactionEnded`. Under a row lock it is the transaction that holds the row. Beside a lease it is
     one of its own, on a connection of its own, from the first block on; the lease goes on being renewed.
 
@@ -65,7 +67,8 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
     is locked from the first block until the outcome was said, so it takes concurrency 1.
 
     Raises `ValueError` for a delivery of another transport, and on SQLite where more than one may be in hand;
-    `TransactionHeld` outside the handler, and where it is lent already; `CallBroken` where the server gives no
+    `TransactionUsageError` outside the handler, and where it is lent already; `OperationFailed` where the server
+    gives no
     connection for it, or others keep the file locked for 10 s.
 
     Cancellation: what was written is undone with the delivery.
@@ -81,7 +84,9 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
         handle.take_back()
 
 
-def after_transaction(delivery: Delivery[Any], callback: Callable[[Line], Awaitable[None]], warning: str) -> bool:
+def after_transaction(
+    delivery: Delivery[Any], callback: Callable[[FinalStatus], Awaitable[None]], warning: str
+) -> bool:
     """Arrange for `callback` to get the delivery's final status once its settlement is known to have committed.
 
     The callback must not raise; `warning` is logged if it times out. Returns False, and arranges nothing, if the
@@ -107,7 +112,9 @@ async def run_callbacks(settlements: Sequence[Settlement], verdicts: Sequence[Ve
                 _log.warning("%s: the database did not answer within %.1f s", warning, deadline.waited)
 
 
-async def _run_shielded(callback: Callable[[Line], Awaitable[None]], status: Line, deadline: Patience) -> bool:
+async def _run_shielded(
+    callback: Callable[[FinalStatus], Awaitable[None]], status: FinalStatus, deadline: Patience
+) -> bool:
     """Tell whether the callback finished before the deadline. Cancellation: as `Patience.until`."""
     done, scope = trio.Event(), trio.CancelScope(shield=True)
 

@@ -13,17 +13,18 @@ documented alternative instead. Sources that settle a message on its arrival (at
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 
-from links.testing import batches, context, deliveries, life, link, outcomes
+from links.testing import batches, context, deliveries, lifecycle, link, outcomes
 from links.testing.harness import Capabilities as Capabilities
-from links.testing.harness import Caps as Caps
 from links.testing.harness import Harness as Harness
+from links.testing.harness import RetryLimitSupport as RetryLimitSupport
 from links.testing.harness import Routing as Routing
 from links.testing.trial import Check as Check
+from links.testing.trial import CheckContext as CheckContext
 from links.testing.trial import ConformanceError as ConformanceError
 from links.testing.trial import Recorder as Recorder
-from links.testing.trial import Trial as Trial
 from links.testing.trial import check as check
 
 __all__ = [
@@ -31,9 +32,11 @@ __all__ = [
     "Capabilities",
     "Caps",
     "Check",
+    "CheckContext",
     "ConformanceError",
     "Harness",
     "Recorder",
+    "RetryLimitSupport",
     "Routing",
     "Trial",
     "check",
@@ -42,7 +45,7 @@ __all__ = [
 
 CHECKS: Sequence[Check] = tuple(
     each
-    for module in (deliveries, life, outcomes, link, batches, context)
+    for module in (deliveries, lifecycle, outcomes, link, batches, context)
     for each in vars(module).values()
     if isinstance(each, Check)
 )
@@ -62,3 +65,9 @@ async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> None:
             failed.append(error)
     if failed:
         raise ExceptionGroup(f"{len(failed)} of {len(checks)} checks failed", failed)
+
+
+# Released names; see docs/compatibility.md.
+Caps = RetryLimitSupport
+Trial = CheckContext
+life = sys.modules[f"{__name__}.life"] = lifecycle

@@ -11,7 +11,7 @@ import trio
 
 from actors import BatchSubscription, open_runtime
 from links.abc import Broker
-from links.testing.trial import MARKER, Recorder, Trial, check, numbered
+from links.testing.trial import MARKER, CheckContext, Recorder, check, numbered
 from settlement import Delivery, Drop, Outcome, Retry
 
 SIZE = 3
@@ -30,11 +30,11 @@ class _Batches:
         return [self.recorder.note(delivery) for delivery in deliveries]
 
 
-def _subscription(trial: Trial, broker: Broker, name: str, handler: _Batches) -> BatchSubscription[Any]:
+def _subscription(trial: CheckContext, broker: Broker, name: str, handler: _Batches) -> BatchSubscription[Any]:
     return BatchSubscription(trial.harness.source(broker, name), handler, size=SIZE, wait=0.1, name="batches")
 
 
-def _refused(trial: Trial, broker: Broker, name: str) -> bool:
+def _refused(trial: CheckContext, broker: Broker, name: str) -> bool:
     """Are there no batches? Then that is a `ValueError` at construction."""
     if not trial.can.batch:
         batches = _Batches(Recorder(trial))
@@ -43,7 +43,7 @@ def _refused(trial: Trial, broker: Broker, name: str) -> bool:
 
 
 @check("K-50")
-async def batches_are_of_one_to_size_in_order(trial: Trial) -> None:
+async def batches_are_of_one_to_size_in_order(trial: CheckContext) -> None:
     """A batch has 1 to `size` elements, never none, in the order of arrival; a partial batch does not wait for ever."""
     name, broker = await trial.queue(), trial.harness.broker()
     if _refused(trial, broker, name):
@@ -60,7 +60,7 @@ async def batches_are_of_one_to_size_in_order(trial: Trial) -> None:
 
 
 @check("K-50")
-async def each_element_is_settled_for_itself(trial: Trial) -> None:
+async def each_element_is_settled_for_itself(trial: CheckContext) -> None:
     """Each element of a batch has its own outcome: one is retried and comes again, one is dropped, the others go."""
     name, broker = await trial.queue(), trial.harness.broker()
     if _refused(trial, broker, name):
@@ -79,7 +79,7 @@ async def each_element_is_settled_for_itself(trial: Trial) -> None:
 
 
 @check("K-50", "K-13", bounded=False)
-async def a_batch_is_fed_through_the_portal(trial: Trial) -> None:
+async def a_batch_is_fed_through_the_portal(trial: CheckContext) -> None:
     """What a worker thread publishes by `trio.from_thread.run` arrives in batches as everything else does."""
     name, broker = await trial.queue(), trial.harness.broker()
     if _refused(trial, broker, name):

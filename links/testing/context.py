@@ -6,14 +6,14 @@ from contextvars import ContextVar
 from typing import Any
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.testing.trial import Recorder, Trial, check, numbered
+from links.testing.trial import CheckContext, Recorder, check, numbered
 from settlement import Ack, Delivery, Policy
 
 _SET_BY: ContextVar[str] = ContextVar("set_by", default="nobody")
 
 
 @check("K-60")
-async def each_call_starts_from_the_runtimes_context(trial: Trial) -> None:
+async def each_call_starts_from_the_runtimes_context(trial: CheckContext) -> None:
     """Handlers, decoders and policy functions see the context in which the runtime was opened, not each other's."""
     broker, recorder, bodies = trial.harness.broker(), Recorder(trial), numbered(4)
     seen: set[tuple[str, str]] = set()

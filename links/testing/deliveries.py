@@ -11,7 +11,7 @@ from actors import Subscription, open_runtime
 from links.abc import Broker
 from links.errors import LinkRefused, PublishNotAccepted
 from links.testing.harness import Routing
-from links.testing.trial import MARKER, Recorder, Trial, check, numbered
+from links.testing.trial import MARKER, CheckContext, Recorder, check, numbered
 from settlement import Drop, Retry, RetryAfter
 
 HEADERS: Mapping[str, Mapping[str, bytes]] = {
@@ -25,7 +25,7 @@ HEADERS: Mapping[str, Mapping[str, bytes]] = {
 
 
 @check("K-1")
-async def arrives_in_order(trial: Trial) -> None:
+async def arrives_in_order(trial: CheckContext) -> None:
     """What is published in order arrives in order at one subscription of concurrency 1."""
     name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
     bodies = numbered(20)
@@ -36,7 +36,7 @@ async def arrives_in_order(trial: Trial) -> None:
 
 
 @check("K-2")
-async def backlog_arrives(trial: Trial) -> None:
+async def backlog_arrives(trial: CheckContext) -> None:
     """What is published before anybody subscribed arrives where the transport has a backlog, else it never does."""
     name, broker, recorder = await trial.stored(b"early"), trial.harness.broker(), Recorder(trial)
     async with open_runtime(trial.subscription(broker, name, recorder)):
@@ -45,7 +45,7 @@ async def backlog_arrives(trial: Trial) -> None:
 
 
 @check("K-3")
-async def ack_consumes(trial: Trial) -> None:
+async def ack_consumes(trial: CheckContext) -> None:
     """After `Ack` nothing comes again on the same subscription."""
     name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
     bodies = numbered(5)
@@ -57,7 +57,7 @@ async def ack_consumes(trial: Trial) -> None:
 
 
 @check("K-4")
-async def retry_brings_it_again(trial: Trial) -> None:
+async def retry_brings_it_again(trial: CheckContext) -> None:
     """After `Retry` the message comes again on the same subscription, once, and the broker's count says so."""
     name, broker = await trial.queue(), trial.harness.broker()
     recorder = Recorder(trial, {b"again": [Retry()]})
@@ -72,7 +72,7 @@ async def retry_brings_it_again(trial: Trial) -> None:
 
 
 @check("K-5")
-async def drop_does_not_bring_it_again(trial: Trial) -> None:
+async def drop_does_not_bring_it_again(trial: CheckContext) -> None:
     """After `Drop` the message does not come again on the same subscription."""
     name, broker = await trial.queue(), trial.harness.broker()
     recorder = Recorder(trial, {b"gone": [Drop("conformance")]})
@@ -84,7 +84,7 @@ async def drop_does_not_bring_it_again(trial: Trial) -> None:
 
 
 @check("K-6")
-async def headers_arrive(trial: Trial) -> None:
+async def headers_arrive(trial: CheckContext) -> None:
     """Headers arrive with names and bytes as sent, and so does the body."""
     name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
     headers = {"content-type": b"application/json", "correlation-id": b"42", "tenant": "ö".encode()}
@@ -96,7 +96,7 @@ async def headers_arrive(trial: Trial) -> None:
 
 
 @check("K-7")
-async def every_confirmed_publish_is_there(trial: Trial) -> None:
+async def every_confirmed_publish_is_there(trial: CheckContext) -> None:
     """Every confirmed publish, of several publishers in turn, arrives in order, with its own headers."""
     name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
     publishers = [trial.harness.publisher(broker, name) for _ in range(2)]
@@ -111,7 +111,7 @@ async def every_confirmed_publish_is_there(trial: Trial) -> None:
 
 
 @check("K-8")
-async def two_subscriptions_share_or_both_get(trial: Trial) -> None:
+async def two_subscriptions_share_or_both_get(trial: CheckContext) -> None:
     """Two subscriptions of one name get each message as the routing says: one of them, or both."""
     name, broker = await trial.queue(), trial.harness.broker()
     both = Recorder(trial)
@@ -137,7 +137,7 @@ async def two_subscriptions_share_or_both_get(trial: Trial) -> None:
         await trial.remains(name)
 
 
-async def _refused(trial: Trial, broker: Broker, name: str) -> None:
+async def _refused(trial: CheckContext, broker: Broker, name: str) -> None:
     recorder = Recorder(trial)
     expected = "a second subscription of one name is a LinkRefused that names it"
     try:
@@ -153,7 +153,7 @@ async def _refused(trial: Trial, broker: Broker, name: str) -> None:
 
 
 @check("K-9")
-async def books_balance(trial: Trial) -> None:
+async def books_balance(trial: CheckContext) -> None:
     """After a mix of all outcomes, delayed ones included, nothing is pending and both books balance."""
     name, broker = await trial.queue(), trial.harness.broker()
     bodies = numbered(12)
@@ -165,17 +165,17 @@ async def books_balance(trial: Trial) -> None:
         await recorder.sees(*bodies, b"m0", b"m1", b"m3", b"m3")
     ledger = runtime.ledger("books")
     trial.holds(ledger.balanced, "both books balance", f"{ledger.deliveries}; {ledger.copies}")
-    seen = attrs.asdict(ledger)
+    seen = {field.alias: getattr(ledger, field.name) for field in attrs.fields(type(ledger))}
     retried, delayed = (2, 2) if trial.can.delays else (4, 0)
     copies = 0 if trial.can.native_delay else delayed
     wanted = {"received": 16, "acked": 10, "retried": retried, "delayed": delayed, "dropped": 2}
-    wanted |= {"owed": copies, "published": copies, "in_hand": 0, "waiting": 0}
+    wanted |= {"owed": copies, "published": copies, "in_flight": 0, "waiting": 0}
     trial.equal({line: seen[line] for line in wanted}, wanted, "the ledger")
     await trial.remains(name)
 
 
 @check("K-11")
-async def headers_arrive_whole_or_not_at_all(trial: Trial) -> None:
+async def headers_arrive_whole_or_not_at_all(trial: CheckContext) -> None:
     """24 headers, an empty value, a value that is no UTF-8, a retry count beside a trace: byte for byte, or refused at
     `publish`, and then the message never arrives.
     """
@@ -200,7 +200,7 @@ async def headers_arrive_whole_or_not_at_all(trial: Trial) -> None:
 
 
 @check("K-12")
-async def messages_without_a_key_all_arrive(trial: Trial) -> None:
+async def messages_without_a_key_all_arrive(trial: CheckContext) -> None:
     """32 messages without a key all arrive, each once, at four handlers."""
     name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
     bodies = numbered(32)

@@ -12,10 +12,10 @@ from typing import Any
 
 import attrs
 
-from links.abc import Broker, Publisher, Settles, Source
+from links.abc import Broker, Publisher, SettlementMode, Source
 from settlement.attempts import RETRY_HEADER
 
-__all__ = ["Capabilities", "Caps", "Harness", "Routing"]
+__all__ = ["Capabilities", "Harness", "RetryLimitSupport", "Routing"]
 
 
 class Routing(Enum):
@@ -25,7 +25,7 @@ class Routing(Enum):
     BOTH = "each message goes to both"
 
 
-class Caps(Enum):
+class RetryLimitSupport(Enum):
     """Which halves of a cap (`max_attempts`, `dead_letter`) a source takes."""
 
     EITHER = "each half may stand alone"
@@ -72,7 +72,7 @@ class Capabilities:
             where what was there before the marker also arrives before it.
     """
 
-    settles: Settles = Settles.TOGETHER
+    settles: SettlementMode = SettlementMode.TOGETHER
     lease: float | None = None
     native_delay: bool = True
     delays: bool = True
@@ -80,7 +80,7 @@ class Capabilities:
     counts_redeliveries: bool = True
     counts_at_first: bool = True
     counts_detach: bool = False
-    caps: Caps = Caps.EITHER
+    caps: RetryLimitSupport = RetryLimitSupport.EITHER
     moves_at_cap: bool = False
     refuses_late: bool = True
     least_cap: int = 1

@@ -22,12 +22,12 @@ import trio
 from actors import open_runtime
 from links.abc import Link, Received, Source
 from links.errors import LeaseLost
-from links.testing.trial import Recorder, Trial, check, numbered
+from links.testing.trial import CheckContext, Recorder, check, numbered
 from settlement import Ack, Delivery, Drop, FailFast, Policy
 
 
 @check("K-24", "K-26")
-async def settling_out_of_order(trial: Trial) -> None:
+async def settling_out_of_order(trial: CheckContext) -> None:
     """Verbs said out of order are carried out for the right messages, with one verdict for each; those for which
     nothing was said return.
     """
@@ -43,7 +43,7 @@ async def settling_out_of_order(trial: Trial) -> None:
 
 
 @check("K-25", "L-6", "K-26")
-async def a_link_that_ends_gives_back(trial: Trial) -> None:
+async def a_link_that_ends_gives_back(trial: CheckContext) -> None:
     """The goodbye of a link gives back what is unsettled, each message once, and nothing that was settled."""
     name, broker = await trial.queue(), trial.harness.broker()
     async with broker.connect(), trial.attached(broker, name) as (source, link):
@@ -55,7 +55,7 @@ async def a_link_that_ends_gives_back(trial: Trial) -> None:
 
 
 @check("L-1")
-async def receive_is_all_or_nothing(trial: Trial) -> None:
+async def receive_is_all_or_nothing(trial: CheckContext) -> None:
     """Whenever `receive` is cancelled, each message was handed over or comes again on the same link, and none does
     both.
     """
@@ -86,7 +86,7 @@ async def _take_some(  # noqa: ASYNC114 -- used here alone
 
 
 @check("L-2")
-async def giving_back(trial: Trial) -> None:
+async def giving_back(trial: CheckContext) -> None:
     """`give_back` returns at once, and uncounted, what was never started; where it cannot, the detach does."""
     name, broker = await trial.queue(), trial.harness.broker()
     async with broker.connect(), trial.attached(broker, name) as (source, link):
@@ -101,7 +101,7 @@ async def giving_back(trial: Trial) -> None:
 
 
 @check("L-3")
-async def extending(trial: Trial) -> None:
+async def extending(trial: CheckContext) -> None:
     """A lease that is extended in time is kept beyond its length: nobody else gets the message, and it can be settled.
     Without leases `expires` is None.
     """
@@ -117,7 +117,7 @@ async def extending(trial: Trial) -> None:
     await trial.remains(name)
 
 
-async def _keep(trial: Trial, link: Link[Any], held: list[Received[Any]], lease: float) -> None:
+async def _keep(trial: CheckContext, link: Link[Any], held: list[Received[Any]], lease: float) -> None:
     others: list[Received[Any]] = []
     lost: Sequence[Received[Any]] = []
     before = 0.0
@@ -137,7 +137,7 @@ async def _keep(trial: Trial, link: Link[Any], held: list[Received[Any]], lease:
 
 
 @check("L-4")
-async def losing_a_lease(trial: Trial) -> None:
+async def losing_a_lease(trial: CheckContext) -> None:
     """A lease that ran out, and that another link has taken, is somebody else's: settling and extending the late
     delivery changes nothing, and the verdict is `LeaseLost`; where late verbs are not refused, the new delivery can be
     settled all the same. Without leases a delivery stays ours.
@@ -159,7 +159,7 @@ async def losing_a_lease(trial: Trial) -> None:
 
 
 @check("L-4")
-async def letting_a_lease_lapse(trial: Trial) -> None:
+async def letting_a_lease_lapse(trial: CheckContext) -> None:
     """A lease that ran out and that nobody has taken is still ours: the link does not take the delivery a second time,
     and its verb is carried out. What the link was told to forget comes again.
     """
@@ -184,7 +184,9 @@ async def letting_a_lease_lapse(trial: Trial) -> None:
     await trial.remains(name)
 
 
-async def _lose(trial: Trial, source: Source[Any], link: Link[Any], late: Received[Any], taker: Link[Any]) -> None:
+async def _lose(
+    trial: CheckContext, source: Source[Any], link: Link[Any], late: Received[Any], taker: Link[Any]
+) -> None:
     ended = late.expires or 0.0
     link.stop()  # else it may come to this link again
     await trio.sleep_until(ended)
@@ -201,7 +203,7 @@ async def _lose(trial: Trial, source: Source[Any], link: Link[Any], late: Receiv
 
 
 @check("L-5")
-async def stopping(trial: Trial) -> None:
+async def stopping(trial: CheckContext) -> None:
     """After `stop` what is in hand can be settled, and what is published waits for the next link, uncounted."""
     name, broker = await trial.queue(), trial.harness.broker()
     async with broker.connect(), trial.attached(broker, name) as (source, link):
@@ -216,7 +218,7 @@ async def stopping(trial: Trial) -> None:
 
 
 @check("L-7")
-async def a_limit_and_what_left_without_a_verb(trial: Trial) -> None:
+async def a_limit_and_what_left_without_a_verb(trial: CheckContext) -> None:
     """A link that was told its limit hands over as many, and takes the places back: of what was settled, of what it was
     given back, and of what it was told to forget. That comes back with the link's end, if not before.
     """
@@ -235,7 +237,7 @@ async def a_limit_and_what_left_without_a_verb(trial: Trial) -> None:
 
 
 @check("L-8")
-async def renewing_in_time(trial: Trial) -> None:
+async def renewing_in_time(trial: CheckContext) -> None:
     """A source with a lease asks for each renewal well before its end: between nothing and half of a lease."""
     name, broker, lease = await trial.queue(), trial.harness.broker(), trial.can.lease
     source = trial.harness.source(broker, name, lease=lease)
@@ -246,7 +248,7 @@ async def renewing_in_time(trial: Trial) -> None:
 
 
 @check("L-9")
-async def a_handle_is_kept(trial: Trial) -> None:
+async def a_handle_is_kept(trial: CheckContext) -> None:
     """A delivery that is decoded has the handle that its link gave it: copies and dead letters find their way by it."""
     name, broker = await trial.queue(), trial.harness.broker()
     plain, decoded = Recorder(trial), Recorder(trial)

@@ -11,14 +11,14 @@ import trio
 
 from actors import open_runtime
 from links.abc import Broker
-from links.testing.harness import Caps
-from links.testing.trial import MARKER, Recorder, Trial, check
+from links.testing.harness import RetryLimitSupport
+from links.testing.trial import MARKER, CheckContext, Recorder, check
 from settlement import Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 
 
 @check("K-21", "K-26")
-async def ack_consumes_for_good(trial: Trial) -> None:
+async def ack_consumes_for_good(trial: CheckContext) -> None:
     """After `Ack` a new connection finds nothing."""
     name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
     async with open_runtime(trial.subscription(broker, name, recorder)):
@@ -28,7 +28,7 @@ async def ack_consumes_for_good(trial: Trial) -> None:
 
 
 @check("K-22", "K-15", "K-26")
-async def drop_drops_for_good(trial: Trial) -> None:
+async def drop_drops_for_good(trial: CheckContext) -> None:
     """After `Drop` a new connection finds nothing."""
     name, broker = await trial.queue(), trial.harness.broker()
     recorder = Recorder(trial, {b"gone": repeat(Drop("conformance"))})
@@ -39,7 +39,7 @@ async def drop_drops_for_good(trial: Trial) -> None:
 
 
 @check("K-23", "K-15", "K-26")
-async def retry_returns_to_a_new_connection(trial: Trial) -> None:
+async def retry_returns_to_a_new_connection(trial: CheckContext) -> None:
     """A message that was answered `Retry` just before the end is there for a new connection, once, and counted."""
     name, broker = await trial.queue(), trial.harness.broker()
     again = _Last(trial)
@@ -70,7 +70,7 @@ class _Last(Recorder):
 
 
 @check("K-25", "K-26")
-async def what_has_no_outcome_returns(trial: Trial) -> None:
+async def what_has_no_outcome_returns(trial: CheckContext) -> None:
     """A delivery whose handler was cancelled has no outcome: the message is there for a new connection."""
     name, broker = await trial.queue(), trial.harness.broker()
     hangs = _Hangs(trial)
@@ -98,7 +98,7 @@ class _Hangs(Recorder):
 
 
 @check("K-30")
-async def a_delayed_message_comes_once(trial: Trial) -> None:
+async def a_delayed_message_comes_once(trial: CheckContext) -> None:
     """After `RetryAfter` the message comes once more, headers intact: itself, or where the transport publishes copies,
     a copy that counts in its retry header.
     """
@@ -121,7 +121,7 @@ async def a_delayed_message_comes_once(trial: Trial) -> None:
 
 
 @check("K-31")
-async def attempts_are_counted(trial: Trial) -> None:
+async def attempts_are_counted(trial: CheckContext) -> None:
     """Across `Retry` and `RetryAfter` in any mix the attempts read 1, 2, 3; where nothing counts, 1, 1, 1. Where only
     copies count, a cap makes every retry one.
     """
@@ -144,7 +144,7 @@ async def attempts_are_counted(trial: Trial) -> None:
 
 
 @check("K-32")
-async def a_cap_moves_the_message_once(trial: Trial) -> None:
+async def a_cap_moves_the_message_once(trial: CheckContext) -> None:
     """Under a cap of n the handler is called n times, then the message is in the dead letter once, as it arrived; where
     nothing counts, a cap is a `ValueError`.
     """
@@ -153,7 +153,7 @@ async def a_cap_moves_the_message_once(trial: Trial) -> None:
     policy = Policy(max_attempts=cap, dead_letter=dead)
     mix: list[Outcome] = [Retry() if call % 2 else RetryAfter(0.05) for call in range(cap + 2)]
     recorder, buried = Recorder(trial, {b"poison": mix}), Recorder(trial)
-    if trial.can.caps is Caps.NONE:
+    if trial.can.caps is RetryLimitSupport.NONE:
         make = partial(trial.subscription, broker, name, recorder, policy=policy)
         trial.refuses(make, "a cap is refused", "max_attempts")
         return
@@ -175,14 +175,14 @@ async def a_cap_moves_the_message_once(trial: Trial) -> None:
 
 
 @check("K-33")
-async def half_a_cap(trial: Trial) -> None:
+async def half_a_cap(trial: CheckContext) -> None:
     """Half a cap is a `ValueError` at construction where a transport needs both halves; where each may stand alone, a
     cap without a dead letter drops at the cap, and a dead letter without a cap takes the first retry.
     """
     name, dead, broker = await trial.queue(), await trial.queue(), trial.harness.broker()
     cap = Policy(max_attempts=max(2, trial.can.least_cap))
     letter = Policy(dead_letter=dead)
-    if trial.can.caps is not Caps.EITHER:
+    if trial.can.caps is not RetryLimitSupport.EITHER:
         for policy in (cap, letter):
             make = partial(trial.subscription, broker, name, Recorder(trial), policy=policy)
             trial.refuses(make, "half a cap is refused", "max_attempts", "dead_letter")
@@ -195,7 +195,7 @@ async def half_a_cap(trial: Trial) -> None:
     await trial.remains(dead, b"poison")
 
 
-async def _answers(trial: Trial, broker: Broker, name: str, policy: Policy) -> list[bytes]:
+async def _answers(trial: CheckContext, broker: Broker, name: str, policy: Policy) -> list[bytes]:
     calls = policy.max_attempts or 1
     recorder = Recorder(trial, {b"poison": [Retry()] * (calls + 2)})
     async with open_runtime(trial.subscription(broker, name, recorder, policy=policy)):
@@ -206,7 +206,7 @@ async def _answers(trial: Trial, broker: Broker, name: str, policy: Policy) -> l
 
 
 @check("K-34")
-async def nothing_comes_before_its_delay(trial: Trial) -> None:
+async def nothing_comes_before_its_delay(trial: CheckContext) -> None:
     """While a message waits for its delay others are handled, and it is not; where none is kept it comes at once."""
     name, broker = await trial.queue(), trial.harness.broker()
     recorder = Recorder(trial, {b"later": [RetryAfter(3 * trial.can.patience)]})

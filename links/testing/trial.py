@@ -1,4 +1,4 @@
-"""How a check runs: `Check` is one, `Trial` is what it works with, `ConformanceError` is how it fails.
+"""How a check runs: `Check` is one, `CheckContext` is what it works with, `ConformanceError` is how it fails.
 
 Waiting: what must happen is waited for, at most `Capabilities.patience`. What must not happen is proved by a marker
 that is published behind it and arrives alone.
@@ -24,9 +24,9 @@ from links.abc import Broker, Link, Received, Settlement, Source
 from links.testing.harness import Capabilities, Harness
 from settlement import Ack, Delivery, Outcome, Policy
 from settlement.groups import leaves
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 
-__all__ = ["Check", "ConformanceError", "Recorder", "Trial", "check"]
+__all__ = ["Check", "CheckContext", "ConformanceError", "Recorder", "check"]
 
 GOODBYE = 5.0
 MARKER = b"marker"
@@ -49,7 +49,7 @@ class ConformanceError(AssertionError):
         self.seen = seen
 
 
-class Trial:
+class CheckContext:
     """One run of one check on one harness."""
 
     def __init__(self, harness: Harness, rules: str) -> None:
@@ -170,7 +170,11 @@ class Recorder:
     """A handler that remembers its deliveries. It answers by the script: outcomes by body, one per call, then `Ack`."""
 
     def __init__(
-        self, trial: Trial, script: Mapping[bytes, Iterable[Outcome]] | None = None, *, beside: Recorder | None = None
+        self,
+        trial: CheckContext,
+        script: Mapping[bytes, Iterable[Outcome]] | None = None,
+        *,
+        beside: Recorder | None = None,
     ) -> None:
         self._trial = trial
         self._beside = beside
@@ -231,7 +235,7 @@ class Check:
     name: str
     rules: tuple[str, ...]
     says: str
-    function: Callable[[Trial], Awaitable[None]]
+    function: Callable[[CheckContext], Awaitable[None]]
     bounded: bool
 
     def __str__(self) -> str:
@@ -248,17 +252,17 @@ class Check:
         limit = LIMIT * harness.capabilities.patience if self.bounded else math.inf
         try:
             with trio.fail_after(limit):
-                await self.function(Trial(harness, rules))
+                await self.function(CheckContext(harness, rules))
         except ConformanceError:
             raise
         except Exception as error:
             raise ConformanceError(rules, f"no error while checking: {self.says}", _told(error)) from error
 
 
-def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[Trial], Awaitable[None]]], Check]:
+def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[CheckContext], Awaitable[None]]], Check]:
     """Make a check of a function, whose docstring says what it promises."""
 
-    def made(function: Callable[[Trial], Awaitable[None]]) -> Check:
+    def made(function: Callable[[CheckContext], Awaitable[None]]) -> Check:
         return Check(function.__name__, rules, (function.__doc__ or "").strip(), function, bounded)
 
     return made
@@ -269,7 +273,7 @@ def numbered(number: int, prefix: str = "m") -> list[bytes]:
     return [f"{prefix}{each}".encode() for each in range(number)]
 
 
-def _lost(received: Received[Any], line: Line = Line.UNSETTLED) -> None:
+def _lost(received: Received[Any], line: FinalStatus = FinalStatus.UNSETTLED) -> None:
     """Heard when the own connection of a delivery broke; a check that minds sees it by the verdict."""
 
 

@@ -32,7 +32,7 @@ def balanced(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         for name, statistics in runtime.statistics().items():
             books = runtime.ledger(name)
             assert books.balanced, f"{name}: {books.deliveries}; {books.copies}"
-            assert (statistics.in_hand, statistics.waiting, statistics.attached) == (0, 0, False), name
+            assert (statistics.in_flight, statistics.waiting, statistics.attached) == (0, 0, False), name
     for broker in brokers:
         assert not broker.is_open
         for store in broker._stores.values():

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from actors import BatchSubscription, HandlerFailed, open_runtime
-from links.abc import Settles
+from links.abc import SettlementMode
 from links.memory import MemoryBroker, Returned
 from settlement import Ack, Copies, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, bodies, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, bodies, lines, numbered, stored
 
 
 class Oops(Exception):
@@ -22,8 +22,8 @@ async def nothing(batch: list[Delivery[bytes]]) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3, 7, 100])
-@pytest.mark.parametrize("settles", Settles)
-async def test_batches_have_1_to_size_elements(size: int, settles: Settles, autojump_clock: Clock) -> None:
+@pytest.mark.parametrize("settles", SettlementMode)
+async def test_batches_have_1_to_size_elements(size: int, settles: SettlementMode, autojump_clock: Clock) -> None:
     """C-7.4: the handler gets 1 to `size` elements, in arrival order, never an empty list."""
     broker = MemoryBroker()
     broker.fill("q", numbered(20))
@@ -354,7 +354,7 @@ async def test_a_batch_that_loses_one_delivery_gives_back_its_mates(lost: str, a
 
     alone = lost == "connection"
     queue = broker.queue(
-        "q", limit=3, lease=None if alone else 9.0, settles=Settles.ALONE if alone else Settles.TOGETHER
+        "q", limit=3, lease=None if alone else 9.0, settles=SettlementMode.ALONE if alone else SettlementMode.TOGETHER
     )
     async with open_runtime(BatchSubscription(queue, handler, size=3)) as runtime:
         await trio.sleep(1.0)

@@ -8,24 +8,24 @@ import pytest
 import trio
 
 from actors import HandlerFailed, LinkGaveUp, Runtime, Subscription, open_runtime
-from links.abc import Settles
+from links.abc import SettlementMode
 from links.memory import MemoryBroker, Returned
 from settlement import Ack, Copies, Delivery, FailFast, Policy, Retry, RetryAfter
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
 from tests.faults.schedule import sized
 
 
 @pytest.mark.parametrize("hanging", ["settling", "extending", "detaching", "publishing", "closing", "all"])
-@pytest.mark.parametrize("settles", Settles)
+@pytest.mark.parametrize("settles", SettlementMode)
 async def test_an_outside_cancel_ends_within_two_goodbyes(
-    hanging: str, settles: Settles, autojump_clock: Clock
+    hanging: str, settles: SettlementMode, autojump_clock: Clock
 ) -> None:
-    """DESIGN 4: lives, copies, connections: 2 × `goodbye` in all, also when all of them hang."""
+    """DESIGN 4: lives, copies, connections: 2 × `close_timeout` in all, also when all of them hang."""
     broker = StageBroker()
     queue = StageQueue(broker, numbered(6), lease=9.0, settles=settles, limit=6)
     handler = answers(RetryAfter(100.0), Ack(), taking=2.0)
     with trio.CancelScope() as scope:
-        async with open_runtime(Subscription(queue, handler, concurrency=2), goodbye=4.0) as runtime:
+        async with open_runtime(Subscription(queue, handler, concurrency=2), close_timeout=4.0) as runtime:
             await trio.sleep(2.5)
             for call in ("settling", "extending", "detaching"):
                 if hanging in (call, "all"):
@@ -69,7 +69,9 @@ async def test_a_cancel_at_any_moment_of_a_busy_service(again: int, autojump_clo
         await trio.sleep(0.11)
         return (Ack(), Retry(), RetryAfter(0.3), RetryAfter(40.0))[int(delivery.body) % 4]
 
-    queue = broker.queue("q", delays=Copies(), lease=10.0, settles=Settles.TOGETHER if again % 2 else Settles.ALONE)
+    queue = broker.queue(
+        "q", delays=Copies(), lease=10.0, settles=SettlementMode.TOGETHER if again % 2 else SettlementMode.ALONE
+    )
     with trio.move_on_after(0.083 * (again + 1)):
         async with open_runtime(Subscription(queue, handler, policy=policy, concurrency=1 + again % 5)) as runtime:
             await trio.sleep_forever()

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from actors import LinkGaveUp, Subscription, connected, open_runtime
-from actors.events import Attached, Broke, Event
+from actors.events import Attached, Disconnected, Event
 from links.errors import ConnectionBroken
 from links.memory import MemoryBroker
 from settlement import Delivery
-from tests.actors.scenery import Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
 from tests.faults.schedule import sized
 
 
@@ -67,9 +67,17 @@ async def test_observers_hear_of_connections_and_links(autojump_clock: Clock) ->
     async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[heard.append]):
         broker.sever_connection()
         await trio.sleep(5.0)
-    told = [(type(event), event.name) for event in heard if isinstance(event, Attached | Broke)]
+    told = [(type(event), event.name) for event in heard if isinstance(event, Attached | Disconnected)]
     assert sorted(told, key=str) == sorted(
-        [(Attached, "far"), (Attached, "q"), (Broke, "far"), (Broke, "q"), (Attached, "far"), (Attached, "q")], key=str
+        [
+            (Attached, "far"),
+            (Attached, "q"),
+            (Disconnected, "far"),
+            (Disconnected, "q"),
+            (Attached, "far"),
+            (Attached, "q"),
+        ],
+        key=str,
     )
     assert told[:2] == [(Attached, "far"), (Attached, "q")]
 
@@ -80,10 +88,10 @@ async def test_the_connection_closes_after_the_links(autojump_clock: Clock) -> N
 
     class Told(StageBroker):
         async def run(  # noqa: ASYNC128 -- super calls started
-            self, goodbye: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+            self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
         ) -> None:
             try:
-                await super().run(goodbye, task_status=task_status)
+                await super().run(close_timeout, task_status=task_status)
             finally:
                 order.append(f"connection {trio.current_time():g}")
 

@@ -7,18 +7,18 @@ import trio
 import trio.testing
 
 from actors import Subscription, open_runtime
-from actors.books import Books
-from actors.events import Degraded, Event, Recovered, Tell
-from actors.restarts import GiveUp, Restart, Restarts
+from actors.events import Degraded, Event, EventDispatcher, Recovered
+from actors.recorder import LedgerRecorder
+from actors.restart_policy import GiveUp, Restart, RestartPolicy
 from links.memory import MemoryBroker
 from settlement import Delivery, Policy
-from tests.actors.scenery import Clock, answers, lines
+from tests.actors.doubles import Clock, answers, lines
 
 
 def test_a_mark_stays_until_the_last_one_has_no_trouble() -> None:
     """Two wait for one closed dead letter: when one of them gives up, the other is still degraded."""
     told: list[Event] = []
-    books = Books("q", Tell((told.append,)))
+    books = LedgerRecorder("q", EventDispatcher((told.append,)))
     books.degrade("publishing to dead", "full", one := object())
     books.degrade("publishing to dead", "full still", other := object())
 
@@ -70,7 +70,7 @@ async def test_one_that_blocks_costs_the_others_no_lease(autojump_clock: Clock) 
 @pytest.mark.parametrize(("without", "decision"), [(0.0, GiveUp), (100.0, Restart)])
 def test_time_without_a_connection_spends_no_patience(without: float, decision: type[object]) -> None:
     """`excused` seconds count for nobody: a link that could not be tried was not refused (DESIGN 4)."""
-    history = Restarts(0.0)
+    history = RestartPolicy(0.0)
     history.excused(without)
     assert isinstance(history.broke(650.0, dice=0.5), decision)
 
@@ -78,7 +78,7 @@ def test_time_without_a_connection_spends_no_patience(without: float, decision: 
 @pytest.mark.parametrize(("attached", "decision"), [(True, Restart), (False, GiveUp)])
 def test_a_life_that_ended_with_its_connection_was_well_until_then(attached: bool, decision: type[object]) -> None:
     """An excused life counts as well, if it had attached; one that had not is no better than none (DESIGN 4)."""
-    history = Restarts(0.0)
+    history = RestartPolicy(0.0)
     if attached:
         history.attached()
     history.excuse(500.0)

@@ -8,14 +8,14 @@ import trio.testing
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from actors.events import Attached, Event
-from links.abc import Settles
+from links.abc import SettlementMode
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Policy, Retry, RetryAfter
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
 
 
-@pytest.mark.parametrize("settles", Settles)
-async def test_finished_within_grace_is_settled_normally(settles: Settles, autojump_clock: Clock) -> None:
+@pytest.mark.parametrize("settles", SettlementMode)
+async def test_finished_within_grace_is_settled_normally(settles: SettlementMode, autojump_clock: Clock) -> None:
     """DESIGN 4, row 'drain, finished within grace': nothing dies; settled normally, and not a second longer."""
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
@@ -34,7 +34,7 @@ async def test_received_and_not_started_is_given_back_at_once(autojump_clock: Cl
         runtime.drain()
         await trio.testing.wait_all_tasks_blocked()
         assert sorted(queue.given_back) == numbered(4)[1:]
-        assert lines(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "in_hand": 1}
+        assert lines(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "in_flight": 1}
     assert lines(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "acked": 1}
 
 
@@ -94,7 +94,9 @@ async def test_grace_of_zero(autojump_clock: Clock) -> None:
 async def test_grace_over_does_not_cancel_settlements(autojump_clock: Clock) -> None:
     """DESIGN 3.5: grace over cancels handler scopes, not hand-overs: a slow settlement is finished in the goodbye."""
     queue = StageQueue(StageBroker(), numbered(3), settling=6.0, limit=3)
-    async with open_runtime(Subscription(queue, answers(taking=0.5), concurrency=3), grace=2.0, goodbye=9.0) as runtime:
+    async with open_runtime(
+        Subscription(queue, answers(taking=0.5), concurrency=3), grace=2.0, close_timeout=9.0
+    ) as runtime:
         await trio.sleep(1.0)
     assert lines(runtime.ledger("q")) == {"received": 3, "acked": 3}
 
@@ -102,14 +104,18 @@ async def test_grace_over_does_not_cancel_settlements(autojump_clock: Clock) -> 
 @pytest.mark.parametrize(
     "hanging", ["settling", "extending", "giving_back", "detaching", "publishing", "closing", "all"]
 )
-@pytest.mark.parametrize("settles", Settles)
-async def test_a_drain_is_over_in_time_whatever_hangs(hanging: str, settles: Settles, autojump_clock: Clock) -> None:
-    """DESIGN 4: `grace` bounds everything up to the copies, then one `goodbye` for last tries, one for the exits."""
+@pytest.mark.parametrize("settles", SettlementMode)
+async def test_a_drain_is_over_in_time_whatever_hangs(
+    hanging: str, settles: SettlementMode, autojump_clock: Clock
+) -> None:
+    """DESIGN 4: `grace` bounds everything up to the copies, then one `close_timeout` for last tries, one for the
+    exits.
+    """
     broker = StageBroker()
     queue = StageQueue(broker, numbered(6), lease=30.0, settles=settles, limit=6)
     handler = answers(RetryAfter(1.0), Ack(), taking=2.0)
     subscription = Subscription(queue, handler, concurrency=2)
-    async with open_runtime(subscription, grace=20.0, goodbye=4.0) as runtime:
+    async with open_runtime(subscription, grace=20.0, close_timeout=4.0) as runtime:
         await trio.sleep(1.0)
         for call in ("settling", "extending", "giving_back", "detaching"):
             if hanging in (call, "all"):

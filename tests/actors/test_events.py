@@ -1,4 +1,4 @@
-"""actors.events and actors.books: observers hear facts, one that fails ends the runtime, the books still balance."""
+"""actors.events and actors.recorder: observers hear facts, one that fails ends the runtime, the books still balance."""
 
 import logging
 
@@ -6,12 +6,12 @@ import pytest
 import trio
 
 from actors import ObserverFailed, Runtime, Subscription, open_runtime
-from actors.events import Booked, Degraded, DrainBegan, Event, HandlerErred, Noticed, Recovered
+from actors.events import Degraded, DrainStarted, Event, HandlerRaised, NoticeIssued, Recorded, Recovered
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Drop, Ledger, Policy, Retry, RetryAfter
-from settlement.ledger import CopiesLost, Ended, Line, Took
+from settlement.ledger import CopiesLost, Ended, FinalStatus, Took
 from settlement.plans import CapReached
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered
 
 
 async def a_busy_service(observer: object, *, cancel: bool = False) -> tuple[MemoryBroker, Ledger]:
@@ -44,7 +44,7 @@ async def test_an_observer_can_keep_the_same_books(cancel: bool, autojump_clock:
     mine = Ledger()
 
     def observer(event: Event) -> None:
-        if isinstance(event, Booked):
+        if isinstance(event, Recorded):
             mine.enter(event.entry)
             if isinstance(event.entry, Took | Ended):
                 assert len(event.deliveries) == event.entry.count
@@ -60,7 +60,7 @@ async def test_each_delivery_ends_in_exactly_one_line(autojump_clock: Clock) -> 
     ended: list[Delivery[bytes]] = []
 
     def observer(event: Event) -> None:
-        if isinstance(event, Booked):
+        if isinstance(event, Recorded):
             match event.entry:
                 case Took():
                     taken.extend(event.deliveries)
@@ -93,7 +93,7 @@ async def test_an_observer_that_raises_once(at: int, autojump_clock: Clock) -> N
     assert error.observer is observer
 
 
-@pytest.mark.parametrize("kind", [Booked, Noticed, DrainBegan])
+@pytest.mark.parametrize("kind", [Recorded, NoticeIssued, DrainStarted])
 async def test_an_observer_that_always_raises(kind: type[Event], autojump_clock: Clock) -> None:
     """DESIGN 2 and 3.9: it is called to the end, the runtime fails once, and the books balance all the same."""
     told: list[Event] = []
@@ -129,7 +129,7 @@ async def test_drain_does_not_raise_what_an_observer_raises(autojump_clock: Cloc
     """DESIGN 2: no exception of an observer leaves under its own type, nor out of a plain call of `drain`."""
 
     def observer(event: Event) -> None:
-        if isinstance(event, DrainBegan):
+        if isinstance(event, DrainStarted):
             raise KeyError
 
     with pytest.raises(ExceptionGroup) as caught:
@@ -151,9 +151,9 @@ async def test_what_observers_hear_of_failures_and_notices(
         Subscription(broker.queue("q"), answers(then=error), policy=policy), observers=[heard.append]
     ):
         await broker.until_empty("q")
-    erred = [event for event in heard if isinstance(event, HandlerErred)]
+    erred = [event for event in heard if isinstance(event, HandlerRaised)]
     assert [(event.error, event.answer) for event in erred] == [(error, Retry())] * 4
-    noticed = [event.notice for event in heard if isinstance(event, Noticed)]
+    noticed = [event.notice for event in heard if isinstance(event, NoticeIssued)]
     assert noticed == [CapReached(2, "dead")] * 2
     assert len([record for record in caplog.records if record.levelno == logging.ERROR]) == 4
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 2
@@ -176,14 +176,14 @@ async def test_degraded_is_told_when_it_begins_and_when_it_ends(autojump_clock: 
 
 async def test_every_line_is_told(autojump_clock: Clock) -> None:
     """DESIGN 0.6: lines are the ones of the contract; each is told as an `Ended` entry."""
-    heard: list[Line] = []
+    heard: list[FinalStatus] = []
 
     def observer(event: Event) -> None:
-        if isinstance(event, Booked) and isinstance(event.entry, Ended):
+        if isinstance(event, Recorded) and isinstance(event.entry, Ended):
             heard.extend([event.entry.line] * event.entry.count)
 
     _, books = await a_busy_service(observer)
-    for line in Line:
+    for line in FinalStatus:
         assert heard.count(line) == lines(books).get(line.name.lower(), 0)
 
 
@@ -192,14 +192,14 @@ async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) ->
     told: list[Event] = []
 
     def observer(event: Event) -> None:
-        if isinstance(event, Booked) and isinstance(event.entry, CopiesLost):
+        if isinstance(event, Recorded) and isinstance(event.entry, CopiesLost):
             told.append(event)
             raise KeyError
 
     queue = StageQueue(StageBroker(publishing=HANGS), [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(
-            Subscription(queue, answers(RetryAfter(9.0))), grace=1.0, goodbye=1.0, observers=[observer]
+            Subscription(queue, answers(RetryAfter(9.0))), grace=1.0, close_timeout=1.0, observers=[observer]
         ):
             await trio.sleep(1.0)
     assert [type(error) for error in caught.value.exceptions] == [ObserverFailed]

@@ -8,29 +8,31 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from actors.books import Books
+from actors.dead_letter_publisher import DeadLetterPublisher
+from actors.delay_timer import DelayTimer
 from actors.drain import Drain
-from actors.events import Tell
+from actors.events import EventDispatcher
 from actors.in_flight import InFlight
-from actors.letterbox import Letterbox
-from actors.owed_copies import OwedCopies
-from actors.testing import a_delivery
+from actors.recorder import LedgerRecorder
+from actors.testing import make_delivery
 from links.abc import Received, Settlement
 from settlement import Delivery, Plan, Policy, Wait
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.scenery import Clock, StageBroker, answers, lines, numbered
+from tests.actors.doubles import Clock, StageBroker, answers, lines, numbered
 from tests.actors.test_taken_back import TakingQueue
 
 
-@pytest.mark.parametrize("line", [Line.SUPERSEDED, Line.UNSETTLED])
-async def test_one_that_is_taken_back_while_it_waits_makes_room_for_the_next(line: Line, autojump_clock: Clock) -> None:
+@pytest.mark.parametrize("line", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
+async def test_one_that_is_taken_back_while_it_waits_makes_room_for_the_next(
+    line: FinalStatus, autojump_clock: Clock
+) -> None:
     """`Hold(1)`: the second delivery waits for the first one's room, and has it when that is lost (DESIGN 3.1)."""
     decided: list[bytes] = []
 
     def held(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
         decided.append(delivery.body)
-        return Plan(Line.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
+        return Plan(FinalStatus.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
 
     queue = TakingQueue(StageBroker(), numbered(2), table=held)
     queue.held = 1
@@ -50,13 +52,15 @@ async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_i
     proves: bool, ended: dict[str, int]
 ) -> None:
     """The verdict decides, and no log line says meanwhile that a lease was lost (DESIGN 3.4)."""
-    books, drain = Books("q", Tell(())), Drain(0.0, 1.0)
-    in_flight = InFlight(1, books, OwedCopies(0, Letterbox(StageBroker()), books, drain), Line.UNSETTLED)
+    books, drain = LedgerRecorder("q", EventDispatcher(())), Drain(0.0, 1.0)
+    in_flight = InFlight(
+        1, books, DelayTimer(0, DeadLetterPublisher(StageBroker()), books, drain), FinalStatus.UNSETTLED
+    )
     in_flight.proves = proves
-    received = Received(a_delivery(b""))
+    received = Received(make_delivery(b""))
     in_flight.take([received])
-    in_flight.open[received] = Settlement(received, Plan(Line.ACKED, "accept"))
+    in_flight.open[received] = Settlement(received, Plan(FinalStatus.ACKED, "accept"))
 
-    assert in_flight.lose(Line.SUPERSEDED, received) is proves
+    assert in_flight.lose(FinalStatus.SUPERSEDED, received) is proves
     assert (received in in_flight.open) is not proves
     assert lines(books.ledger) == {"received": 1, **ended}

@@ -14,9 +14,9 @@ from links.abc import Received
 from links.errors import NotApplied
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Outcome, Plan, Policy, Retry, RetryAfter, Wait
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.scenery import (
+from tests.actors.doubles import (
     HANGS,
     Clock,
     StageBroker,
@@ -244,12 +244,12 @@ async def test_a_held_delivery_whose_lease_is_lost_returns_its_place(autojump_cl
     """DESIGN 3.4 and 3.1: the keeper holds the scope of a walk, so that a lost one ends, and its place returns."""
 
     def held(outcome: Ending, _: Delivery[Any], __: Policy) -> Plan[str]:
-        return Plan(Line.DELAYED, "put back", before=(Wait(1000.0),), instead="put back")
+        return Plan(FinalStatus.DELAYED, "put back", before=(Wait(1000.0),), instead="put back")
 
     queue = StageQueue(StageBroker(), numbered(2), table=held, lease=10.0, extending=HANGS, limit=1)
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(12.0)
-        assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 1, "in_hand": 1}
+        assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 1, "in_flight": 1}
 
 
 class Steps(trio.abc.Instrument):

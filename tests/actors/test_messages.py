@@ -14,18 +14,18 @@ import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
 from actors.events import Degraded, Event, GivenUp, Recovered
-from actors.testing import a_delivery, run_once
+from actors.testing import make_delivery, run_once
 from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
-from settlement import Ack, DeadLetter, Delivery, Drop, Letter, Outcome, Plan, Policy, Publish, Retry
-from settlement.ledger import Line
+from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, OutgoingMessage, Plan, Policy, Publish, Retry
+from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.scenery import Clock, StageBroker, StageQueue, answers, bodies, lines, numbered
+from tests.actors.doubles import Clock, StageBroker, StageQueue, answers, bodies, lines, numbered
 
 
 def dead_lettered(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
-    step = Publish(Letter.of(delivery), "dead")
-    return Plan(Line.DEAD_LETTERED, "accept", before=(step,), instead="modify")
+    step = Publish(OutgoingMessage.of(delivery), "dead")
+    return Plan(FinalStatus.DEAD_LETTERED, "accept", before=(step,), instead="modify")
 
 
 async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -102,7 +102,7 @@ BAD: list[Any] = [
 @pytest.mark.parametrize("good", GOOD, ids=range(len(GOOD)))
 async def test_what_is_awaited_is_a_handler(good: Callable[..., Any], autojump_clock: Clock) -> None:
     """DESIGN 6, Runtime: a coroutine function, or a callable that returns an awaitable by its declaration."""
-    assert await run_once(good, a_delivery(b"")) == Ack()
+    assert await run_once(good, make_delivery(b"")) == Ack()
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(Subscription(broker.queue("q"), good)) as runtime:
@@ -119,27 +119,33 @@ async def test_a_plain_function_is_refused_before_it_is_called(bad: Any) -> None
     with pytest.raises(TypeError, match=r"^q: handler .*must be an async function"):
         BatchSubscription(broker.queue("q"), bad, size=2)
     with pytest.raises(TypeError, match=r"handler .*must be an async function"):
-        await run_once(bad, a_delivery(b""))
+        await run_once(bad, make_delivery(b""))
 
 
 @pytest.mark.parametrize(
     ("policy", "outcome", "line", "why", "level"),
     [
-        (Policy(), Drop("paid already"), Line.DROPPED, "paid already", logging.INFO),
-        (Policy(), Drop(), Line.DROPPED, "", logging.INFO),
-        (Policy(on_error=Drop()), KeyError("no such order"), Line.DROPPED, "KeyError: 'no such order'", logging.INFO),
-        (Policy(dead_letter="dead", max_attempts=1), Retry(), Line.DEAD_LETTERED, "", logging.WARNING),
+        (Policy(), Drop("paid already"), FinalStatus.DROPPED, "paid already", logging.INFO),
+        (Policy(), Drop(), FinalStatus.DROPPED, "", logging.INFO),
+        (
+            Policy(on_error=Drop()),
+            KeyError("no such order"),
+            FinalStatus.DROPPED,
+            "KeyError: 'no such order'",
+            logging.INFO,
+        ),
+        (Policy(dead_letter="dead", max_attempts=1), Retry(), FinalStatus.DEAD_LETTERED, "", logging.WARNING),
         (
             Policy(dead_letter="dead", max_attempts=1, on_error=Retry()),
             ValueError("bad"),
-            Line.DEAD_LETTERED,
+            FinalStatus.DEAD_LETTERED,
             "ValueError: bad",
             logging.WARNING,
         ),
         (
             Policy(dead_letter="dead", on_error=DeadLetter()),
             ValueError("bad"),
-            Line.DEAD_LETTERED,
+            FinalStatus.DEAD_LETTERED,
             "ValueError: bad",
             logging.WARNING,
         ),
@@ -148,7 +154,7 @@ async def test_a_plain_function_is_refused_before_it_is_called(bad: Any) -> None
 async def test_why_a_delivery_is_given_up_is_seen(  # noqa: PLR0917 -- as pytest passes them
     policy: Policy,
     outcome: Outcome | Exception,
-    line: Line,
+    line: FinalStatus,
     why: str,
     level: int,
     caplog: pytest.LogCaptureFixture,
@@ -169,7 +175,7 @@ async def test_why_a_delivery_is_given_up_is_seen(  # noqa: PLR0917 -- as pytest
     assert (event.subscription, event.delivery.body, event.line, event.why) == ("q", b"x", line, why)
     said = [each for each in caplog.records if each.message.startswith("q: delivery 1: ")]
     assert [(each.levelno, each.message.endswith(f" ({why})")) for each in said] == [(level, bool(why))]
-    (letter,) = broker.ready("dead") if line is Line.DEAD_LETTERED else [None]
+    (letter,) = broker.ready("dead") if line is FinalStatus.DEAD_LETTERED else [None]
     assert letter is None or (letter.body, dict(letter.headers)) == (b"x", {})
 
 

@@ -13,7 +13,7 @@ from actors import HandlerFailed, LinkGaveUp, Runtime, Subscription, connected, 
 from links.errors import LinkBroken, NotConnected
 from links.memory import MemoryBroker
 from settlement import Ack, DeadLetter, Delivery, Drop, FailFast, Policy, Retry, RetryAfter
-from tests.actors.scenery import Clock, acked, answers, lines, numbered, stored
+from tests.actors.doubles import Clock, acked, answers, lines, numbered, stored
 from tests.faults.schedule import sized
 
 
@@ -449,7 +449,7 @@ def test_what_a_runtime_refuses() -> None:
         Runtime()
     with pytest.raises(ValueError, match="'q'"):
         Runtime(Subscription(queue, answers()), Subscription(queue, answers()))
-    for options in ({"grace": -1.0}, {"goodbye": 0.0}, {"grace": float("inf")}, {"goodbye": float("nan")}):
+    for options in ({"grace": -1.0}, {"close_timeout": 0.0}, {"grace": float("inf")}, {"close_timeout": float("nan")}):
         with pytest.raises(ValueError, match=next(iter(options))):
             Runtime(Subscription(queue, answers()), **options)  # type: ignore[arg-type]
     with pytest.raises(KeyError):
@@ -570,8 +570,8 @@ async def test_the_runtime_reads_as_a_service(autojump_clock: Clock) -> None:
         await trio.sleep(0.5)
         statistics = runtime.statistics()["q"]
         assert (statistics.attached, statistics.degraded, statistics.restarts) == (True, (), 0)
-        assert (statistics.in_hand, statistics.waiting) == (2, 0)
-        assert runtime.ledger("q").in_hand == 2
+        assert (statistics.in_flight, statistics.waiting) == (2, 0)
+        assert runtime.ledger("q").in_flight == 2
         assert runtime.ledger("q").balanced
         await broker.until_empty("q")
 

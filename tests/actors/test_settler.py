@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.abc import Settles
+from links.abc import SettlementMode
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Retry, RetryAfter
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
 
 
 @pytest.mark.parametrize(
@@ -24,9 +24,9 @@ from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, answers,
         (SettlementUnknown("?"), "unknown"),
     ],
 )
-@pytest.mark.parametrize("settles", Settles)
+@pytest.mark.parametrize("settles", SettlementMode)
 async def test_verdicts_are_booked_and_decide_about_the_copy(
-    verdict: LeaseLost | None, line: str, settles: Settles, autojump_clock: Clock
+    verdict: LeaseLost | None, line: str, settles: SettlementMode, autojump_clock: Clock
 ) -> None:
     """DESIGN 3.7: said, at last, or unknown: the copy goes out; lost: no copy, and its room returns."""
     broker = StageBroker()
@@ -47,7 +47,7 @@ async def test_a_settlement_that_fails_does_not_leave_the_loop(autojump_clock: C
     broker.refuse_settlements("q", 1)
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         await trio.sleep(0.5)
-        assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "in_hand": 1}
+        assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "in_flight": 1}
         await trio.sleep(1.0)
     assert lines(runtime.ledger("q")) == {"received": 3, "acked": 3}
     assert stored(broker, "q") == []
@@ -68,9 +68,11 @@ async def test_a_verb_that_was_not_applied_degrades_until_one_is_said(autojump_c
     assert said == [(), ("settling: a constraint",)]
 
 
-@pytest.mark.parametrize("settles", Settles)
+@pytest.mark.parametrize("settles", SettlementMode)
 @pytest.mark.parametrize("what", ["sever", "sever_connection", "cancel"])
-async def test_cancelled_or_broken_on_the_wire_is_unknown(what: str, settles: Settles, autojump_clock: Clock) -> None:
+async def test_cancelled_or_broken_on_the_wire_is_unknown(
+    what: str, settles: SettlementMode, autojump_clock: Clock
+) -> None:
     """DESIGN 4, row 'cancelled while a settlement is on the wire': unknown; what had not been ordered: unsettled."""
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
@@ -163,7 +165,7 @@ async def test_an_order_whose_lease_runs_out_before_its_turn_is_said(autojump_cl
 
     async with open_runtime(Subscription(queue, handler, concurrency=2), grace=60.0) as runtime:
         await trio.sleep(12.5)
-        assert lines(runtime.ledger("q")) == {"received": 2, "in_hand": 2}
+        assert lines(runtime.ledger("q")) == {"received": 2, "in_flight": 2}
         queue.settling = 0.0
     assert queue.said[:2] == [(b"0", "accept"), (b"1", "accept")]
     books = runtime.ledger("q")

@@ -17,7 +17,7 @@ from links.abc import Link, Lost
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
 from settlement import Delivery, Policy, Retry
-from tests.actors.scenery import Clock, StageBroker, StageQueue, acked, answers, stored
+from tests.actors.doubles import Clock, StageBroker, StageQueue, acked, answers, stored
 
 
 async def test_a_refusal_leaves_bare(autojump_clock: Clock) -> None:
@@ -232,7 +232,7 @@ async def test_a_slow_refusal_is_waited_for(autojump_clock: Clock) -> None:
             self,
             subscription: str,
             lost: Lost,
-            goodbye: float,
+            close_timeout: float,
             policy: Policy = Policy(),
             *,
             limit: int = 1,

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from actors import LinkGaveUp
-from actors.events import Attached, Broke, Event, Tell
+from actors.events import Attached, Disconnected, Event, EventDispatcher
 from actors.supervisor import Supervisor
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, NotConnected
-from tests.actors.scenery import Clock
+from tests.actors.doubles import Clock
 
 
 class Stage:
@@ -24,7 +24,7 @@ class Stage:
         self.events: list[Event] = []
         self.waits: list[float] = []
         """What `reconnected` takes, time after time; then nothing."""
-        self.supervisor = Supervisor("it", Tell((self.events.append,)))
+        self.supervisor = Supervisor("it", EventDispatcher((self.events.append,)))
 
     async def life(self, attached: Callable[[], None], worked: Callable[[], None]) -> None:
         self.lives.append(trio.current_time())
@@ -68,7 +68,7 @@ async def test_weather_starts_the_next_life(weather: LinkError, wrapped: bool, a
     await stage.run()
     assert len(stage.lives) == 2
     assert stage.supervisor.restarts == 1
-    broke = [event for event in stage.events if isinstance(event, Broke)]
+    broke = [event for event in stage.events if isinstance(event, Disconnected)]
     assert [event.error for event in broke] == [weather]
     assert len([event for event in stage.events if isinstance(event, Attached)]) == 2
 
@@ -138,7 +138,7 @@ async def test_a_link_does_not_count_its_connections_breaks(autojump_clock: Cloc
     stage = Stage(*[ConnectionBroken("x")] * 100)
     await stage.run()
     assert len(stage.lives) == 101
-    assert all(event.delay is None for event in stage.events if isinstance(event, Broke))
+    assert all(event.delay is None for event in stage.events if isinstance(event, Disconnected))
 
 
 async def test_a_connection_counts_them(autojump_clock: Clock) -> None:

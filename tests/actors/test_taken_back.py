@@ -13,10 +13,10 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Link, Lost, Received, Settlement, Verdict
 from links.errors import NotApplied, PublishNotAccepted
 from settlement import Ack, Delivery, Plan, Policy, Publish, RetryAfter, Wait
-from settlement.delivery import Letter
-from settlement.ledger import Line
+from settlement.delivery import OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageLink, StageQueue, answers, lines, numbered
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageLink, StageQueue, answers, lines, numbered
 
 
 class Told(StageLink):
@@ -55,13 +55,13 @@ class TakingQueue(StageQueue):
             self.told = link
             yield link
 
-    def take_back(self, number: int, line: Line = Line.SUPERSEDED) -> None:
+    def take_back(self, number: int, line: FinalStatus = FinalStatus.SUPERSEDED) -> None:
         self.lost(self.told.handed[number], line)
 
 
-@pytest.mark.parametrize("line", [Line.SUPERSEDED, Line.UNSETTLED])
+@pytest.mark.parametrize("line", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_in_its_handler(line: Line, concurrency: int, autojump_clock: Clock) -> None:
+async def test_in_its_handler(line: FinalStatus, concurrency: int, autojump_clock: Clock) -> None:
     """The handler is cancelled, nothing is said, the place returns; the worker goes on."""
     queue = TakingQueue(StageBroker(), numbered(3), limit=2)
     cancelled: list[bytes] = []
@@ -117,11 +117,13 @@ async def test_in_a_batch(autojump_clock: Clock) -> None:
 
 
 def held(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
-    return Plan(Line.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
+    return Plan(FinalStatus.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
 
 
 def dead(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
-    return Plan(Line.DEAD_LETTERED, "accept", before=(Publish(Letter.of(delivery), "dead"),), instead="modify")
+    return Plan(
+        FinalStatus.DEAD_LETTERED, "accept", before=(Publish(OutgoingMessage.of(delivery), "dead"),), instead="modify"
+    )
 
 
 @pytest.mark.parametrize("table", [held, dead])
@@ -185,7 +187,7 @@ async def test_while_it_waits_for_room_among_the_copies(autojump_clock: Clock) -
         queue.take_back(waiting)
         await trio.sleep(1.0)
         assert lines(runtime.ledger("q")) == {
-            "received": 3, "delayed": 1, "superseded": 1, "in_hand": 1, "owed": 1, "waiting": 1,
+            "received": 3, "delayed": 1, "superseded": 1, "in_flight": 1, "owed": 1, "waiting": 1,
         }  # fmt: skip
     assert runtime.ledger("q").published == 1
 
@@ -205,10 +207,14 @@ async def test_steps_before_and_after_one_verb(autojump_clock: Clock) -> None:
 
     def both(ending: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
         if isinstance(ending, Ack):
-            return Plan(Line.ACKED, "accept")
-        before = (Publish(Letter(b"before"), "a"), Wait(2.0))
+            return Plan(FinalStatus.ACKED, "accept")
+        before = (Publish(OutgoingMessage(b"before"), "a"), Wait(2.0))
         return Plan(
-            Line.DELAYED, "reject", before=before, after=(Wait(3.0), Publish(Letter(b"after"), "b")), instead="m"
+            FinalStatus.DELAYED,
+            "reject",
+            before=before,
+            after=(Wait(3.0), Publish(OutgoingMessage(b"after"), "b")),
+            instead="m",
         )
 
     broker = StageBroker()

@@ -10,7 +10,7 @@ import trio
 from actors import BatchSubscription, Subscription, open_runtime
 from links.memory import MemoryBroker
 from settlement import Drop, Policy
-from tests.actors.scenery import Clock, numbered
+from tests.actors.doubles import Clock, numbered
 
 TENANT: ContextVar[Any] = ContextVar("tenant", default=None)
 SHAPES = pytest.mark.parametrize("shape", [{}, {"concurrency": 2}, {"size": 2}], ids=str)

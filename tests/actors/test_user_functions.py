@@ -18,7 +18,7 @@ from actors import BatchSubscription, HandlerFailed, Runtime, Subscription, open
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table
 from settlement import Drop, FailFast, Policy
-from tests.actors.scenery import Clock, answers, numbered, stored
+from tests.actors.doubles import Clock, answers, numbered, stored
 
 KINDS = pytest.mark.parametrize("kind", [Subscription, partial(BatchSubscription, size=2)], ids=["single", "batch"])
 WARNING = "messages that cannot be decoded will be dropped"

@@ -9,12 +9,12 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from actors.events import Booked
-from links.abc import Settles
+from actors.events import Recorded
+from links.abc import SettlementMode
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ended
-from tests.actors.scenery import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
 from tests.faults.schedule import sized
 
 
@@ -95,7 +95,7 @@ async def test_arrival_order_at_concurrency_1(again: int, autojump_clock: Clock)
     acked_before: list[bytes] = []
 
     def observer(event: object) -> None:
-        if isinstance(event, Booked) and isinstance(event.entry, Ended):
+        if isinstance(event, Recorded) and isinstance(event.entry, Ended):
             acked_before.extend(delivery.body for delivery in event.deliveries)
 
     async with open_runtime(Subscription(broker.queue("q", limit=1 + again % 8), handler), observers=[observer]):
@@ -304,7 +304,7 @@ async def test_nothing_is_started_after_a_cancel(autojump_clock: Clock) -> None:
 
 async def test_alone_each_worker_says_its_own_verb(autojump_clock: Clock) -> None:
     """DESIGN 3.8: in ALONE mode a worker says its own verb, so that one slow settlement holds nobody up."""
-    queue = StageQueue(StageBroker(), numbered(8), settles=Settles.ALONE, settling=1.0, limit=4)
+    queue = StageQueue(StageBroker(), numbered(8), settles=SettlementMode.ALONE, settling=1.0, limit=4)
     async with open_runtime(Subscription(queue, answers(), concurrency=4)) as runtime:
         await trio.sleep(2.5)
     assert acked(runtime) == 8
@@ -321,7 +321,7 @@ async def test_alone_on_memory(autojump_clock: Clock) -> None:
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         return (Ack(), Retry(), RetryAfter(2.0), Retry())[int(delivery.body) % 4]
 
-    queue = broker.queue("q", settles=Settles.ALONE, delays=Copies())
+    queue = broker.queue("q", settles=SettlementMode.ALONE, delays=Copies())
     async with open_runtime(Subscription(queue, handler, concurrency=4, policy=policy)) as runtime:
         await trio.sleep(60.0)
     books = runtime.ledger("q")
@@ -344,7 +344,7 @@ async def test_alone_a_delivery_whose_own_connection_breaks(when: str, autojump_
             cancelled.append(delivery.body)
             raise
 
-    queue = broker.queue("q", settles=Settles.ALONE, limit=2)
+    queue = broker.queue("q", settles=SettlementMode.ALONE, limit=2)
     async with open_runtime(Subscription(queue, handler), grace=60.0) as runtime:
         await trio.sleep(1.0 if when != "settling" else 5.5)
         assert broker.sever_delivery("q", "2" if when == "waiting" else "1")

@@ -22,7 +22,7 @@ from links.amqp import AT_MOST_ONCE, AmqpBroker, EmbeddedBroker, Queue, Raw, Top
 from links.amqp.engine.events import Condition
 from links.errors import LinkRefused
 from settlement import Ack, Delivery, Hold, Native, Outcome, Policy, Scheduled, Stored
-from tests.support.rabbit_kit import Rabbit, any_broker, shapes
+from tests.support.rabbitmq_fixtures import Rabbit, any_broker, shapes
 
 pytestmark = pytest.mark.amqp
 

@@ -10,13 +10,13 @@ from trio.abc import Clock
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, open_runtime
-from actors.events import Event, HandlerErred
+from actors.events import Event, HandlerRaised
 from links.amqp.engine.binding import ffi, lib
 from links.amqp.engine.events import State
 from links.errors import LinkBroken
 from settlement import DeadLetter, Drop, Policy, Retry
-from tests.support.amqp_kit import Embedded, Handler, Place, Reads, places, put, raw_of, take, until
-from tests.support.wire_kit import TRANSFER, Taking
+from tests.support.amqp_fixtures import Embedded, Handler, Place, Reads, places, put, raw_of, take, until
+from tests.support.amqp_trace import TRANSFER, Taking
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -61,7 +61,7 @@ class Watch:
         self.answers: list[Any] = []
 
     def __call__(self, event: Event) -> None:
-        if isinstance(event, HandlerErred):
+        if isinstance(event, HandlerRaised):
             self.answers.append(event.answer)
 
 

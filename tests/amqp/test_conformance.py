@@ -19,7 +19,7 @@ from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
 from tests.faults.amqp_story import virtual_wall
-from tests.support.rabbit_kit import LONG_VERSION, Rabbit
+from tests.support.rabbitmq_fixtures import LONG_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp
 

@@ -18,7 +18,7 @@ from links.amqp.engine.engine import Engine
 from links.amqp.engine.settings import Login, Settings
 from links.amqp.urls import Target, parse
 from links.errors import ConnectionBroken, LinkError, LinkRefused
-from tests.support.dial_kit import (
+from tests.support.amqp_peers import (
     OTHER_BROKER,
     PASSWORD,
     USER,

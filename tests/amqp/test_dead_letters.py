@@ -14,7 +14,7 @@ from links.amqp.addresses import Address, Queue
 from links.amqp.engine.events import State
 from links.amqp.wire.sections import split
 from settlement import Delivery, Policy, Retry
-from tests.support.amqp_kit import Handler, Place, places, put, rabbits, raw_of, take
+from tests.support.amqp_fixtures import Handler, Place, places, put, rabbits, raw_of, take
 
 pytestmark = pytest.mark.amqp
 

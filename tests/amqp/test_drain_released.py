@@ -14,8 +14,8 @@ from links.amqp import link as link_module
 from links.amqp.engine.events import State
 from settlement import Ack, Delivery, Outcome
 from settlement.amqp import AT_MOST_ONCE
-from tests.support.amqp_kit import PATIENCE, Hanging, LeftError, Place, dropped, never_lost, places, take, until
-from tests.support.wire_kit import DISPOSITION, FLOW, Trace, Wire, ids
+from tests.support.amqp_fixtures import PATIENCE, Hanging, LeftError, Place, dropped, never_lost, places, take, until
+from tests.support.amqp_trace import DISPOSITION, FLOW, Trace, Wire, ids
 
 pytestmark = pytest.mark.amqp
 

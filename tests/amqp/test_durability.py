@@ -19,10 +19,10 @@ from links.amqp.durability import LOOKUP_TIMEOUT
 from links.amqp.wire.sections import split
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, forward
-from settlement import Letter, Policy, Retry, RetryAfter, Stored
-from tests.support.amqp_kit import Handler, Place, places, put, rabbits, raw_of, take
-from tests.support.rabbit_kit import Rabbit, shapes
-from tests.support.sqlite_kit import Database
+from settlement import OutgoingMessage, Policy, Retry, RetryAfter, Stored
+from tests.support.amqp_fixtures import Handler, Place, places, put, rabbits, raw_of, take
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
+from tests.support.sqlite_fixtures import Database
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -151,7 +151,7 @@ async def test_other_brokers_warn_unless_the_user_chose(
 ) -> None:
     server, broker = pretending("Artemis", durable=durable)
     async with server.running(), broker.connect():
-        await broker.publisher("orders").send(Letter(b"x", durable=True))
+        await broker.publisher("orders").send(OutgoingMessage(b"x", durable=True))
         assert not warnings(caplog)
         await broker.publisher("orders").publish(b"x")
     assert len(warnings(caplog)) == (durable is None)

@@ -18,11 +18,11 @@ from actors import Subscription, open_runtime
 from links.amqp.broker import AmqpBroker
 from links.amqp.link import AmqpLink
 from settlement import Delivery
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from tests.support.amqp_faults import Log, fill, numbered, often, until, until_more
+from tests.support.amqp_trace import DISPOSITION, Trace, Wire
 from tests.support.faulty_network import FaultyNetwork, faulty_network
-from tests.support.rabbit_kit import Rabbit, shapes
-from tests.support.wire_kit import DISPOSITION, Trace, Wire
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -70,7 +70,7 @@ async def test_a_connection_that_breaks_under_load_loses_nothing(
             allowed = count
             await until(lambda: len(log.handled) == count)
             await rabbit.until_depth(name, 0)
-            await until(lambda: not runtime.statistics()["load"].in_hand)
+            await until(lambda: not runtime.statistics()["load"].in_flight)
     await rabbit.until_depth(name, 0)
     log.judge(bodies, runtime, "load")
     broken = log.breaks(broker.name)
@@ -134,7 +134,7 @@ async def cut_with_dispositions_on_the_wire(rabbit: Rabbit, freeze: str) -> Told
         broker = AmqpBroker(rabbit.url, connect=connect)
         subscription = Subscription(broker.queue(name, credit=len(bodies)), handle, concurrency=len(bodies))
         async with open_runtime(subscription, observers=[log]) as runtime:
-            await until(lambda: len(log.booked(Line.ACKED)) == PROVED and log.running == WRITTEN)
+            await until(lambda: len(log.booked(FinalStatus.ACKED)) == PROVED and log.running == WRITTEN)
             await rabbit.until_depth(name, 0, WRITTEN)  # else a depth from before they were delivered looks as if done
             getattr(network, freeze)()
             go.set()
@@ -142,17 +142,17 @@ async def cut_with_dispositions_on_the_wire(rabbit: Rabbit, freeze: str) -> Told
             await broker.life.connection.written()
             if freeze == "freeze_to_client":
                 await rabbit.until_depth(name, 0)  # it has seen them
-            acked = log.booked(Line.ACKED)
+            acked = log.booked(FinalStatus.ACKED)
             network.cut()
             network.thaw()
             await until(lambda: broker.lives == 2)
             if freeze != "freeze_to_client":  # the broker has seen none of them, and the depth lags behind
                 await until(lambda: sum(count > 1 for count in log.takes.values()) == WRITTEN)
             await rabbit.until_depth(name, 0)
-            await until(lambda: not runtime.statistics()[name].in_hand)
+            await until(lambda: not runtime.statistics()[name].in_flight)
         again = {body for body, count in log.takes.items() if count > 1}
         assert runtime.ledger(name).balanced
-        return Told(acked, log.booked(Line.UNKNOWN), again)
+        return Told(acked, log.booked(FinalStatus.UNKNOWN), again)
 
 
 def said(trace: Trace) -> int:

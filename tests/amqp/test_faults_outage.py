@@ -15,7 +15,7 @@ from settlement import Delivery
 from tests.servers.rabbitmq import a_server
 from tests.support.amqp_faults import Log, until
 from tests.support.availability import skip_if_unavailable
-from tests.support.rabbit_kit import Node, Rabbit
+from tests.support.rabbitmq_fixtures import Node, Rabbit
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers, pytest.mark.long]
 

@@ -21,11 +21,11 @@ from links.amqp.broker import AmqpBroker
 from links.errors import LinkBroken, LinkRefused
 from settlement import Ack, Delivery, Outcome
 from settlement.groups import leaves
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from tests.support.amqp_faults import Log, numbered, often, until, until_more
-from tests.support.amqp_kit import Handler, take
+from tests.support.amqp_fixtures import Handler, take
 from tests.support.faulty_network import FaultyNetwork, faulty_network
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -205,13 +205,13 @@ async def test_hosts_are_tried_in_turn_and_credit_is_given_to_each(
                     await broker.publisher(name).publish(b"%d.%d" % (life, number))
                 await until_more(lambda: len(log.handled), life * 5)
                 if life > 1:  # it may have come behind the others, and comes a third time unless its answer was seen
-                    await until(lambda: b"late" in log.booked(Line.ACKED))
+                    await until(lambda: b"late" in log.booked(FinalStatus.ACKED))
                 live.cut()
                 await until_more(lambda: broker.lives, life)
                 cut.set()
             await until(lambda: runtime.ledger("orders").acked >= 1 and len(attempts) == 2)
             await rabbit.until_depth(name, 0)
-            await until(lambda: not runtime.statistics()["orders"].in_hand)
+            await until(lambda: not runtime.statistics()["orders"].in_flight)
         said = [str(event.error) for _, event in log.breaks(broker.name)]
     assert attempts == [1, 2]
     assert refusing.refused == 4
@@ -259,7 +259,7 @@ async def test_many_links_on_one_connection_and_one_that_ends_alone(rabbit: Rabb
             await one_too_many(broker, names[subscriptions:])
             await round_(2, names)
 
-        await until(lambda: not any(each.in_hand for each in runtime.statistics().values()))
+        await until(lambda: not any(each.in_flight for each in runtime.statistics().values()))
         victim, others = names[3], [*names[:3], *names[4:]]
         await rabbit.delete(victim)
         await until(lambda: bool(runtime.statistics()[victim].degraded))
@@ -269,7 +269,7 @@ async def test_many_links_on_one_connection_and_one_that_ends_alone(rabbit: Rabb
         await rabbit.declare(victim)
         await until(lambda: not runtime.statistics()[victim].degraded)
         await round_(4, names)
-        await until(lambda: not any(each.in_hand for each in runtime.statistics().values()))
+        await until(lambda: not any(each.in_flight for each in runtime.statistics().values()))
         assert {name for name, each in runtime.statistics().items() if each.restarts} == {victim}
         assert broker.lives == 1
     for name in names[:subscriptions]:

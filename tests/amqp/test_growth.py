@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from actors import Subscription, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.amqp.wire.messages import encode
-from settlement import Ack, Delivery, Letter, Outcome, Retry
+from settlement import Ack, Delivery, Outcome, OutgoingMessage, Retry
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -34,7 +34,7 @@ def resident() -> int:
 def test_memory_does_not_grow_with_the_deliveries_that_have_passed(last: int, tell: Callable[[str], None]) -> None:
     """Through one link, with retries, memory grows under 4 MiB between message 2,000 and the last."""
     server = EmbeddedBroker(keep=100)
-    raw = encode(Letter(b"x" * 4096, {"message-id": b"one", "kind": b"growth"}), durable=False)
+    raw = encode(OutgoingMessage(b"x" * 4096, {"message-id": b"one", "kind": b"growth"}), durable=False)
     figures: dict[int, int] = {}
     handled = 0
     done = trio.Event()

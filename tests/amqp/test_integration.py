@@ -17,7 +17,7 @@ from links.amqp.wire.frames import ATTACH
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
-from tests.support.amqp_kit import PATIENCE, Handler, Hanging, OnRabbitMQ, Place, dropped, never_lost, take, until
+from tests.support.amqp_fixtures import PATIENCE, Handler, Hanging, OnRabbitMQ, Place, dropped, never_lost, take, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 

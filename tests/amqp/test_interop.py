@@ -231,12 +231,14 @@ async def test_a_dead_letter_keeps_its_count(rhea: Rhea) -> None:
         assert seen(await rhea.run("consume.js", url, "dead")) == [(0, 3)]
 
 
-@pytest.mark.parametrize("goodbye", ["close", "detach", "session", "connection"])
-async def test_what_rhea_leaves_unsettled_comes_back_uncounted(rhea: Rhea, goodbye: str) -> None:
+@pytest.mark.parametrize("close_timeout", ["close", "detach", "session", "connection"])
+async def test_what_rhea_leaves_unsettled_comes_back_uncounted(rhea: Rhea, close_timeout: str) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
-        left = await rhea.run("consume.js", url, "q", "--count", "2", "--answers", "nothing", "--goodbye", goodbye)
+        left = await rhea.run(
+            "consume.js", url, "q", "--count", "2", "--answers", "nothing", "--goodbye", close_timeout
+        )
         assert seen(left) == [(0, None), (1, None)]
         assert seen(await rhea.run("consume.js", url, "q", "--count", "3")) == [(0, 0), (1, 0), (2, None)]
 
@@ -323,14 +325,14 @@ async def test_settled_messages_go_on_when_a_window_opens(rhea: Rhea) -> None:
         assert seen(await rhea.run("consume.js", url, "q", *options)) == [(n, None) for n in range(500)]
 
 
-@pytest.mark.parametrize("goodbye", ["close", "detach"])
-async def test_a_link_is_opened_again_under_its_old_name(rhea: Rhea, goodbye: str) -> None:
+@pytest.mark.parametrize("close_timeout", ["close", "detach"])
+async def test_a_link_is_opened_again_under_its_old_name(rhea: Rhea, close_timeout: str) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "5")
         answers = "accept,nothing,accept"
         got = await rhea.run(
-            "consume.js", url, "q", "--lives", "3", "--count", "2", "--answers", answers, "--goodbye", goodbye
+            "consume.js", url, "q", "--lives", "3", "--count", "2", "--answers", answers, "--goodbye", close_timeout
         )
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
     assert only(got, "attached") == [True] * 3

@@ -13,7 +13,7 @@ from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.interop.rhea_kit import Rhea, digest, install, only, seen, until
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

@@ -22,24 +22,24 @@ from links.amqp.engine.handles import SessionHandle
 from links.amqp.engine.limits import note_links
 from links.amqp.engine.receiver import Receiver
 from links.amqp.engine.settings import Settings
-from links.amqp.fitting import fitted
+from links.amqp.size_limits import fitted
 from links.amqp.wire.frames import ATTACH, BEGIN, Frames, packed, uint
 from links.amqp.wire.values import LIST, compound, string
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
 from settlement import Ack, Delivery, Outcome, Policy, RetryAfter
 from settlement.amqp import Accepted, Modified, Rejected
-from settlement.delivery import Letter
-from settlement.ledger import Line
+from settlement.delivery import OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Publish, TooLong, Wait
-from tests.support.amqp_kit import never_lost
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.amqp_fixtures import never_lost
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = pytest.mark.amqp
 
 HEADER = b"AMQP\x00\x01\x00\x00"
 OPEN = 0x10
 NULL = b"\x40"
-LETTER = Letter(b"x")
+LETTER = OutgoingMessage(b"x")
 
 
 # --- the engine
@@ -262,18 +262,18 @@ LONG = TooLong("orders", 11, 10)
     ("plan", "expected"),
     [
         (
-            Plan(Line.DELAYED, Rejected(), after=(Wait(3.0), Publish(LETTER, "orders"))),
-            Plan(Line.DELAYED, Modified(), before=(Wait(3.0),), instead=Modified(), notice=LONG),
+            Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(3.0), Publish(LETTER, "orders"))),
+            Plan(FinalStatus.DELAYED, Modified(), before=(Wait(3.0),), instead=Modified(), notice=LONG),
         ),
         (
-            Plan(Line.DEAD_LETTERED, Accepted(), before=(Publish(LETTER, "dead"),), instead=Modified()),
-            Plan(Line.RETRIED, Modified(), notice=LONG),
+            Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(Publish(LETTER, "dead"),), instead=Modified()),
+            Plan(FinalStatus.RETRIED, Modified(), notice=LONG),
         ),
         (
-            Plan(Line.DELAYED, None, after=(Wait(3.0), Publish(LETTER, "orders"))),
-            Plan(Line.DELAYED, None, after=(Wait(3.0), Publish(LETTER, "orders"))),
+            Plan(FinalStatus.DELAYED, None, after=(Wait(3.0), Publish(LETTER, "orders"))),
+            Plan(FinalStatus.DELAYED, None, after=(Wait(3.0), Publish(LETTER, "orders"))),
         ),
-        (Plan(Line.ACKED, Accepted()), Plan(Line.ACKED, Accepted())),
+        (Plan(FinalStatus.ACKED, Accepted()), Plan(FinalStatus.ACKED, Accepted())),
     ],
     ids=["a copy after", "a letter before", "at most once", "nothing to publish"],
 )

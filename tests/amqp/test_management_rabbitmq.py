@@ -24,7 +24,7 @@ from links.amqp.engine.settings import Login, Settings
 from links.amqp.management import Management, management, request
 from links.amqp.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

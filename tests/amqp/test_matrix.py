@@ -31,7 +31,7 @@ from links.amqp.engine.session import Session
 from links.amqp.wire.sections import Sections, split
 from links.amqp.wire.values import Timestamp
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from tests.support.amqp_kit import PATIENCE, Place, never_lost, places
+from tests.support.amqp_fixtures import PATIENCE, Place, never_lost, places
 
 pytestmark = pytest.mark.amqp
 

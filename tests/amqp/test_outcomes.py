@@ -13,8 +13,8 @@ from actors import Subscription, open_runtime
 from links.errors import LinkRefused
 from settlement import Copies, DeadLetter, Delivery, Drop, Hold, Native, Outcome, Policy, Retry, RetryAfter
 from settlement.amqp import Delays
-from tests.support.amqp_kit import Handler, Place, places, raw_of, take
-from tests.support.wire_kit import DISPOSITION, TRANSFER
+from tests.support.amqp_fixtures import Handler, Place, places, raw_of, take
+from tests.support.amqp_trace import DISPOSITION, TRANSFER
 
 pytestmark = pytest.mark.amqp
 

@@ -16,7 +16,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, open_runtime
 from links.amqp.addresses import Queue, Raw, Topic
 from links.amqp.broker import AmqpBroker
-from links.amqp.connection_life import ConnectionLife
+from links.amqp.connection import ConnectionLife
 from links.amqp.deliveries import disposition
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.binding import lib

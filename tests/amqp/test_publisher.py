@@ -17,8 +17,8 @@ from links.amqp.publisher import AmqpPublisher
 from links.amqp.wire.sections import split
 from links.errors import LinkBroken, PublishNotAccepted
 from settlement import Policy, Retry
-from tests.support.amqp_kit import Handler, OnRabbitMQ, Place, places, put, rabbits, raw_of, take, until
-from tests.support.wire_kit import ATTACH, TRANSFER, Seen
+from tests.support.amqp_fixtures import Handler, OnRabbitMQ, Place, places, put, rabbits, raw_of, take, until
+from tests.support.amqp_trace import ATTACH, TRANSFER, Seen
 
 pytestmark = pytest.mark.amqp
 
@@ -286,7 +286,7 @@ async def test_a_copy_that_is_refused_waits_and_others_go_on(place: Place, clock
         await until(lambda: Degraded in said)
         await broker.publisher(healthy).publish(b"y")
         await other.has(b"y")
-        assert runtime.ledger("poisoned").in_hand == 1
+        assert runtime.ledger("poisoned").in_flight == 1
         await place.rabbit.delete(full)
         await place.rabbit.declare(full)
         await until(lambda: Recovered in said)

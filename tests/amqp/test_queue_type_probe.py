@@ -14,13 +14,13 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
-from links.amqp.connection_life import ConnectionLife
+from links.amqp.connection import ConnectionLife
 from links.amqp.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
 from settlement import Copies, Delivery, FailFast, Native, Policy, Retry
 from settlement.delays import Hold
-from tests.support.amqp_kit import Handler, until
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.amqp_fixtures import Handler, until
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = pytest.mark.amqp
 

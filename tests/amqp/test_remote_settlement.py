@@ -20,12 +20,12 @@ from links.amqp.engine.binding import lib
 from links.amqp.engine.events import ACCEPTED, Arrived, DispositionOf, Spoken, State
 from links.errors import LeaseLost
 from settlement.amqp import Accepted
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from tests.support.amqp_engine_pair import Pair, Transferred, answering
-from tests.support.amqp_kit import Place, places
-from tests.support.rabbit_kit import Rabbit, shapes
-from tests.support.wire_kit import DISPOSITION, Seen
+from tests.support.amqp_fixtures import Place, places
+from tests.support.amqp_trace import DISPOSITION, Seen
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = pytest.mark.amqp
 
@@ -126,7 +126,7 @@ class Scene:
     link: Link[bytes]
     broker: AmqpBroker
     embedded: EmbeddedBroker
-    lost: list[tuple[bytes, Line]] = attrs.field(factory=list[tuple[bytes, Line]])
+    lost: list[tuple[bytes, FinalStatus]] = attrs.field(factory=list[tuple[bytes, FinalStatus]])
 
     def say(self, state: int, *bodies: bytes, settled: bool = False) -> None:
         """Let the broker say this of each delivery with such a body that is with the client."""
@@ -145,9 +145,9 @@ class Scene:
 async def attached(*bodies: bytes, credit: int = 2) -> AsyncGenerator[Scene]:
     embedded = EmbeddedBroker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
-    lost: list[tuple[bytes, Line]] = []
+    lost: list[tuple[bytes, FinalStatus]] = []
 
-    def tell(received: Received[Any], line: Line) -> None:
+    def tell(received: Received[Any], line: FinalStatus) -> None:
         lost.append((received.delivery.body, line))
         link.forget(received)
 
@@ -170,14 +170,14 @@ async def test_a_delivery_in_hand_is_superseded_and_its_place_returns(autojump_c
         (a, b) = await at.link.receive(2)
         at.say(RELEASED, b"a")
         await until(lambda: bool(at.lost))
-        assert at.lost == [(b"a", Line.SUPERSEDED)]
+        assert at.lost == [(b"a", FinalStatus.SUPERSEDED)]
         (again,) = await at.link.receive(1)
         assert again.delivery.body == b"a"  # the broker has it at its old place
         verdicts = await at.link.settle(
-            [Settlement(a, Plan(Line.ACKED, Accepted())), Settlement(b, Plan(Line.ACKED, Accepted()))]
+            [Settlement(a, Plan(FinalStatus.ACKED, Accepted())), Settlement(b, Plan(FinalStatus.ACKED, Accepted()))]
         )
         assert [type(verdict) for verdict in verdicts] == [LeaseLost, type(None)]
-        assert at.lost == [(b"a", Line.SUPERSEDED)]
+        assert at.lost == [(b"a", FinalStatus.SUPERSEDED)]
 
 
 async def test_what_waits_for_its_taker_is_nobodys(autojump_clock: trio.testing.MockClock) -> None:
@@ -203,7 +203,7 @@ async def test_a_word_twice_is_told_once(autojump_clock: trio.testing.MockClock)
         at.say(int(State.ACCEPTED), b"a", settled=True)
         await until(lambda: bool(at.lost))
         await trio.sleep(1)
-        assert at.lost == [(b"a", Line.SUPERSEDED)]
+        assert at.lost == [(b"a", FinalStatus.SUPERSEDED)]
 
 
 async def test_a_whole_hand_is_superseded_at_once(autojump_clock: trio.testing.MockClock) -> None:
@@ -215,7 +215,7 @@ async def test_a_whole_hand_is_superseded_at_once(autojump_clock: trio.testing.M
             taken += await at.link.receive(8 - len(taken))
         at.say(int(State.MODIFIED), *bodies)
         await until(lambda: len(at.lost) == 8)
-        assert sorted(at.lost) == [(body, Line.SUPERSEDED) for body in bodies]
+        assert sorted(at.lost) == [(body, FinalStatus.SUPERSEDED) for body in bodies]
 
 
 # --- RabbitMQ's consumer timeout
@@ -227,9 +227,9 @@ async def test_rabbitmqs_consumer_timeout_takes_a_delivery_back(rabbit: Rabbit) 
     """`x-consumer-timeout`: 4.3 says *released* of what is held too long; each is superseded, and the feed goes on."""
     name = await rabbit.queue({"x-consumer-timeout": 4000})  # what comes again is acked long before it is over
     broker = AmqpBroker(rabbit.url)
-    lost: list[tuple[bytes, Line]] = []
+    lost: list[tuple[bytes, FinalStatus]] = []
 
-    def tell(received: Received[Any], line: Line) -> None:
+    def tell(received: Received[Any], line: FinalStatus) -> None:
         lost.append((received.delivery.body, line))
         link.forget(received)
 
@@ -244,10 +244,10 @@ async def test_rabbitmqs_consumer_timeout_takes_a_delivery_back(rabbit: Rabbit) 
                 again = list(await link.receive(1))  # nothing else is there: it comes again
                 assert again[0].delivery.body in (b"a", b"b")
                 await until(lambda: len(lost) == 2)  # one may come again before the other is released
-                assert sorted(lost) == [(b"a", Line.SUPERSEDED), (b"b", Line.SUPERSEDED)]
+                assert sorted(lost) == [(b"a", FinalStatus.SUPERSEDED), (b"b", FinalStatus.SUPERSEDED)]
                 while len(again) < 2:
                     again += await link.receive(2 - len(again))
-                verdicts = await link.settle([Settlement(each, Plan(Line.ACKED, Accepted())) for each in again])
+                verdicts = await link.settle([Settlement(each, Plan(FinalStatus.ACKED, Accepted())) for each in again])
                 assert verdicts == [None, None]
                 await link.proved()
     await rabbit.until_depth(name, 0)

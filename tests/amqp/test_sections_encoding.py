@@ -6,7 +6,7 @@ from links.amqp.wire.messages import copy, encode, with_annotation
 from links.amqp.wire.sections import split
 from links.amqp.wire.values import Timestamp
 from settlement.attempts import RETRY_HEADER
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 pytestmark = pytest.mark.amqp
 
@@ -30,13 +30,13 @@ def counted(*, count: int) -> bytes:
 
 def test_a_bare_letter_is_one_data_section() -> None:
     """A-7.1, A-3.3: a letter without headers is its data section, and no header section."""
-    assert encode(Letter(b"hi"), durable=False) == DATA
-    assert encode(Letter(b""), durable=False) == b"\x00\x53\x75\xa0\x00"
+    assert encode(OutgoingMessage(b"hi"), durable=False) == DATA
+    assert encode(OutgoingMessage(b""), durable=False) == b"\x00\x53\x75\xa0\x00"
 
 
 def test_a_durable_letter_has_a_header_section_that_says_so() -> None:
     """DESIGN 6: AmqpBroker(durable=True) writes a header section; it holds that one word."""
-    assert encode(Letter(b"hi"), durable=True) == b"\x00\x53\x70\xc0\x02\x01\x41" + DATA
+    assert encode(OutgoingMessage(b"hi"), durable=True) == b"\x00\x53\x70\xc0\x02\x01\x41" + DATA
 
 
 def test_a_letter_in_the_bytes_of_the_standard() -> None:
@@ -52,7 +52,7 @@ def test_a_letter_in_the_bytes_of_the_standard() -> None:
     }
     properties = b"\xa1\x01m@@@\xa1\x04back\xa1\x01c\xa3\x03a/b@@@\xa1\x01k"
     named = b"\xa1\x02\xc3\xa9\xa1\x02\xc3\xbc" + b"\xa1\x03raw\xa0\x01\xff" + b"\xa1\x04none\xa1\x00"
-    assert encode(Letter(b"hi", headers, "k"), durable=False) == (
+    assert encode(OutgoingMessage(b"hi", headers, "k"), durable=False) == (
         b"\x00\x53\x73\xc0\x1b\x0b" + properties + b"\x00\x53\x74\xc1\x19\x06" + named + DATA
     )
 
@@ -60,16 +60,16 @@ def test_a_letter_in_the_bytes_of_the_standard() -> None:
 def test_what_is_longer_than_a_byte_says_has_the_longer_form() -> None:
     """Part 1 §1.6: sizes and counts from 256 on take four bytes."""
     long = b"x" * 256
-    raw = encode(Letter(long, {"reply-to": long, "n": long, "b": b"\xff" * 256}), durable=False)
+    raw = encode(OutgoingMessage(long, {"reply-to": long, "n": long, "b": b"\xff" * 256}), durable=False)
     assert raw.startswith(b"\x00\x53\x73\xd0\x00\x00\x01\x0d\x00\x00\x00\x05@@@@\xb1\x00\x00\x01\x00xx")
     assert b"\x00\x53\x74\xd1\x00\x00\x02\x14\x00\x00\x00\x04\xa1\x01n\xb1\x00\x00\x01\x00xx" in raw
     assert b"\xa1\x01b\xb0\x00\x00\x01\x00\xff\xff" in raw
     assert raw.endswith(b"\x00\x53\x75\xb0\x00\x00\x01\x00" + long)
     for size in (248, 249, 250, 251):  # a map's own size is 254 to 257
         edge = {"n": long[:size]}
-        assert split(encode(Letter(b"", edge), durable=False)).headers == edge
+        assert split(encode(OutgoingMessage(b"", edge), durable=False)).headers == edge
     many = {f"{number}": b"" for number in range(128)}
-    assert split(encode(Letter(b"", many), durable=False)).headers == many
+    assert split(encode(OutgoingMessage(b"", many), durable=False)).headers == many
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_what_is_longer_than_a_byte_says_has_the_longer_form() -> None:
 )
 def test_the_key_is_the_group_id(key: str | None, headers: dict[str, bytes], group: bytes) -> None:
     """A-7.1: the key travels as group-id; a letter's own key goes before a header of that name."""
-    sections = split(encode(Letter(b"", headers, key), durable=False))
+    sections = split(encode(OutgoingMessage(b"", headers, key), durable=False))
     assert (sections.key, dict(sections.headers)) == (group.decode(), {"partition-key": group})
 
 
@@ -86,17 +86,17 @@ def test_the_key_is_the_group_id(key: str | None, headers: dict[str, bytes], gro
 def test_a_well_known_header_that_is_not_utf8_is_refused(name: str) -> None:
     """A-7.5: what AMQP cannot carry byte for byte is refused, and the error names the header."""
     with pytest.raises(ValueError, match=f"'{name}'"):
-        encode(Letter(b"", {name: b"\xff"}), durable=False)
+        encode(OutgoingMessage(b"", {name: b"\xff"}), durable=False)
 
 
 def test_a_content_type_beyond_ascii_is_refused() -> None:
     """A-7.5: a symbol is ASCII."""
     with pytest.raises(ValueError, match="'content-type' as a symbol: it must be ASCII"):
-        encode(Letter(b"", {"content-type": "é".encode()}), durable=False)
+        encode(OutgoingMessage(b"", {"content-type": "é".encode()}), durable=False)
 
 
-@pytest.mark.parametrize("letter", [Letter(b"", {"\ud800": b""}), Letter(b"", {}, "\ud800")])
-def test_a_name_that_is_no_text_is_refused(letter: Letter) -> None:
+@pytest.mark.parametrize("letter", [OutgoingMessage(b"", {"\ud800": b""}), OutgoingMessage(b"", {}, "\ud800")])
+def test_a_name_that_is_no_text_is_refused(letter: OutgoingMessage) -> None:
     """C-10.2: half a surrogate pair is no text, in a name or a key."""
     with pytest.raises(ValueError, match="names and keys that are Unicode text"):
         encode(letter, durable=False)

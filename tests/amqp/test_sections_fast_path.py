@@ -15,7 +15,7 @@ from links.amqp.wire.messages import encode
 from links.amqp.wire.sections import quick, split
 from links.amqp.wire.values import Undecodable
 from settlement.attempts import RETRY_HEADER
-from settlement.delivery import Delivery, Letter, decoded
+from settlement.delivery import Delivery, OutgoingMessage, decoded
 from tests.faults.schedule import sized
 from tests.support.amqp_strategies import letters, messages
 
@@ -120,7 +120,7 @@ def test_the_law_for_messages(raw: bytes) -> None:
 
 @many
 @given(letters, st.booleans())
-def test_every_letter_of_ours_takes_one_pass(letter: Letter, durable: bool) -> None:
+def test_every_letter_of_ours_takes_one_pass(letter: OutgoingMessage, durable: bool) -> None:
     """A-7.1: what we publish is a message as most are."""
     assert law(encode(letter, durable=durable))
 

@@ -11,7 +11,7 @@ from links.amqp.wire.messages import copy, encode, with_annotation
 from links.amqp.wire.sections import split, walk
 from links.amqp.wire.values import Timestamp, Undecodable, items, skip
 from settlement.attempts import RETRY_HEADER
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from tests.faults import schedule
 from tests.support.amqp_strategies import ascii_text, letters, messages, sized
 
@@ -50,7 +50,7 @@ def entries(raw: bytes, section: int) -> dict[str, bytes]:
 
 @many
 @given(letters)
-def test_a_letter_comes_back(letter: Letter) -> None:
+def test_a_letter_comes_back(letter: OutgoingMessage) -> None:
     """A-4.11, C-10.1: body, headers and key of what we publish are what we receive."""
     sections = split(encode(letter, durable=False))
     key = {} if letter.key is None else {"partition-key": letter.key.encode()}

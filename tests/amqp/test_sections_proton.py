@@ -13,7 +13,7 @@ from links.amqp.wire.messages import copy, encode, with_annotation
 from links.amqp.wire.sections import split
 from links.amqp.wire.values import Symbol, Timestamp, Undecodable
 from settlement.attempts import RETRY_HEADER
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.amqp
@@ -33,8 +33,8 @@ own_headers = st.dictionaries(
 )
 field_texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=20)
 letters = st.builds(
-    lambda letter, known, key: Letter(letter.body, {**letter.headers, **known}, key),
-    st.builds(Letter, st.binary(max_size=300), own_headers),
+    lambda letter, known, key: OutgoingMessage(letter.body, {**letter.headers, **known}, key),
+    st.builds(OutgoingMessage, st.binary(max_size=300), own_headers),
     st.fixed_dictionaries(
         {"content-type": st.just(b"a/b")},
         optional={name: field_texts.map(str.encode) for name in ("message-id", "reply-to", "correlation-id")},
@@ -46,7 +46,7 @@ letters = st.builds(
 
 @settings(database=None, max_examples=sized(fast=10, full=30, long=200))
 @given(letters)
-def test_proton_reads_what_we_write(proton: Any, letter: Letter) -> None:
+def test_proton_reads_what_we_write(proton: Any, letter: OutgoingMessage) -> None:
     """A-7.1: the other implementation finds every field where the standard has it, and no header section."""
     message = proton.Message()
     message.decode(encode(letter, durable=False))

@@ -1,4 +1,4 @@
-"""links.amqp.letters: one queue of letters per address, which outlives the connection's life."""
+"""links.amqp.send_queue: one queue of letters per address, which outlives the connection's life."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import connected
 from links.amqp import AmqpBroker, EmbeddedBroker, Queue, Raw
 from links.amqp.engine.events import Condition
-from links.amqp.letters import Letters
+from links.amqp.send_queue import Letters
 from links.errors import LinkBroken, PublishNotAccepted
 
 pytestmark = pytest.mark.amqp

@@ -20,9 +20,9 @@ from links.amqp.wire.sections import split
 from links.errors import LinkRefused
 from links.sql import Table
 from settlement import Retry, RetryAfter, Stored
-from tests.support.amqp_kit import Handler, put, raw_of, take, until
-from tests.support.sqlite_kit import Database, now
-from tests.support.stored_kit import World, serving, world
+from tests.support.amqp_fixtures import Handler, put, raw_of, take, until
+from tests.support.sqlite_fixtures import Database, now
+from tests.support.stored_fixtures import World, serving, world
 
 __all__ = ["world"]
 

@@ -15,8 +15,8 @@ from links.amqp.wire.sections import split
 from links.sql import AdvisoryLock, Lease
 from settlement import RetryAfter, Stored
 from settlement.sql import ClaimForm
-from tests.support.amqp_kit import Handler, raw_of, until
-from tests.support.stored_kit import World, check_shared_table, quick_retries, serving, world
+from tests.support.amqp_fixtures import Handler, raw_of, until
+from tests.support.stored_fixtures import World, check_shared_table, quick_retries, serving, world
 
 __all__ = ["quick_retries", "world"]
 

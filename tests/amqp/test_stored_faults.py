@@ -9,7 +9,7 @@ import trio
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from actors import Runtime, Subscription, forwarding, open_runtime
+from actors import Runtime, Subscription, open_runtime, stored_delay_relay
 from links.amqp import AmqpPublisher
 from links.amqp.engine.events import Condition
 from links.amqp.link import AmqpLink
@@ -17,9 +17,9 @@ from links.amqp.publisher import Encoded
 from links.sql import SqlPublisher
 from links.sql.lease_link import LeaseLink
 from settlement import Ack, Delivery, Outcome, RetryAfter, Stored
-from tests.support.amqp_kit import Handler, until
-from tests.support.sqlite_kit import now
-from tests.support.stored_kit import World, quick_retries, serving, world
+from tests.support.amqp_fixtures import Handler, until
+from tests.support.sqlite_fixtures import now
+from tests.support.stored_fixtures import World, quick_retries, serving, world
 
 __all__ = ["quick_retries", "world"]
 
@@ -54,7 +54,7 @@ async def test_an_address_that_refuses_is_tried_again_and_shown_as_degraded(worl
 
 async def test_rows_go_back_while_the_broker_is_away(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are put back, so that another process may forward them; degraded; forwarded when it is there again."""
-    monkeypatch.setattr(forwarding, "SLOW", 0.1)
+    monkeypatch.setattr(stored_delay_relay, "SLOW", 0.1)
     handler = Handler()
     async with serving(world, handler) as (broker, runtime):
         world.down = True
@@ -89,7 +89,7 @@ async def test_a_store_that_refuses_keeps_the_original(world: World) -> None:
         (degraded,) = runtime.statistics()["orders"].degraded
         assert degraded.startswith("publishing to jobs: ")
         assert "too long for the column" in degraded
-        await until(lambda: (runtime.ledger("orders").acked, runtime.ledger("orders").in_hand) == (3, 1))
+        await until(lambda: (runtime.ledger("orders").acked, runtime.ledger("orders").in_flight) == (3, 1))
         world.database.run("DROP TRIGGER small")
         await handler.has(b"late", b"late")
         assert runtime.statistics()["orders"].degraded == ()

@@ -15,7 +15,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import connected
 from links.amqp import AmqpBroker, EmbeddedBroker
-from tests.support.rabbit_kit import Rabbit, any_broker
+from tests.support.rabbitmq_fixtures import Rabbit, any_broker
 from tests.support.stored_consumer import DELAYS, POINTS, Child, Where, a_child, in_this_process
 
 pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.servers, pytest.mark.slow]

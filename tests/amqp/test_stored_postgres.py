@@ -16,9 +16,9 @@ from links.errors import LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock
 from settlement import RetryAfter, Stored
 from settlement.sql import ClaimForm
-from tests.support.amqp_kit import Handler, until
+from tests.support.amqp_fixtures import Handler, until
 from tests.support.postgres_tables import PostgresTables
-from tests.support.stored_kit import check_shared_table, quick_retries
+from tests.support.stored_fixtures import check_shared_table, quick_retries
 
 __all__ = ["quick_retries"]
 
@@ -70,7 +70,7 @@ async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """DESIGN 3.6: a step before a verb waits, *degraded*; what needs no table is handled as ever."""
-    monkeypatch.setattr("actors.letterbox.SLOW", 0.2)
+    monkeypatch.setattr("actors.dead_letter_publisher.SLOW", 0.2)
     tables = PostgresTables(database).create()
     server = EmbeddedBroker()
     handler = Handler({b"late": [RetryAfter(0.1)]})
@@ -87,7 +87,7 @@ async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(
                 for body in (b"one", b"two"):
                     await broker.publisher("orders").publish(body)
                 await until(lambda: runtime.ledger("orders").acked == 2)
-                assert (runtime.ledger("orders").delayed, runtime.ledger("orders").in_hand) == (0, 1)
+                assert (runtime.ledger("orders").delayed, runtime.ledger("orders").in_flight) == (0, 1)
             finally:
                 _allow(admin, name, "true")
             await handler.has(b"late", b"late")

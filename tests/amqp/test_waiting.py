@@ -11,8 +11,8 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import BatchSubscription, Subscription, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from settlement import Copies, Delivery, Hold, Policy, RetryAfter
-from tests.support.amqp_kit import PATIENCE, Handler, until
-from tests.support.rabbit_kit import Rabbit, shapes
+from tests.support.amqp_fixtures import PATIENCE, Handler, until
+from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = pytest.mark.amqp
 

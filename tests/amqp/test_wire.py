@@ -13,8 +13,8 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, open_runtime
 from settlement import Copies, Delivery, Drop, Hold, Outcome, Retry, RetryAfter
 from settlement.amqp import AT_MOST_ONCE, Delays
-from tests.support.amqp_kit import Handler, Place, dropped, until
-from tests.support.wire_kit import ATTACH, BEGIN, FLOW, TRANSFER, Taking, ids
+from tests.support.amqp_fixtures import Handler, Place, dropped, until
+from tests.support.amqp_trace import ATTACH, BEGIN, FLOW, TRANSFER, Taking, ids
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 

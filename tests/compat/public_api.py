@@ -134,10 +134,15 @@ def _function(function: Any, *, bound: bool = False) -> Entry:
 
 
 def _parameters(function: Any) -> list[str]:
-    """Write each as `name` or `name=default`, prefixed by `/` (positional only), `:` (keyword only), `*` or `**`."""
+    """Write each as `name` or `name=default`, prefixed by `/` (positional only), `:` (keyword only), `*` or `**`.
+
+    A parameter with two keywords is named `current|released`.
+    """
+    pairs = getattr(function, "__keyword_aliases__", {}).items()
+    names = {name: "|".join(pair) for pair in pairs for name in pair}
     return [
         ("/", "", "*", ":", "**")[each.kind]
-        + each.name
+        + names.get(each.name, each.name)
         + ("" if each.default is each.empty else f"={_value(each.default)}")
         for each in inspect.signature(function).parameters.values()
     ]
@@ -184,7 +189,7 @@ def _parameter_breaks(old: list[str], new: list[str]) -> Iterator[str]:
     for position, (kind, name, default) in enumerate(map(_parsed, old)):
         for new_position, (new_kind, new_name, new_default) in unmatched.items():
             same_place = kind not in {"/", ""} or new_position == position
-            same_name = kind not in {":", ""} or new_name == name
+            same_name = kind not in {":", ""} or set(name.split("|")) <= set(new_name.split("|"))
             if same_place and same_name and (new_kind == kind or (not new_kind and "*" not in kind)):
                 if default and default != new_default:
                     yield f"default of {name} changed from {default} to {new_default or 'required'}"

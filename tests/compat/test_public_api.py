@@ -14,9 +14,6 @@ EXTRAS = {"links.amqp": "proton", "links.pubsub": "grpc", "links.pubsub.embedded
 
 ACCEPTED = {
     "bb138da": {
-        # Both keywords work, which a signature cannot show; see test_old_transport.py.
-        "links.memory.MemoryLink.settle: parameter orders removed or moved",
-        "links.memory.MemoryLink.settle: new required parameter settlements",
         # None means Lease() for every table that this release accepted.
         "links.sql.SqlBroker.queue: default of claim changed from Lease() to None",
         # None means Drop(), except that a declared dead letter keeps the message. 3d93e6e released that default.
@@ -36,9 +33,6 @@ ACCEPTED = {
     "3d93e6e": {
         # None publishes as False did, except that a message which replaces a removed one is durable.
         "links.amqp.AmqpBroker: default of durable changed from False to None",
-        # Both keywords work, as above.
-        "links.abc.Link.settle: parameter settlements removed or moved",
-        "links.abc.Link.settle: new required parameter orders",
     },
 }
 

@@ -34,9 +34,9 @@ from links.amqp.publisher import AmqpPublisher
 from links.amqp.wire.sections import DELIVERY_ANNOTATIONS, HEADER, walk
 from links.amqp.wire.values import MAP, compound, items, scalar, symbol, unsigned
 from links.errors import LinkBroken
-from settlement import Delivery, Letter
+from settlement import Delivery, OutgoingMessage
 from settlement.amqp import Accepted, Modified, Rejected
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from tests.faults.fates import Fate, Rules, Say
 from tests.faults.story import HandOver, Story
 from tests.faults.world import DEAD, QUEUE
@@ -62,23 +62,25 @@ class AmqpRules(Rules):
 
     def again(self, counted: bool) -> Fate:
         if self.at_most_once:
-            return Fate(Line.REFUSED, None) if counted else Fate(Line.RETRIED, None, after="copy")
-        return Fate(Line.RETRIED, Modified()) if counted else Fate(Line.RETRIED, Accepted(), before="copy")
+            return Fate(FinalStatus.REFUSED, None) if counted else Fate(FinalStatus.RETRIED, None, after="copy")
+        return (
+            Fate(FinalStatus.RETRIED, Modified()) if counted else Fate(FinalStatus.RETRIED, Accepted(), before="copy")
+        )
 
     def later(self, delay: float, counted: bool) -> Fate:
         if self.at_most_once:
-            return Fate(Line.DELAYED, None, after="copy", waits=self.delays == "copies")
+            return Fate(FinalStatus.DELAYED, None, after="copy", waits=self.delays == "copies")
         match self.delays, counted:
             case "copies", _:
-                return Fate(Line.DELAYED, Rejected(), after="copy", waits=True)
+                return Fate(FinalStatus.DELAYED, Rejected(), after="copy", waits=True)
             case "hold", True:
-                return Fate(Line.DELAYED, Modified(), waits=True)
+                return Fate(FinalStatus.DELAYED, Modified(), waits=True)
             case "native", True:
-                return Fate(Line.DELAYED, Modified(delay))
+                return Fate(FinalStatus.DELAYED, Modified(delay))
             case "hold" | "native", False:
-                return Fate(Line.DELAYED, Accepted(), before="copy", waits=True)
+                return Fate(FinalStatus.DELAYED, Accepted(), before="copy", waits=True)
             case "scheduled", _:
-                return Fate(Line.DELAYED, Accepted(), before="copy")
+                return Fate(FinalStatus.DELAYED, Accepted(), before="copy")
             case _:
                 raise ValueError(self.delays)
 
@@ -248,7 +250,7 @@ def watched_broker() -> Generator[None]:
     """Inside, one `WatchedBroker` works: its messages are stamped, and the wall clock is trio's."""
     send = AmqpPublisher.send
 
-    async def sending(publisher: AmqpPublisher, letter: Letter) -> None:
+    async def sending(publisher: AmqpPublisher, letter: OutgoingMessage) -> None:
         try:
             await send(publisher, letter)
         except LinkBroken:

@@ -17,7 +17,7 @@ from links.amqp.source import AmqpSource
 from links.amqp.wire.messages import encode
 from links.amqp.wire.values import LIST, compound, string
 from links.errors import ConnectionBroken
-from settlement import Copies, Hold, Letter, Native, Scheduled
+from settlement import Copies, Hold, Native, OutgoingMessage, Scheduled
 from settlement.amqp import AT_LEAST_ONCE, AT_MOST_ONCE, Delays
 from tests.faults.amqp_story import AmqpRules, AmqpStory, UncountedRules, WatchedBroker, is_sequence, watched_broker
 from tests.faults.cable import Cable
@@ -130,7 +130,7 @@ class AmqpWorld(World):
 
     def put(self, name: bytes) -> None:
         """As its publisher encodes it, but for those whose body is a sequence."""
-        raw = encode(Letter(name, {"message-id": name}), durable=self.options.durable)
+        raw = encode(OutgoingMessage(name, {"message-id": name}), durable=self.options.durable)
         if is_sequence(name):
             data = raw.index(b"\x00\x53\x75")
             raw = raw[:data] + b"\x00\x53\x76" + compound(LIST, 1, string(name))

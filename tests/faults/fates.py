@@ -15,7 +15,7 @@ import attrs
 import trio
 
 from settlement import Ack, DeadLetter, Drop, FailFast, Retry, RetryAfter
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 
 __all__ = ["CUT", "Call", "Cut", "Ending", "Fate", "Rules", "Say", "is_cut"]
 
@@ -43,7 +43,7 @@ class Say(Enum):
 class Fate:
     """What must become of one delivery. `before`, `after`: what is published, `copy` or `dead`; and is there a wait?"""
 
-    line: Line
+    line: FinalStatus
     verb: object
     """None: nothing is said."""
     before: str = ""
@@ -126,14 +126,16 @@ class Rules:
         retried = isinstance(ending, Retry | RetryAfter)
         if isinstance(ending, DeadLetter) or (retried and self.dead and (last or self.cap is None)):
             if self.at_most_once:
-                return Fate(Line.DEAD_LETTERED, None, after="dead")
-            return Fate(Line.DEAD_LETTERED, self.accept, before="dead")
+                return Fate(FinalStatus.DEAD_LETTERED, None, after="dead")
+            return Fate(FinalStatus.DEAD_LETTERED, self.accept, before="dead")
         if retried and not last:
             counted = counted or self.cap is None
             return self.later(ending.delay, counted) if isinstance(ending, RetryAfter) else self.again(counted)
         if self.at_most_once:
-            return Fate(Line.REFUSED, None)
-        return Fate(Line.ACKED, self.accept) if isinstance(ending, Ack) else Fate(Line.DROPPED, self.reject)
+            return Fate(FinalStatus.REFUSED, None)
+        return (
+            Fate(FinalStatus.ACKED, self.accept) if isinstance(ending, Ack) else Fate(FinalStatus.DROPPED, self.reject)
+        )
 
     def again(self, counted: bool) -> Fate:
         """A retry below the cap."""

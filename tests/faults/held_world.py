@@ -24,7 +24,7 @@ import attrs
 import trio
 
 from settlement import Policy, Retry
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock, ClaimForm, RowLock
 from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
 from tests.faults.table_world import Happened
@@ -33,7 +33,7 @@ __all__ = ["FORMS", "HeldScenario", "HeldWorld", "draw"]
 
 FORMS: Mapping[str, ClaimForm] = {"row_lock": RowLock(), "advisory": AdvisoryLock("order-{lane}")}
 """How rows are claimed."""
-_SETTLED = (Line.ACKED, Line.RETRIED, Line.DELAYED, Line.DROPPED, Line.DEAD_LETTERED)
+_SETTLED = (FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
 
 @attrs.frozen(kw_only=True)
@@ -68,7 +68,7 @@ def draw(dice: Random, form: str, weather: Mapping[bool, Sequence[str]]) -> Held
         end=dice.choice(["drain", "cancel"]),
         end_at=dice.uniform(0, dice.choice([0.5, 2.0])),
         grace=dice.choice([0.0, 0.5]),
-        goodbye=dice.choice([1.0, 2.5]),
+        close_timeout=dice.choice([1.0, 2.5]),
     )
 
 

@@ -11,13 +11,23 @@ from typing import Any
 import attrs
 
 from actors import connected
-from links.abc import Settles
+from links.abc import SettlementMode
 from links.errors import LinkBroken
-from links.memory import Delivered, MemoryBroker, MemoryLink, MemoryQueue, Published, Returned, Said, Unsaid, replay
+from links.memory import (
+    Delivered,
+    MemoryBroker,
+    MemoryLink,
+    MemoryQueue,
+    Published,
+    Returned,
+    Settled,
+    SettlementFailed,
+    replay,
+)
 from links.memory.publisher import MemoryPublisher
 from links.memory.store import MemoryStore
-from settlement import Copies, Delivery, Letter, Native
-from settlement.ledger import Line
+from settlement import Copies, Delivery, Native, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
 from tests.faults.fates import Fate, Rules
 from tests.faults.story import HandOver, Story
@@ -32,7 +42,7 @@ class MemoryOptions:
 
     delays: Native | Copies = Native()
     lease: float | None = None
-    settles: Settles = Settles.TOGETHER
+    settles: SettlementMode = SettlementMode.TOGETHER
     limit: int | None = None
 
     @property
@@ -47,12 +57,12 @@ class MemoryRules(Rules):
     accept, reject, back = Accept(), Reject(), PutBack()
 
     def again(self, counted: bool) -> Fate:  # noqa: ARG002 -- everything counts here
-        return Fate(Line.RETRIED, PutBack())
+        return Fate(FinalStatus.RETRIED, PutBack())
 
     def later(self, delay: float, counted: bool) -> Fate:  # noqa: ARG002
         if self.delays == "copies":
-            return Fate(Line.DELAYED, Reject(), after="copy", waits=True)
-        return Fate(Line.DELAYED, PutBack(delay))
+            return Fate(FinalStatus.DELAYED, Reject(), after="copy", waits=True)
+        return Fate(FinalStatus.DELAYED, PutBack(delay))
 
 
 class MemoryStory(Story):
@@ -88,12 +98,12 @@ class MemoryStory(Story):
                 it.attempt, it.counted = attempt, True
                 self.hand_overs[id, attempt] = it
                 self.check(attempt == expected, f"the attempt is not {expected}: {it}")
-            case Said(_, id, verb):
+            case Settled(_, id, verb):
                 it = self.on_said(id, MemoryRules().says(verb))
                 self.check(verb in (it.fate and it.fate.verb, PutBack()), f"{verb} was said: {it}")
             case Returned(_, id, why, counted):
                 self.on_returned(id, why, spent=counted)
-            case Unsaid(_, id, "refused"):
+            case SettlementFailed(_, id, "refused"):
                 self.on_refused(id)
             case _:
                 pass
@@ -126,7 +136,7 @@ class Log(list[Any]):
 class WatchedStore(MemoryStore):
     story: MemoryStory
 
-    def add(self, letter: Letter) -> None:
+    def add(self, letter: OutgoingMessage) -> None:
         super().add(letter)
         id = str(self.broker.published)  # noqa: A001 -- as Delivery.id
         if self.name == QUEUE:
@@ -135,7 +145,7 @@ class WatchedStore(MemoryStore):
 
 
 class WatchedPublisher(MemoryPublisher):
-    def _store(self, store: MemoryStore, letter: Letter) -> None:
+    def _store(self, store: MemoryStore, letter: OutgoingMessage) -> None:
         try:
             super()._store(store, letter)
         except LinkBroken:
@@ -193,7 +203,7 @@ class MemoryWorld(World):
         return MemoryOptions(
             delays=dice.choice(delays),
             lease=dice.choice([None, None, 1.0, 6.0, 30.0]),
-            settles=dice.choice([Settles.TOGETHER, Settles.TOGETHER, Settles.ALONE]),
+            settles=dice.choice([SettlementMode.TOGETHER, SettlementMode.TOGETHER, SettlementMode.ALONE]),
             limit=dice.choice([None, None, 1, 9, 40]),
         )
 
@@ -202,10 +212,10 @@ class MemoryWorld(World):
         yield
 
     @asynccontextmanager
-    async def connected(self, goodbye: float) -> AsyncGenerator[None]:
+    async def connected(self, close_timeout: float) -> AsyncGenerator[None]:
         async with AsyncExitStack() as stack:
-            await stack.enter_async_context(connected(self.main, goodbye=goodbye))
-            await stack.enter_async_context(connected(self.foreign, goodbye=goodbye))
+            await stack.enter_async_context(connected(self.main, close_timeout=close_timeout))
+            await stack.enter_async_context(connected(self.foreign, close_timeout=close_timeout))
             yield
 
     def client(self) -> MemoryBroker:
@@ -244,7 +254,7 @@ class MemoryWorld(World):
                 self.story.present[received.delivery.id].taken_back = True
                 link.store.return_unsettled(link.release(received), "taken back")
                 link.store.wake()
-                link.lost(received, Line.SUPERSEDED)
+                link.lost(received, FinalStatus.SUPERSEDED)
 
     def slow_settlements(self, seconds: float) -> None:
         self.story.slowest = max(seconds, self.story.slowest)

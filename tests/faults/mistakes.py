@@ -10,10 +10,10 @@ import pytest
 import trio
 
 import actors.in_flight
-from actors.before_steps import BeforeSteps
 from actors.in_flight import InFlight
-from actors.repeater import Repeater
-from settlement.ledger import Line
+from actors.pre_settlement import PreSettlement
+from actors.settlement_retrier import SettlementRetrier
+from settlement.ledger import FinalStatus
 from tests.faults.runner import weather
 from tests.faults.scenario import draw
 from tests.faults.schedule import dice_of
@@ -47,10 +47,10 @@ def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
     def owing(hand: InFlight, order: Any) -> None:
         orders[order.received] = order
 
-    def ending(hand: InFlight, line: Line, batch: Any) -> None:
+    def ending(hand: InFlight, line: FinalStatus, batch: Any) -> None:
         for received in batch:
             order = orders.pop(received, None)
-            if order is not None and line is not Line.UNKNOWN:
+            if order is not None and line is not FinalStatus.UNKNOWN:
                 owe(hand, order)
         ended(hand, line, batch)
 
@@ -60,44 +60,48 @@ def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
 
 def unknown_called_unsettled(patch: pytest.MonkeyPatch) -> None:
     """What was with the link is said to come back for sure."""
-    patch.setattr(actors.in_flight, "Line", SimpleNamespace(UNKNOWN=Line.UNSETTLED, SUPERSEDED=Line.SUPERSEDED))
+    patch.setattr(
+        actors.in_flight,
+        "FinalStatus",
+        SimpleNamespace(UNKNOWN=FinalStatus.UNSETTLED, SUPERSEDED=FinalStatus.SUPERSEDED),
+    )
 
 
 def dead_letter_skipped(patch: pytest.MonkeyPatch) -> None:
     """A dead letter that does not get through is passed over."""
-    published = BeforeSteps._published
+    published = PreSettlement._published
 
-    async def publishing(steps: BeforeSteps, step: Any) -> bool:
+    async def publishing(steps: PreSettlement, step: Any) -> bool:
         with trio.move_on_after(1.0):
             return await published(steps, step)
         return True
 
-    patch.setattr(BeforeSteps, "_published", publishing)
+    patch.setattr(PreSettlement, "_published", publishing)
 
 
 def taken_back_and_acked(patch: pytest.MonkeyPatch) -> None:
     """What the other side took back is booked as if it had been said."""
     lose = InFlight.lose
 
-    def losing(hand: InFlight, line: Line, received: Any) -> bool:
-        return lose(hand, Line.ACKED if line is Line.SUPERSEDED else line, received)
+    def losing(hand: InFlight, line: FinalStatus, received: Any) -> bool:
+        return lose(hand, FinalStatus.ACKED if line is FinalStatus.SUPERSEDED else line, received)
 
     patch.setattr(InFlight, "lose", losing)
 
 
 def verb_not_repeated(patch: pytest.MonkeyPatch) -> None:
     """Of what was not applied one is forgotten: each third one."""
-    add = Repeater.add
+    add = SettlementRetrier.add
     added: list[object] = []
 
-    def adding(repeater: Repeater, order: Any, why: object) -> float:
+    def adding(repeater: SettlementRetrier, order: Any, why: object) -> float:
         wait = add(repeater, order, why)
         added.append(order)
         if len(added) % 3 == 0:
             del repeater._tries[order.received]
         return wait
 
-    patch.setattr(Repeater, "add", adding)
+    patch.setattr(SettlementRetrier, "add", adding)
 
 
 MISTAKES = named(

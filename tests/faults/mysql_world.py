@@ -18,7 +18,7 @@ from tests.faults.mysql_faults import FAULTS, OURS, PINNED, Faults, audit, fault
 from tests.faults.schedule import same_schedule
 from tests.faults.server_world import ServerWorld
 from tests.faults.table_world import Scenario, play
-from tests.support.mysql_kit import a_database, connect
+from tests.support.mysql_fixtures import a_database, connect
 from tests.support.mysql_tables import MysqlTables
 
 __all__ = ["MysqlWorld", "run_worlds"]

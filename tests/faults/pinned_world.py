@@ -18,7 +18,7 @@ from actors import BatchSubscription, Subscription
 from actors.subscription import AnySubscription
 from links.sql import SqlQueue
 from settlement import Ack, Delivery, Outcome
-from settlement.ledger import Ended, Line
+from settlement.ledger import Ended, FinalStatus
 from tests.faults.fates import Rules, is_cut
 from tests.faults.table_world import Happened, Life, Scenario, TableWorld
 
@@ -57,7 +57,7 @@ class Work:
     key: int
     call: int = 0
     spoiled: bool = False
-    line: Line | None = None
+    line: FinalStatus | None = None
 
 
 class PinnedWorld(TableWorld):
@@ -186,7 +186,10 @@ class PinnedWorld(TableWorld):
         for work in self.works.values():
             assert work.line is not None, f"{work} was booked as nothing"
             found = notes.pop(work.call, 0) if work.call else 0
-            least, most = int(work.line is Line.ACKED), int(work.line in (Line.ACKED, Line.UNKNOWN))
+            least, most = (
+                int(work.line is FinalStatus.ACKED),
+                int(work.line in (FinalStatus.ACKED, FinalStatus.UNKNOWN)),
+            )
             if work.call:
                 assert least <= found <= most, f"{found} notes of {work}"
         assert not notes, f"notes of nobody: {notes}"

@@ -16,7 +16,7 @@ from tests.faults.postgres_faults import AUDIT, FAULTS, OURS, PINNED, Faults, fa
 from tests.faults.schedule import same_schedule
 from tests.faults.server_world import ServerWorld
 from tests.faults.table_world import Scenario, play
-from tests.support.postgres_kit import a_database
+from tests.support.postgres_fixtures import a_database
 from tests.support.postgres_tables import PostgresTables
 
 __all__ = ["PostgresWorld", "run_worlds"]

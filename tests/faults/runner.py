@@ -20,7 +20,7 @@ from actors.subscription import AnySubscription
 from links.errors import LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
 from settlement import Ack, DeadLetter, Delivery, Drop, FailFast, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.groups import leaves
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.plans import CapReached
 from tests.faults.scenario import Scenario, draw
 from tests.faults.schedule import dice_of, same_schedule
@@ -230,7 +230,7 @@ class Play:
         while (
             self.filled < len(self.names)
             or not self.world.is_empty
-            or any(each.waiting or each.in_hand for each in runtime.statistics().values())
+            or any(each.waiting or each.in_flight for each in runtime.statistics().values())
         ):
             await trio.sleep(self.world.idle)
 
@@ -260,7 +260,7 @@ class Play:
         """The first lives, of one runtime or of two that compete."""
         try:
             shares = self.scenario.runtimes > 1
-            around = self.world.connected(self.scenario.goodbye) if shares else nullcontext()
+            around = self.world.connected(self.scenario.close_timeout) if shares else nullcontext()
             async with around, trio.open_nursery() as nursery:
                 for _ in range(self.scenario.runtimes):
                     nursery.start_soon(self.one_life)
@@ -276,7 +276,10 @@ class Play:
         with trio.CancelScope() as scope:
             try:
                 async with open_runtime(
-                    *subscriptions, grace=scenario.grace, goodbye=scenario.goodbye, observers=[self.story.observer]
+                    *subscriptions,
+                    grace=scenario.grace,
+                    close_timeout=scenario.close_timeout,
+                    observers=[self.story.observer],
                 ) as runtime:
                     self.go.set()
                     async with trio.open_nursery() as nursery:
@@ -287,7 +290,7 @@ class Play:
                             await trio.sleep(scenario.end_at)
                         nursery.cancel_scope.cancel()
                     now = trio.current_time()
-                    bound = now + 2 * scenario.goodbye
+                    bound = now + 2 * scenario.close_timeout
                     for each in subscriptions:
                         drains = scenario.end in ("natural", "drain")
                         self.story.named(each.name).until = now + (scenario.grace if drains else 0)
@@ -335,9 +338,9 @@ class Play:
             assert verdict.lost == verdict.vanished == 0
         if scenario.end == "drain" and story.exact:
             for each in story.handed:
-                passed_over = each.line is Line.UNSETTLED and not each.calls and each.fate is None
+                passed_over = each.line is FinalStatus.UNSETTLED and not each.calls and each.fate is None
                 assert not passed_over or each.returned == "given back", f"not given back by the drain: {each}"
-        if scenario.end == "natural" or (scenario.end == "drain" and scenario.goodbye == 5.0):
+        if scenario.end == "natural" or (scenario.end == "drain" and scenario.close_timeout == 5.0):
             assert not [ledger.deliveries for ledger in ledgers if ledger.unknown]
         if scenario.end != "natural" or any(ledger.unsettled for ledger in ledgers):
             return  # cut: something may have been on the wire

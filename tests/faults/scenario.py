@@ -39,7 +39,7 @@ class Scenario:
     """`natural`, `drain`, `cancel`, or `crash`."""
     end_at: float
     grace: float
-    goodbye: float
+    close_timeout: float
 
     @property
     def calm(self) -> bool:
@@ -81,5 +81,5 @@ def draw(dice: Random, world: type[World]) -> Scenario:
         end=choice(["natural", "natural", "drain", "drain", "cancel", "crash"]),
         end_at=dice.uniform(0, span),
         grace=choice([0.0, 1.0, 15.0]),
-        goodbye=choice([1.0, 5.0]),
+        close_timeout=choice([1.0, 5.0]),
     )

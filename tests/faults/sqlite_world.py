@@ -15,7 +15,7 @@ from settlement.sql import ClaimForm
 from tests.faults.schedule import same_schedule
 from tests.faults.sqlite_faults import FAULTS, Faults, faulty_connections
 from tests.faults.table_world import Scenario, TableWorld, play
-from tests.support.sqlite_kit import Database, Foreigner
+from tests.support.sqlite_fixtures import Database, Foreigner
 
 __all__ = ["SqliteWorld", "run_worlds"]
 

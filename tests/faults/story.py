@@ -38,12 +38,12 @@ import attrs
 import pytest
 import trio
 
-import actors.link_life
-from actors.events import Booked, Event
+import actors.link_actor
+from actors.events import Event, Recorded
 from actors.in_flight import InFlight
 from links.abc import Received
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Ended, Ledger, Line, Took
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import Outcome
 from settlement.plans import Plan, Publish, Wait
 from settlement.policy import DeadLetter, Policy
@@ -51,7 +51,7 @@ from tests.faults.fates import Call, Ending, Fate, Rules, Say, is_cut
 
 __all__ = ["SAID", "Consumer", "HandOver", "Story", "watched_places"]
 
-SAID = {Line.ACKED, Line.RETRIED, Line.DELAYED, Line.DROPPED, Line.DEAD_LETTERED}
+SAID = {FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED}
 
 
 @attrs.define(eq=False)
@@ -102,12 +102,12 @@ class HandOver:
     fate: Fate | None = None
     """A plan was made, and this is what it must be."""
     notice: object = None
-    line: Line | None = None
+    line: FinalStatus | None = None
     calls: int = 0
     ended_at: float | None = None
 
     @property
-    def in_hand(self) -> bool:
+    def in_flight(self) -> bool:
         """Has nobody said, booked or taken back anything yet?"""
         return self.line is None and self.said is None and not self.returned
 
@@ -208,7 +208,7 @@ class Story(ABC):
             late = trio.current_time() - it.refused[-1] - min(2.0 ** (len(it.refused) - 1), 60.0)
             self.check(late <= 2 * self.slowest + 1e-6, f"not applied, and left for {late:g} s too long: {it}")
 
-    def on_unconfirmed(self, address: str, letter: Letter, name: bytes) -> None:
+    def on_unconfirmed(self, address: str, letter: OutgoingMessage, name: bytes) -> None:
         """A publish broke on the wire; one of a runtime is tried again."""
         if letter.original is not None:
             self.unconfirmed[address, name] += 1
@@ -235,7 +235,7 @@ class Story(ABC):
 
     def observer(self, event: Event) -> None:
         """Hear a runtime."""
-        if not isinstance(event, Booked):
+        if not isinstance(event, Recorded):
             return
         consumer = self.named(event.subscription)
         consumer.folded.enter(event.entry)
@@ -251,7 +251,7 @@ class Story(ABC):
             elif isinstance(event.entry, Ended):
                 self.on_ended(it, event.entry.line)
         if self.exact and isinstance(event.entry, Took):
-            consumer.holds = [each for each in consumer.holds if each.in_hand]
+            consumer.holds = [each for each in consumer.holds if each.in_flight]
             held = len(consumer.holds)
             self.check(held <= consumer.limit, f"{held} in hand, the limit is {consumer.limit}")
 
@@ -275,10 +275,10 @@ class Story(ABC):
         right &= bool(plan.after) == bool(fate.after)
         right &= plan.instead == (rules.back if plan.before else None)
         self.check(right, f"{plan} for {it}")
-        retried = rules.cap is not None and plan.line in (Line.RETRIED, Line.DELAYED)
+        retried = rules.cap is not None and plan.line in (FinalStatus.RETRIED, FinalStatus.DELAYED)
         self.check(not retried or it.attempt < (rules.cap or 0), f"retried at the cap of {rules.cap}: {it}")
 
-    def on_ended(self, it: HandOver, line: Line) -> None:
+    def on_ended(self, it: HandOver, line: FinalStatus) -> None:
         self.check(it.line is None, f"ended twice: {it}")
         it.line, it.ended_at = line, trio.current_time()
         if line in SAID and not self.at_most_once:
@@ -346,5 +346,5 @@ class WatchedPlaces(InFlight):
 def watched_places() -> Generator[None, None, None]:
     """Let every life inside have a `WatchedPlaces`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(actors.link_life, "InFlight", WatchedPlaces)
+        patch.setattr(actors.link_actor, "InFlight", WatchedPlaces)
         yield

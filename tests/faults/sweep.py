@@ -147,7 +147,7 @@ class Run:
             rest = attrs.evolve(case, answer=returning(Ack(), 0.0), publishes=False)
             again = self.subscription(world.client(), "again", rest)
             with trio.fail_after(10_000.0):
-                async with open_runtime(again, observers=[self.story.observer], goodbye=GOODBYE) as second:
+                async with open_runtime(again, observers=[self.story.observer], close_timeout=GOODBYE) as second:
                     await world.until_empty()
             self.story.ledgers["again"] = second.ledger("again")
         if self.action in ("cancel", "drain"):  # it went back by our goodbye
@@ -160,7 +160,7 @@ class Run:
         case, client = self.case, self.world.client()
         subscription = self.subscription(client, "first", case)
         runtime = self.runtime = Runtime(
-            subscription, grace=case.grace, goodbye=GOODBYE, observers=[self.story.observer]
+            subscription, grace=case.grace, close_timeout=GOODBYE, observers=[self.story.observer]
         )
         self.steps.start()
         try:
@@ -196,7 +196,7 @@ class Run:
             while True:
                 await self.world.until_empty()
                 now = runtime.statistics()["first"]
-                if not (now.waiting or now.in_hand):
+                if not (now.waiting or now.in_flight):
                     return
                 await trio.sleep(self.world.idle)
 

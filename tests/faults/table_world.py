@@ -18,7 +18,7 @@ import attrs
 import trio
 
 from actors import LinkGaveUp, Runtime, Subscription, open_runtime
-from actors.events import Booked, Event
+from actors.events import Event, Recorded
 from actors.subscription import AnySubscription
 from links.errors import LinkBroken
 from links.sql import SqlQueue
@@ -57,7 +57,7 @@ class Scenario:
     end: str
     end_at: float
     grace: float
-    goodbye: float = 1.0
+    close_timeout: float = 1.0
 
     @property
     def most(self) -> int:
@@ -170,13 +170,16 @@ class TableWorld:
 
     async def life(self, *, patient: bool = False) -> None:
         """One runtime, on a broker of its own; cut, unless it is patient."""
-        scenario, goodbye = self.scenario, self.scenario.goodbye
+        scenario, close_timeout = self.scenario, self.scenario.close_timeout
         life = Life(patient)
         runtime: Runtime | None = None
         with trio.CancelScope() as scope:
             try:
                 async with open_runtime(
-                    self.subscription(life), grace=scenario.grace, goodbye=goodbye, observers=[partial(self.hear, life)]
+                    self.subscription(life),
+                    grace=scenario.grace,
+                    close_timeout=close_timeout,
+                    observers=[partial(self.hear, life)],
                 ) as runtime:
                     if patient:
                         await self.until_done()
@@ -203,7 +206,7 @@ class TableWorld:
             await trio.sleep(0.05)
 
     def hear(self, life: Life, event: Event) -> None:
-        if not isinstance(event, Booked):
+        if not isinstance(event, Recorded):
             return
         ledger = life.folded
         ledger.enter(event.entry)
@@ -307,9 +310,9 @@ class TableWorld:
         total = Counter[str]()
         for ledger, folded in self.ledgers:
             assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"
-            assert (ledger.in_hand, ledger.owed) == (0, 0)
+            assert (ledger.in_flight, ledger.owed) == (0, 0)
             assert ledger == folded, "the books are not the fold of the events"
-            total.update({name: getattr(ledger, name) for name in attrs.fields_dict(Ledger)})
+            total.update({field.alias: getattr(ledger, field.name) for field in attrs.fields(Ledger)})
         finished = gone.total() - dead.total() - self.taken().total()
         said = total["acked"] + total["dropped"]
         assert said <= finished <= said + total["unknown"], f"{said} booked, {finished} finished, {total}"

@@ -24,7 +24,7 @@ from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.wire.messages import copy
 from links.errors import LinkBroken
-from settlement import Ack, Copies, Delivery, Hold, Letter, Native, Outcome, RetryAfter
+from settlement import Ack, Copies, Delivery, Hold, Native, Outcome, OutgoingMessage, RetryAfter
 from settlement.amqp import Delays
 from tests.faults import mistakes
 from tests.faults.amqp_story import virtual_wall
@@ -92,7 +92,7 @@ def publish_sent_again(patch: pytest.MonkeyPatch) -> None:
     """A publish that broke on the wire is sent again by itself."""
     send = AmqpPublisher.send
 
-    async def sending(publisher: AmqpPublisher, letter: Letter) -> None:
+    async def sending(publisher: AmqpPublisher, letter: OutgoingMessage) -> None:
         try:
             await send(publisher, letter)
         except LinkBroken:
@@ -121,10 +121,10 @@ def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
         receiver.__dict__.setdefault("all", []).extend(arrivals)
         on_arrived(receiver, arrivals)
 
-    async def saying(link: AmqpLink, goodbye: float) -> None:
+    async def saying(link: AmqpLink, close_timeout: float) -> None:
         for arrival in link._receiver.__dict__.get("all", ()):
             link._receiver.settle(arrival, ACCEPTED)
-        await say_goodbye(link, goodbye)
+        await say_goodbye(link, close_timeout)
 
     patch.setattr(Receiver, "on_arrived", arrived)
     patch.setattr(AmqpLink, "say_goodbye", saying)

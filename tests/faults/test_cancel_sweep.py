@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from links.abc import Settles
+from links.abc import SettlementMode
 from settlement import Ack, Copies, DeadLetter, Drop, Policy, Retry, RetryAfter
 from tests.faults.memory_world import MemoryOptions, MemoryWorld
 from tests.faults.schedule import sized
@@ -62,8 +62,8 @@ CASES = {
     "dead_letter_one_by_one": case(failing, policy=CAP, concurrency=1),
     "batch": case(returning(RetryAfter(1.0)), size=3, delays=Copies(2)),
     "renewal": case(returning(Ack(), pause=3.5), lease=3.0),
-    "alone": case(returning(RetryAfter(1.0)), delays=Copies(), settles=Settles.ALONE),
-    "alone_dead_letter": case(failing, policy=CAP, settles=Settles.ALONE, lease=6.0),
+    "alone": case(returning(RetryAfter(1.0)), delays=Copies(), settles=SettlementMode.ALONE),
+    "alone_dead_letter": case(failing, policy=CAP, settles=SettlementMode.ALONE, lease=6.0),
     "stubborn": case(stubborn),
     "stubborn_over_grace": case(stubborn, until=0.5, grace=0.2),
     "stubborn_failing_over_grace": case(stubborn, policy=CAP, until=0.5, grace=0.2, concurrency=4),

@@ -24,7 +24,7 @@ from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.table_world import LeasedWorld
 from tests.faults.test_postgres import BEHIND, draw
 from tests.servers.mysql import Kind
-from tests.support.mysql_kit import Mysqls
+from tests.support.mysql_fixtures import Mysqls
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

@@ -18,7 +18,7 @@ import attrs
 import pymysql
 import pytest
 
-from links.errors import TransactionHeld
+from links.errors import TransactionUsageError
 from settlement import Delivery
 from settlement.sql import ClaimForm
 from tests.faults.each_fault import each_of
@@ -28,7 +28,7 @@ from tests.faults.mysql_world import MysqlWorld, run_worlds
 from tests.faults.pinned_world import Work
 from tests.faults.schedule import covering_seeds, dice_of
 from tests.servers.mysql import Kind
-from tests.support.mysql_kit import Mysqls
+from tests.support.mysql_fixtures import Mysqls
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -91,7 +91,7 @@ class World(MysqlWorld, HeldWorld):
         note = [work.call, int(work.delivery.id)]
         await connection.execute("INSERT INTO notes VALUES (%s, %s, CONNECTION_ID())", note)
         if self.dice.random() < 0.1:
-            with contextlib.suppress(pymysql.DataError, pymysql.ProgrammingError, TransactionHeld):
+            with contextlib.suppress(pymysql.DataError, pymysql.ProgrammingError, TransactionUsageError):
                 await connection.execute(self.dice.choice(SPOILS))
 
     # --- the server is asked

@@ -66,7 +66,7 @@ def draw(dice: Random, faults: Sequence[str] = WEATHER) -> LeasedScenario:
         end=dice.choice(["drain", "cancel"]),
         end_at=dice.uniform(0, dice.choice([0.5, 3.0])),
         grace=dice.choice([0.0, 0.5]),
-        goodbye=dice.choice([1.0, 2.5]),
+        close_timeout=dice.choice([1.0, 2.5]),
     )
 
 

@@ -34,7 +34,7 @@ from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.sqlite_faults import FAULTS, LEASED
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.faults.table_world import LeasedScenario, LeasedWorld
-from tests.support.sqlite_kit import Database, Foreigner, stored
+from tests.support.sqlite_fixtures import Database, Foreigner, stored
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

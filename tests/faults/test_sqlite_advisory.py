@@ -31,14 +31,14 @@ import trio
 
 from links.sql.sqlite.keys import _FILES, _File  # pyright: ignore[reportPrivateUsage] -- what this process holds
 from settlement import Delivery, Policy, Retry
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock
 from tests.faults.each_fault import each_of
 from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
 from tests.faults.schedule import covering_seeds, dice_of
 from tests.faults.sqlite_faults import COUNTED, FAULTS, UNTOLD
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
-from tests.support.sqlite_kit import KEY, Foreigner, Unleased
+from tests.support.sqlite_fixtures import KEY, Foreigner, Unleased
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -79,7 +79,7 @@ def draw(dice: Random) -> AdvisoryScenario:
         end=dice.choice(["drain", "cancel"]),
         end_at=dice.uniform(0, 2.0 if writes else dice.choice([0.5, 2.0])),
         grace=dice.choice([0.0, 0.5]),
-        goodbye=dice.choice([1.0, 2.5]),
+        close_timeout=dice.choice([1.0, 2.5]),
     )
 
 
@@ -213,7 +213,9 @@ class World(SqliteWorld, PinnedWorld):
         """What was written stands or falls with the row."""
         self.judge_works()
         for work in self.works.values():
-            assert not (work.spoiled and work.line is Line.ACKED), f"{work} was acked, and its transaction had ended"
+            assert not (work.spoiled and work.line is FinalStatus.ACKED), (
+                f"{work} was acked, and its transaction had ended"
+            )
         claim = {work.call: (int(work.delivery.id), work.delivery.attempt + 1) for work in self.works.values()}
         here = {key for (key,) in self.run(self.here.replace("payload", "id", 1))}
         for call, key in self.run("SELECT call, id FROM notes"):

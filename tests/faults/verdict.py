@@ -7,7 +7,7 @@ from collections import Counter
 import attrs
 
 from settlement import DeadLetter, Outcome
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from tests.faults.fates import Say
 from tests.faults.story import SAID, Consumer, HandOver, Story
 
@@ -58,17 +58,17 @@ def _judge_ends(story: Story, it: HandOver) -> None:
         assert fate is not None, f"answered, and no plan was made: {it}"
     if it.line in SAID:
         assert fate is not None, f"{it.line} without a plan: {it}"
-        right = [(fate.line, it.rules.says(fate.verb)), *[(Line.RETRIED, Say.BACK)] * bool(fate.before)]
+        right = [(fate.line, it.rules.says(fate.verb)), *[(FinalStatus.RETRIED, Say.BACK)] * bool(fate.before)]
         assert story.at_most_once or (it.line, it.said) in right, f"booked, and something else was said: {it}"
         assert it.line in [line for line, _ in right], f"booked something else: {it}"
-    elif it.line is Line.UNKNOWN:
+    elif it.line is FinalStatus.UNKNOWN:
         assert fate is not None, f"unknown without an order: {it}"
         assert fate.verb is not None, f"unknown without a verb: {it}"
-    elif it.line is Line.SUPERSEDED:
+    elif it.line is FinalStatus.SUPERSEDED:
         assert it.taken_back or story.exact, f"superseded, and nobody took it: {it}"
         assert it.said is None or it.taken_back, f"said, and booked as superseded: {it}"
     else:
-        assert it.line is (Line.REFUSED if story.at_most_once else Line.UNSETTLED), f"{it}"
+        assert it.line is (FinalStatus.REFUSED if story.at_most_once else FinalStatus.UNSETTLED), f"{it}"
         assert it.said is None or story.at_most_once or it.taken_back, f"said, and not booked so: {it}"
 
 
@@ -80,7 +80,7 @@ def _judge_counts(story: Story) -> tuple[int, int]:
         for each in story.handed:
             if each.fate is None or not each.publishes(what):
                 continue
-            ours = each.line is not Line.SUPERSEDED
+            ours = each.line is not FinalStatus.SUPERSEDED
             if each.fate.before:
                 gone = each.said is Say.ACCEPTED and ours
                 keeps[each.name] += gone
@@ -90,7 +90,11 @@ def _judge_counts(story: Story) -> tuple[int, int]:
                 gone = each.said is Say.REJECTED and ours
             if gone:
                 due[each.name] += 1
-            elif each.fate.before or each.line is Line.UNKNOWN or (story.at_most_once and each.line is each.fate.line):
+            elif (
+                each.fate.before
+                or each.line is FinalStatus.UNKNOWN
+                or (story.at_most_once and each.line is each.fate.line)
+            ):
                 may[each.name] += 1  # at most once: accepted, and the broker has not heard it
         stored, sent = Counter(story.stored[address]), story.sent[address]
         for name in dict.fromkeys([*stored, *due, *sent]):
@@ -118,10 +122,10 @@ def _judge_books(story: Story, consumer: Consumer) -> None:
     """4: they balance, and say what happened."""
     ledger = story.ledgers[consumer.name]
     assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"
-    assert (ledger.in_hand, ledger.waiting) == (0, 0), f"{ledger.deliveries}; {ledger.copies}"
+    assert (ledger.in_flight, ledger.waiting) == (0, 0), f"{ledger.deliveries}; {ledger.copies}"
     assert ledger == consumer.folded, "the books are not the fold of the events"
     own = [each for each in story.handed if each.by is consumer]
     assert ledger.received == len(own)
     after = [each for each in own if each.fate is not None and each.fate.after]
-    assert ledger.owed == sum(each.line in (each.fate and each.fate.line, Line.UNKNOWN) for each in after)
+    assert ledger.owed == sum(each.line in (each.fate and each.fate.line, FinalStatus.UNKNOWN) for each in after)
     assert consumer.running == 0, "a handler runs on"

@@ -59,7 +59,7 @@ class World(ABC):
     def running(self) -> AbstractAsyncContextManager[None]:
         """Let the broker run, for one life after the other."""
 
-    def connected(self, goodbye: float) -> AbstractAsyncContextManager[Any]:  # noqa: ARG002 -- for those who need it
+    def connected(self, close_timeout: float) -> AbstractAsyncContextManager[Any]:  # noqa: ARG002 -- for those who need it
         """A connection that several runtimes share, where they must."""
         return nullcontext()
 

@@ -21,9 +21,9 @@ from uv import find_uv_bin
 from tests.install.job import table
 from tests.servers import packages
 from tests.servers.pubsub import an_emulator
-from tests.support import mysql_kit
+from tests.support import mysql_fixtures
 from tests.support.availability import skip_if_unavailable
-from tests.support.rabbit_kit import shapes
+from tests.support.rabbitmq_fixtures import shapes
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
@@ -102,7 +102,7 @@ def test_postgres(environment, database):
 @pytest.mark.mysql
 def test_mysql(environment, mysql_database):
     with (
-        mysql_kit.connect(mysql_database, client_flag=CLIENT.MULTI_STATEMENTS) as connection,
+        mysql_fixtures.connect(mysql_database, client_flag=CLIENT.MULTI_STATEMENTS) as connection,
         connection.cursor() as cursor,
     ):
         cursor.execute(table("jobs").ddl("mysql"))

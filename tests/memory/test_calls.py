@@ -7,17 +7,17 @@ import pytest
 import trio
 import trio.testing
 
-from links.abc import Link, Received, Settles, Verdict
+from links.abc import Link, Received, SettlementMode, Verdict
 from links.errors import (
-    CallBroken,
     LeaseLost,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
 )
-from links.memory import MemoryBroker, Unsaid, replay
-from settlement.ledger import Line
+from links.memory import MemoryBroker, SettlementFailed, replay
+from settlement.ledger import FinalStatus
 from settlement.memory import PutBack
-from tests.support.memory_kit import attached, bodies, breaks, call, kinds, log_of, orders
+from tests.support.memory_fixtures import attached, bodies, breaks, call, kinds, log_of, orders
 
 pytestmark = pytest.mark.memory
 
@@ -36,7 +36,7 @@ async def test_a_call_may_fail_alone(name: str, in_flight: bool, autojump_clock:
         await trio.sleep(1.0)
 
         async def breaking() -> None:
-            with breaks(CallBroken):
+            with breaks(OperationFailed):
                 await call(link, name, received)
 
         if in_flight:
@@ -79,7 +79,7 @@ async def test_a_settlement_that_breaks_is_unknown(in_flight: bool, autojump_clo
         assert 10 < len(fates.accepted) < 40
         assert 10 < len(fates.stored) < 40
         assert len(fates.unsettled) == broker.unsettled("q") == 100 - len(fates.accepted) - len(fates.stored)
-        assert {entry.why for entry in log_of(broker) if isinstance(entry, Unsaid)} == {"call broken"}
+        assert {entry.why for entry in log_of(broker) if isinstance(entry, SettlementFailed)} == {"call broken"}
         before = await link.receive(len(broker.ready("q")))
         assert broker.most_unsettled("q") == 100  # what a verdict left unsettled takes no place
         await trio.sleep(30.0)
@@ -95,7 +95,7 @@ async def test_a_refused_settlement_changes_nothing() -> None:
         broker.refuse_settlements("q", 2)
         verdicts = await link.settle(orders(received))
         assert kinds(verdicts) == [NotApplied, NotApplied, type(None)]
-        assert (broker.held("q"), Unsaid("q", "1", "refused") in log_of(broker)) == (["1", "2"], True)
+        assert (broker.held("q"), SettlementFailed("q", "1", "refused") in log_of(broker)) == (["1", "2"], True)
         await link.receive(1)
         assert broker.most_unsettled("q") == 3
         assert await link.settle(orders(received[:1])) == [None]
@@ -185,14 +185,14 @@ async def test_a_delivery_of_its_own_connection_is_lost_alone() -> None:
     """The link tells whom it must, the message goes back and is counted; its late settlement is not applied."""
     broker = MemoryBroker(log=True)
     broker.fill("q", [b"1", b"2"])
-    lost: list[tuple[Received[bytes], Line]] = []
+    lost: list[tuple[Received[bytes], FinalStatus]] = []
     async with (
         broker.connect(),
-        broker.queue("q", settles=Settles.ALONE).attach("s", lambda *told: lost.append(told), 5.0) as link,
+        broker.queue("q", settles=SettlementMode.ALONE).attach("s", lambda *told: lost.append(told), 5.0) as link,
     ):
         one, two = await link.receive(2)
         assert broker.sever_delivery("q", one.delivery.id)
-        assert (lost, bodies(broker.ready("q")), broker.held("q")) == ([(one, Line.UNSETTLED)], [b"1"], ["2"])
+        assert (lost, bodies(broker.ready("q")), broker.held("q")) == ([(one, FinalStatus.UNSETTLED)], [b"1"], ["2"])
         assert not broker.sever_delivery("q", one.delivery.id)
         assert kinds(await link.settle(orders([one]))) == [NotApplied]
         assert await link.settle(orders([two])) == [None]
@@ -213,7 +213,7 @@ async def test_a_delivery_lost_while_it_is_settled_is_unknown(autojump_clock: tr
         found = kinds(await link.settle(orders([received])))
         verdicts[received.delivery.id] = (trio.current_time(), found)
 
-    queue = broker.queue("q", settles=Settles.ALONE)
+    queue = broker.queue("q", settles=SettlementMode.ALONE)
     async with broker.connect(), queue.attach("s", lambda *_: None, 5.0) as link, trio.open_nursery() as nursery:
         for received in await link.receive(2):
             nursery.start_soon(settle, link, received)
@@ -227,7 +227,7 @@ async def test_a_settlement_that_was_cancelled_is_on_the_wire_no_more(autojump_c
     """A connection that breaks after that is broken before the next settlement: not applied, rather than unknown."""
     broker = MemoryBroker()
     broker.fill("q", [b"1"])
-    queue = broker.queue("q", settles=Settles.ALONE)
+    queue = broker.queue("q", settles=SettlementMode.ALONE)
     async with broker.connect(), queue.attach("s", lambda *_: None, 5.0) as link:
         received = await link.receive(1)
         broker.slow_settlements("q", 5.0)

@@ -14,7 +14,7 @@ from links.errors import (
     PublishNotAccepted,
 )
 from links.memory import MemoryBroker, Returned, replay
-from tests.support.memory_kit import attached, bodies, breaks, call, kept_open, log_of, one_life
+from tests.support.memory_fixtures import attached, bodies, breaks, call, kept_open, log_of, one_life
 
 pytestmark = pytest.mark.memory
 

@@ -9,12 +9,25 @@ import trio.testing
 
 from links.abc import Link, Received, Settlement
 from links.errors import LeaseLost, NotConnected, PublishNotAccepted
-from links.memory import Delivered, Entry, MemoryBroker, MemoryQueue, Published, Returned, Said, replay
-from settlement import Ack, Copies, DeadLetter, Drop, Letter, Native, Plan, Policy, Publish, Retry, RetryAfter, Wait
+from links.memory import Delivered, Entry, MemoryBroker, MemoryQueue, Published, Returned, Settled, replay
+from settlement import (
+    Ack,
+    Copies,
+    DeadLetter,
+    Drop,
+    Native,
+    OutgoingMessage,
+    Plan,
+    Policy,
+    Publish,
+    Retry,
+    RetryAfter,
+    Wait,
+)
 from settlement.attempts import RETRY_HEADER
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, Verb
-from tests.support.memory_kit import attached, bodies, numbered, order, orders
+from tests.support.memory_fixtures import attached, bodies, numbered, order, orders
 
 pytestmark = pytest.mark.memory
 
@@ -40,7 +53,7 @@ async def test_headers_cannot_be_changed_after_publishing() -> None:
     """What was published is a copy: neither its publisher nor a handler changes it any more."""
     broker = MemoryBroker()
     headers = {"a": b"1"}
-    broker.fill("q", [Letter(b"", headers)])
+    broker.fill("q", [OutgoingMessage(b"", headers)])
     headers["a"] = b"2"
     async with broker.connect(), attached(broker.queue("q")) as link:
         (received,) = await link.receive(1)
@@ -52,7 +65,7 @@ async def test_headers_cannot_be_changed_after_publishing() -> None:
 async def test_the_attempt_counts_header_and_deliveries() -> None:
     """The attempt is retry header + earlier deliveries + 1; redelivery_count is the queue's count alone."""
     broker = MemoryBroker()
-    broker.fill("q", [Letter(b"", {RETRY_HEADER: b"2"})])
+    broker.fill("q", [OutgoingMessage(b"", {RETRY_HEADER: b"2"})])
     async with broker.connect(), attached(broker.queue("q")) as link:
         seen = list[tuple[int, int | None]]()
         for _ in range(3):
@@ -64,7 +77,9 @@ async def test_the_attempt_counts_header_and_deliveries() -> None:
 
 async def test_the_retry_header_is_configurable() -> None:
     broker = MemoryBroker(retry_header="tries")
-    broker.fill("q", [Letter(b"", {"tries": b"4", RETRY_HEADER: b"9"}), Letter(b"", {"tries": b"many"})])
+    broker.fill(
+        "q", [OutgoingMessage(b"", {"tries": b"4", RETRY_HEADER: b"9"}), OutgoingMessage(b"", {"tries": b"many"})]
+    )
     async with broker.connect(), attached(broker.queue("q")) as link:
         assert [received.delivery.attempt for received in await link.receive(2)] == [5, 1]
 
@@ -225,8 +240,8 @@ async def test_rejected_and_accepted_messages_are_gone() -> None:
         Published("q", "2"),
         Delivered("q", "1", 1),
         Delivered("q", "2", 1),
-        Said("q", "1", Accept()),
-        Said("q", "2", Reject()),
+        Settled("q", "1", Accept()),
+        Settled("q", "2", Reject()),
     ]
 
 
@@ -236,7 +251,7 @@ async def test_a_verb_of_another_transport_is_a_bug() -> None:
     async with broker.connect(), attached(broker.queue("q")) as link:
         (received,) = await link.receive(1)
         with pytest.raises(TypeError, match="is no verb"):
-            await link.settle([Settlement(received, Plan(Line.ACKED, "finish"))])
+            await link.settle([Settlement(received, Plan(FinalStatus.ACKED, "finish"))])
 
 
 # --- publishing
@@ -247,7 +262,7 @@ async def test_publishing_makes_the_queue() -> None:
     broker = MemoryBroker()
     async with broker.connect():
         await broker.publisher("new").publish(b"1")
-        await broker.publisher("new").send(Letter(b"2", key="k"))
+        await broker.publisher("new").send(OutgoingMessage(b"2", key="k"))
     assert [(letter.body, letter.key) for letter in broker.ready("new")] == [(b"1", None), (b"2", "k")]
 
 
@@ -266,16 +281,16 @@ async def test_publishing_needs_an_open_broker() -> None:
 @pytest.mark.parametrize(
     "letter",
     [
-        Letter(b"", {"text": "no"}),  # type: ignore[dict-item]
-        Letter(b"", {"ok": b"", "none": None}),  # type: ignore[dict-item]
-        Letter(b"", {1: b""}),  # type: ignore[dict-item]
-        Letter(b"", [("a", b"")]),  # type: ignore[arg-type]
-        Letter(b"", None),  # type: ignore[arg-type]
-        Letter("text"),  # type: ignore[arg-type]
-        Letter(b"", key=b"bytes"),  # type: ignore[arg-type]
+        OutgoingMessage(b"", {"text": "no"}),  # type: ignore[dict-item]
+        OutgoingMessage(b"", {"ok": b"", "none": None}),  # type: ignore[dict-item]
+        OutgoingMessage(b"", {1: b""}),  # type: ignore[dict-item]
+        OutgoingMessage(b"", [("a", b"")]),  # type: ignore[arg-type]
+        OutgoingMessage(b"", None),  # type: ignore[arg-type]
+        OutgoingMessage("text"),  # type: ignore[arg-type]
+        OutgoingMessage(b"", key=b"bytes"),  # type: ignore[arg-type]
     ],
 )
-async def test_what_is_no_message_is_not_stored(letter: Letter) -> None:
+async def test_what_is_no_message_is_not_stored(letter: OutgoingMessage) -> None:
     """A body is bytes, headers are a mapping of str to bytes, a key is a str or None: else `PublishNotAccepted`."""
     broker = MemoryBroker(log=True)
     async with broker.connect():
@@ -344,7 +359,7 @@ def test_constructing_needs_no_loop() -> None:
 
     async def attempts() -> list[int]:
         async with broker.connect(), attached(queue) as link:
-            broker.fill("later", [Letter(b"y", deliver_after=60.0)])
+            broker.fill("later", [OutgoingMessage(b"y", deliver_after=60.0)])
             return [received.delivery.attempt for received in await link.receive(1)]
 
     assert [trio.run(attempts), trio.run(attempts)] == [[1], [1]]
@@ -356,9 +371,14 @@ def test_a_log_that_cannot_be_is_found_out() -> None:
     """A message delivered twice, said twice or out of nowhere does not replay."""
     start: list[Entry] = [Published("q", "1"), Delivered("q", "1", 1)]
     assert replay(start).unsettled == ("1",)
-    assert replay([*start, Said("q", "1", PutBack())]).stored == ("1",)
-    done: list[Entry] = [*start, Said("q", "1", Accept())]
-    late: list[Entry] = [Delivered("q", "1", 2), Said("q", "1", Accept()), Returned("q", "1", ""), Published("q", "1")]
+    assert replay([*start, Settled("q", "1", PutBack())]).stored == ("1",)
+    done: list[Entry] = [*start, Settled("q", "1", Accept())]
+    late: list[Entry] = [
+        Delivered("q", "1", 2),
+        Settled("q", "1", Accept()),
+        Returned("q", "1", ""),
+        Published("q", "1"),
+    ]
     for more in late:
         with pytest.raises(ValueError, match="of a message that is not"):
             replay([*done, more])

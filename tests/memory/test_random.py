@@ -9,14 +9,14 @@ import pytest
 import trio
 import trio.testing
 
-from links.abc import Link, Settlement, Settles
-from links.errors import CallBroken, ConnectionBroken, LinkBroken, LinkRefused, NotApplied, SettlementUnknown
+from links.abc import Link, Settlement, SettlementMode
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
 from links.memory import Delivered, Entry, MemoryBroker, MemoryQueue, Returned, replay
 from settlement import Plan
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
 from tests.faults.schedule import sized
-from tests.support.memory_kit import kept_open, one_life
+from tests.support.memory_fixtures import kept_open, one_life
 
 pytestmark = pytest.mark.memory
 
@@ -29,7 +29,7 @@ async def test_no_weather_loses_a_message(seed: int, autojump_clock: trio.testin
     log: list[Entry] = []
     broker.log = log
     lease = dice.choice([None, 5.0])
-    queue = broker.queue("q", lease=lease, settles=dice.choice([*Settles]))
+    queue = broker.queue("q", lease=lease, settles=dice.choice([*SettlementMode]))
     broker.fill("q", [b"%d" % number for number in range(100)])
     async with kept_open(broker) as nursery:
         for _ in range(3):
@@ -65,13 +65,15 @@ async def consume(queue: MemoryQueue, dice: Random) -> None:
 async def handle(queue: MemoryQueue, link: Link[bytes], dice: Random) -> None:
     try:
         received = await link.receive(4)
-    except CallBroken:
+    except OperationFailed:
         return
-    plans = [Plan(Line.ACKED, dice.choice([Accept(), Accept(), Reject(), PutBack(), PutBack(3.0)])) for _ in received]
+    plans = [
+        Plan(FinalStatus.ACKED, dice.choice([Accept(), Accept(), Reject(), PutBack(), PutBack(3.0)])) for _ in received
+    ]
     with trio.CancelScope(shield=True):
         await trio.sleep(dice.choice([0.0, 0.5, 3.0]))
         if queue.lease is not None and dice.random() < 0.5:
-            with suppress(CallBroken):
+            with suppress(OperationFailed):
                 await link.extend(received)
         if dice.random() < 0.1:
             await link.give_back(received[-1:])

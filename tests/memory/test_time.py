@@ -8,10 +8,10 @@ import trio
 import trio.testing
 
 from links.errors import LeaseLost, SettlementUnknown
-from links.memory import Delivered, MemoryBroker, Published, Returned, Said, replay
-from settlement import Letter
+from links.memory import Delivered, MemoryBroker, Published, Returned, Settled, replay
+from settlement import OutgoingMessage
 from settlement.memory import Accept, PutBack, Reject, Verb
-from tests.support.memory_kit import attached, bodies, kinds, order, orders
+from tests.support.memory_fixtures import attached, bodies, kinds, order, orders
 
 pytestmark = pytest.mark.memory
 
@@ -47,10 +47,10 @@ async def test_a_delay_that_comes_while_another_link_waits(autojump_clock: trio.
 async def test_a_delayed_letter_is_stored_and_waits(autojump_clock: trio.testing.MockClock) -> None:
     """A letter to be delivered later does not hold up those behind it, and then stands at its place before them."""
     broker = MemoryBroker()
-    broker.fill("q", [Letter(b"later", deliver_after=10.0), b"1", b"2"])
+    broker.fill("q", [OutgoingMessage(b"later", deliver_after=10.0), b"1", b"2"])
     async with broker.connect(), attached(broker.queue("q")) as link:
         assert bodies(await link.receive(1)) == [b"1"]
-        broker.fill("q", [Letter(b"much later", deliver_after=20.0), b"3"])
+        broker.fill("q", [OutgoingMessage(b"much later", deliver_after=20.0), b"3"])
         assert bodies(broker.delayed("q")) == [b"later", b"much later"]
         await trio.sleep(10.0)
         assert bodies(await link.receive(2)) == [b"later", b"2"]
@@ -63,7 +63,7 @@ async def test_a_delayed_letter_has_its_place(autojump_clock: trio.testing.MockC
     """A letter that has become due stands between those that were published before and after it."""
     broker = MemoryBroker()
     async with broker.connect(), attached(broker.queue("q")) as link:
-        broker.fill("q", [b"1", Letter(b"2", deliver_after=10.0), b"3"])
+        broker.fill("q", [b"1", OutgoingMessage(b"2", deliver_after=10.0), b"3"])
         await trio.sleep(10.0)
         assert bodies(broker.ready("q")) == [b"1", b"2", b"3"]
         assert bodies(await link.receive(2)) == [b"1", b"2"]
@@ -103,7 +103,7 @@ async def test_a_late_settlement_counts_where_nobody_took_over(
             pytest.fail("taken twice")
         assert await link.settle([order(received, verb)]) == [None]
         assert bodies(broker.ready("q")) == ([b"x"] if verb == PutBack() else [])
-    assert [type(entry) for entry in broker.log or []] == [Published, Delivered, Said]
+    assert [type(entry) for entry in broker.log or []] == [Published, Delivered, Settled]
 
 
 async def test_a_lapsed_delivery_that_was_given_up_comes_again(autojump_clock: trio.testing.MockClock) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from links.pubsub import source
 from tests.support.pubsub_clock import fast_clock
-from tests.support.pubsub_kit import address, embedded, emulator, service, service_given
+from tests.support.pubsub_fixtures import address, embedded, emulator, service, service_given
 
 __all__ = ["address", "embedded", "emulator", "fast_clock", "service", "service_given"]
 

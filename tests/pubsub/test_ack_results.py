@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
-from links.pubsub.answers import MAX_IDS, Answer, Failure, answers, chunks, verdict
+from links.pubsub.ack_results import MAX_IDS, Answer, Failure, answers, chunks, verdict
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub

@@ -18,11 +18,11 @@ from links.errors import ConnectionBroken
 from links.pubsub import EmbeddedPubSub, PubSubBroker, link
 from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded.backlog import KeptBacklog
-from links.pubsub.embedded.timetable import Timetable
-from links.pubsub.holdings import Holdings
+from links.pubsub.embedded.scheduler import Timetable
+from links.pubsub.outstanding import Holdings
 from settlement import Retry
 from tests.faults.schedule import sized
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
 
 pytestmark = pytest.mark.pubsub
 
@@ -198,7 +198,7 @@ async def test_subscriptions_need_no_threads_and_close_without_a_timeout(
             await make(broker, name)
             await broker.publisher(name).publish(name.encode())
         subscriptions = [Subscription(broker.subscription(name), handler) for name in names]
-        async with open_runtime(*subscriptions, goodbye=6 * WAIT) as runtime:
+        async with open_runtime(*subscriptions, close_timeout=6 * WAIT) as runtime:
             await handler.sees(len(names))
             assert threading.active_count() - before <= 4
             runtime.drain()

@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import PublishNotAccepted
-from links.pubsub.letters import fields, headers_of
+from links.pubsub.codec import fields, headers_of
 from links.pubsub.names import check_project, resource_name
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
@@ -25,7 +25,7 @@ NAMES = TEXTS.filter(lambda name: name and not name.startswith("goog") and name 
 def test_headers_come_back_as_they_went(body: bytes, headers: dict[str, str], key: str | None) -> None:
     """P-6.1, K-110."""
     sent = {name: value.encode() for name, value in headers.items()}
-    made = fields(Letter(body, sent, key), "orders")
+    made = fields(OutgoingMessage(body, sent, key), "orders")
     assert (made.data, made.ordering_key) == (body, key or "")
     assert headers_of(made.attributes, 0) == sent
     assert headers_of(made.attributes, 7) == {**sent, "pubsub-delivery-attempt": b"7"}
@@ -37,40 +37,40 @@ def test_headers_come_back_as_they_went(body: bytes, headers: dict[str, str], ke
 def test_the_ordering_key(key: str | None, header: bytes | None, expected: str) -> None:
     """P-6.1: the letter's own, else that of the header, which is no attribute."""
     headers = {"x": b"1"} if header is None else {"x": b"1", "partition-key": header}
-    made = fields(Letter(b"body", headers, key), "orders")
+    made = fields(OutgoingMessage(b"body", headers, key), "orders")
     assert (made.ordering_key, made.attributes) == (expected, {"x": "1"})
 
 
-GREATEST: list[Letter] = [
-    Letter(b"", {"only": b""}),
-    Letter(b"b", {str(number): b"" for number in range(100)}),
-    Letter(b"b", {"ä" * 128: b""}),
-    Letter(b"b", {"a": "ä".encode() * 512}),
-    Letter(b"b", key="ä" * 512),
-    Letter(b"b" * 10_000_000),
+GREATEST: list[OutgoingMessage] = [
+    OutgoingMessage(b"", {"only": b""}),
+    OutgoingMessage(b"b", {str(number): b"" for number in range(100)}),
+    OutgoingMessage(b"b", {"ä" * 128: b""}),
+    OutgoingMessage(b"b", {"a": "ä".encode() * 512}),
+    OutgoingMessage(b"b", key="ä" * 512),
+    OutgoingMessage(b"b" * 10_000_000),
 ]
 
 
 @pytest.mark.parametrize("letter", GREATEST, ids=range(len(GREATEST)))
-def test_the_greatest_that_is_taken(letter: Letter) -> None:
+def test_the_greatest_that_is_taken(letter: OutgoingMessage) -> None:
     """The quotas of Pub/Sub, counted in bytes."""
     assert fields(letter, "orders").data == letter.body
 
 
-REFUSED: dict[str, tuple[Letter, str]] = {
-    "nothing": (Letter(b""), "has data, or an attribute"),
-    "nothing but a key": (Letter(b"", {"partition-key": b"a"}), "has data, or an attribute"),
-    "101 attributes": (Letter(b"b", {str(number): b"" for number in range(101)}), "101 attributes, of 100"),
-    "a name of 257 bytes": (Letter(b"b", {"ä" * 128 + "b": b""}), "name of 257 bytes, of 256"),
-    "a value of 1025 bytes": (Letter(b"b", {"a": b"b" * 1025}), "'a' of 1025 bytes, of 1024"),
-    "goog": (Letter(b"b", {"google": b"b"}), "does not begin with goog"),
-    "no name": (Letter(b"b", {"": b"b"}), "is not empty"),
-    "no UTF-8": (Letter(b"b", {"a": b"\xff"}), "header 'a' is no UTF-8"),
-    "a key that is no UTF-8": (Letter(b"b", {"partition-key": b"\xff"}), "'partition-key' is no UTF-8"),
-    "a surrogate": (Letter(b"b", {"\ud800": b""}), "lone surrogate"),
-    "a surrogate as key": (Letter(b"b", key="\ud800"), "lone surrogate"),
-    "a key of 1025 bytes": (Letter(b"b", key="a" * 1025), "key of 1025 bytes, of 1024"),
-    "too large": (Letter(b"b" * 10_000_000, {"a": b""}), "10000001 bytes, of 10000000"),
+REFUSED: dict[str, tuple[OutgoingMessage, str]] = {
+    "nothing": (OutgoingMessage(b""), "has data, or an attribute"),
+    "nothing but a key": (OutgoingMessage(b"", {"partition-key": b"a"}), "has data, or an attribute"),
+    "101 attributes": (OutgoingMessage(b"b", {str(number): b"" for number in range(101)}), "101 attributes, of 100"),
+    "a name of 257 bytes": (OutgoingMessage(b"b", {"ä" * 128 + "b": b""}), "name of 257 bytes, of 256"),
+    "a value of 1025 bytes": (OutgoingMessage(b"b", {"a": b"b" * 1025}), "'a' of 1025 bytes, of 1024"),
+    "goog": (OutgoingMessage(b"b", {"google": b"b"}), "does not begin with goog"),
+    "no name": (OutgoingMessage(b"b", {"": b"b"}), "is not empty"),
+    "no UTF-8": (OutgoingMessage(b"b", {"a": b"\xff"}), "header 'a' is no UTF-8"),
+    "a key that is no UTF-8": (OutgoingMessage(b"b", {"partition-key": b"\xff"}), "'partition-key' is no UTF-8"),
+    "a surrogate": (OutgoingMessage(b"b", {"\ud800": b""}), "lone surrogate"),
+    "a surrogate as key": (OutgoingMessage(b"b", key="\ud800"), "lone surrogate"),
+    "a key of 1025 bytes": (OutgoingMessage(b"b", key="a" * 1025), "key of 1025 bytes, of 1024"),
+    "too large": (OutgoingMessage(b"b" * 10_000_000, {"a": b""}), "10000001 bytes, of 10000000"),
 }
 
 
@@ -86,7 +86,7 @@ def test_what_the_service_would_refuse(name: str) -> None:
 def test_what_googles_clients_add_is_passed_on_and_what_the_service_adds_is_not() -> None:
     """A dead letter has the headers of its delivery, and the service takes it."""
     headers = {"googclient_traceparent": b"00-1", "googclient_schemaencoding": b"JSON", "pubsub-delivery-attempt": b"5"}
-    assert fields(Letter(b"x", headers), "dead").attributes == {"googclient_traceparent": "00-1"}
+    assert fields(OutgoingMessage(b"x", headers), "dead").attributes == {"googclient_traceparent": "00-1"}
 
 
 def test_names() -> None:

@@ -8,9 +8,9 @@ import trio
 
 from links.abc import Broker
 from links.pubsub import PubSubBroker, PubSubSource
-from links.testing import CHECKS, Capabilities, Caps, Check, Harness
+from links.testing import CHECKS, Capabilities, Check, Harness, RetryLimitSupport
 from tests.support.pubsub_clock import SPEED, FastClock
-from tests.support.pubsub_kit import PROJECT, make
+from tests.support.pubsub_fixtures import PROJECT, make
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -18,7 +18,7 @@ CAN = Capabilities(
     lease=10.0,
     counts=False,  # but under a dead-letter policy
     counts_redeliveries=False,
-    caps=Caps.BOTH,
+    caps=RetryLimitSupport.BOTH,
     least_cap=5,
     moves_at_cap=True,
     refuses_late=False,

@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from links.pubsub.asyncio_bridge import open_bridge
+from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.service import Service
-from links.pubsub.embedded.weather import Weather
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -64,7 +64,7 @@ async def secured(authority: trustme.CA) -> AsyncGenerator[tuple[str, Noting], N
     """An embedded service behind TLS."""
     certificate = authority.issue_cert("localhost")
     (chain, *_), key = certificate.cert_chain_pems, certificate.private_key_pem
-    service = Service(Weather())
+    service = Service(Faults())
     noting = Noting(service)
 
     async def start() -> tuple[Any, int]:

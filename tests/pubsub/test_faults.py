@@ -13,15 +13,15 @@ import trio.testing
 
 from actors import Runtime, Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.answers import Failure
+from links.pubsub.ack_results import Failure
 from links.pubsub.asyncio_bridge import AsyncioBridge
-from links.pubsub.connection_life import ConnectionLife
+from links.pubsub.connection import ConnectionLife
 from links.pubsub.reader import Reader, backoff
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, publish_numbers, restarting, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, publish_numbers, restarting, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -49,7 +49,7 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(
     """DESIGN 4: the service ends the stream again and again, while handlers run and messages are held."""
     life, handling, holding = 2.0, 5.0, 12.0
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    embedded.weather.stream_life = life
+    embedded.faults.stream_life = life
     calls = dict[bytes, list[float]]()
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
@@ -69,7 +69,7 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(
                 for each in range(5 * number, 5 * number + 5):
                     await broker.publisher(name).publish(b"run %d" % each)
                     await broker.publisher(name).publish(b"held %d" % each)
-                    await until(lambda: runtime.ledger("kept").in_hand > 0)
+                    await until(lambda: runtime.ledger("kept").in_flight > 0)
                 await trio.sleep(handling if number < rounds - 1 else 0.0)
             wanted = rounds * 10
             await until(lambda: runtime.ledger("kept").acked == wanted)
@@ -132,9 +132,9 @@ async def test_an_answer_that_is_lost(embedded: EmbeddedPubSub, address: str, ex
         async with open_runtime(queue) as runtime:
             await publish_numbers(broker, name, count)
             await until(lambda: calls == count)
-            embedded.weather.fail("Acknowledge", carried_out=True)
+            embedded.faults.fail("Acknowledge", carried_out=True)
             all_here.set()
-            await until(lambda: runtime.ledger("lost").in_hand == 0)
+            await until(lambda: runtime.ledger("lost").in_flight == 0)
             ledger = runtime.ledger("lost")
     assert (ledger.acked, ledger.unknown) == ((0, count) if exact else (count, 0))
     assert calls == count
@@ -148,8 +148,8 @@ async def test_one_that_fails_for_now_behind_a_lost_answer_is_said_again(
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
 
     async def handle(delivery: Delivery[bytes]) -> None:
-        embedded.weather.fail("Acknowledge")
-        embedded.weather.transient = 1
+        embedded.faults.fail("Acknowledge")
+        embedded.faults.transient = 1
         assert delivery.attempt == 1
 
     async with broker.connect():
@@ -171,13 +171,13 @@ async def test_streams_that_end_at_once_are_tried_less_and_less_often(
     async with broker.connect():
         await make(broker, name)
         async with open_runtime(Subscription(broker.subscription(name), handler, name="short")) as runtime:
-            embedded.weather.stream_life = 0.02
+            embedded.faults.stream_life = 0.02
             embedded.end_streams()
             await until(lambda: len(failures) >= 4)
             assert failures[:4] == [1, 2, 3, 4]
             assert 0.1 <= backoff(1) <= backoff(2) <= backoff(3) <= backoff(4)
             await until(lambda: runtime.statistics()["short"].degraded)
-            embedded.weather.stream_life = None
+            embedded.faults.stream_life = None
             await broker.publisher(name).publish(b"x")
             await handler.sees(1)
             assert not runtime.statistics()["short"].degraded
@@ -191,7 +191,7 @@ async def test_what_fails_for_now_is_said_again(embedded: EmbeddedPubSub, addres
         async with open_runtime(Subscription(broker.subscription(name), handler, name="again", concurrency=4)) as run:
             await broker.publisher(name).publish(b"0")
             await handler.sees(1)
-            embedded.weather.transient = 3
+            embedded.faults.transient = 3
             for number in range(1, 4):
                 await broker.publisher(name).publish(b"%d" % number)
             await until(lambda: run.ledger("again").acked == 4)
@@ -235,11 +235,13 @@ async def test_a_mute_service_does_not_hold_up_the_end(
     async with broker.connect():
         await make(broker, name)
         await publish_numbers(broker, name, count)
-        embedded.weather.mute |= {"Acknowledge", "ModifyAckDeadline"}
+        embedded.faults.mute |= {"Acknowledge", "ModifyAckDeadline"}
         began = 0.0
         with trio.CancelScope() as scope:
             async with open_runtime(
-                Subscription(broker.subscription(name), handle, name="mute", concurrency=100), grace=1.0, goodbye=0.3
+                Subscription(broker.subscription(name), handle, name="mute", concurrency=100),
+                grace=1.0,
+                close_timeout=0.3,
             ) as runtime:
                 runtimes.append(runtime)
                 await until(lambda: answered == count)
@@ -288,7 +290,7 @@ async def test_nothing_is_lost_by_a_cancel(embedded: EmbeddedPubSub, address: st
         await make(broker, name)
         await publish_numbers(broker, name, 30)
         with trio.CancelScope() as scope:
-            async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=5), goodbye=9.0):
+            async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=5), close_timeout=9.0):
                 await handler.sees(5)
                 scope.cancel()
         await until(lambda: embedded.unsettled(full("subscription", name)) == 0)

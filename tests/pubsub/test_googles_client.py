@@ -13,7 +13,7 @@ from google.api_core.exceptions import AlreadyExists, InvalidArgument, NotFound
 from google.cloud import pubsub_v1
 from google.cloud.pubsub_v1.subscriber.exceptions import AcknowledgeError, AcknowledgeStatus
 
-from tests.support.pubsub_kit import full, new_name
+from tests.support.pubsub_fixtures import full, new_name
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

@@ -16,7 +16,7 @@ from links.pubsub.wire import UPDATE_SUBSCRIPTION, raw
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers, pytest.mark.slow]
 

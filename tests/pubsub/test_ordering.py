@@ -10,7 +10,7 @@ import trio
 from actors import Subscription, open_runtime
 from links.pubsub import PubSubBroker
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from tests.support.pubsub_kit import PROJECT, Handler, make, new_name
+from tests.support.pubsub_fixtures import PROJECT, Handler, make, new_name
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from links.pubsub.lanes import Lanes
+from links.pubsub.ordering import Lanes
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
@@ -113,7 +113,7 @@ class Machine(RuleBasedStateMachine):
         """What the service sends, in order."""
         self.there: set[tuple[str, int]] = set()
         """What was received and not taken, and is not lost."""
-        self.in_hand: dict[str, int] = {}
+        self.in_flight: dict[str, int] = {}
         self.awaited: dict[str, tuple[int, float]] = {}
         self.seen: list[tuple[str, int]] = []
         self.trouble = False
@@ -135,17 +135,17 @@ class Machine(RuleBasedStateMachine):
     @rule(room=st.integers(0, 4))
     def take(self, room: int) -> None:
         for key, number in self.lanes.take(room, self.now):
-            assert key not in self.in_hand
+            assert key not in self.in_flight
             assert key not in self.awaited or self.now >= self.awaited.pop(key)[1]
-            self.in_hand[key] = number
+            self.in_flight[key] = number
             self.there.remove((key, number))
             self.seen.append((key, number))
 
-    @precondition(lambda self: self.in_hand)
+    @precondition(lambda self: self.in_flight)
     @rule(data=st.data(), again=st.booleans())
     def end(self, data: st.DataObject, again: bool) -> None:
-        key = data.draw(st.sampled_from(sorted(self.in_hand)))
-        number = self.in_hand.pop(key)
+        key = data.draw(st.sampled_from(sorted(self.in_flight)))
+        number = self.in_flight.pop(key)
         self.lanes.ended(key, str(number), self.now, again=again)
         if again:
             self.trouble = True
@@ -177,8 +177,8 @@ class Machine(RuleBasedStateMachine):
             while self.to_come:
                 self.receive()
             self.take(9)
-            for key, number in list(self.in_hand.items()):
-                del self.in_hand[key]
+            for key, number in list(self.in_flight.items()):
+                del self.in_flight[key]
                 self.lanes.ended(key, str(number), self.now, again=False)
             if not self.there:
                 break

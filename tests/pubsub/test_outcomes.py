@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from actors.events import Event, Noticed
+from actors.events import Event, NoticeIssued
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement import Drop, Policy, Retry, RetryAfter
 from settlement.plans import DelayBeyondLease
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -53,7 +53,7 @@ async def test_a_policy_that_may_not_be_read(
         await make(broker, dead)
         policy = {"dead_letter_topic": full("topic", dead), "max_delivery_attempts": 5}
         await make(broker, name, dead_letter_policy=policy)
-        embedded.weather.denied.add("GetSubscription")
+        embedded.faults.denied.add("GetSubscription")
         handler = Handler({b"x": [Retry()] * 4 + [Drop()]})
         with caplog.at_level(logging.WARNING):
             async with open_runtime(Subscription(broker.subscription(name), handler)):
@@ -82,7 +82,7 @@ async def test_a_delay_is_kept_and_one_beyond_the_lease_is_refused(address: str)
             for body in (b"later", b"never", b"edge"):
                 await broker.publisher(name).publish(body)
             await handler.sees(5)
-        notices = [event.notice for event in told if isinstance(event, Noticed)]
+        notices = [event.notice for event in told if isinstance(event, NoticeIssued)]
         assert notices == [DelayBeyondLease(60.5, 60.0)]
         first, again = (time for time, body in zip(handler.times, handler.bodies, strict=True) if body == b"later")
         assert again - first >= 0.3

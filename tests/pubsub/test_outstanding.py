@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
-from links.pubsub.holdings import Holdings
+from links.pubsub.outstanding import Holdings
 from links.pubsub.wire import raw
 from settlement.attempts import RETRY_HEADER
 from tests.faults.schedule import sized

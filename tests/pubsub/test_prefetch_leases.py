@@ -11,18 +11,18 @@ import trio.testing
 
 from actors import Subscription, open_runtime
 from actors.lease_keeper import margin
-from links.errors import CallBroken
-from links.pubsub import EmbeddedPubSub, PubSubBroker, holdings, lanes
-from links.pubsub.answers import Failure
-from links.pubsub.connection_life import CallFailed, ConnectionLife
+from links.errors import OperationFailed
+from links.pubsub import EmbeddedPubSub, PubSubBroker, ordering, outstanding
+from links.pubsub.ack_results import Failure
+from links.pubsub.connection import CallFailed, ConnectionLife
 from links.pubsub.embedded.backlog import KeptBacklog
-from links.pubsub.embedded.refusal import ServiceError
+from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.link import PubSubLink
 from links.pubsub.wire import raw
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, publish_numbers, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, publish_numbers, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -76,7 +76,7 @@ async def test_a_drain_waits_without_a_busy_loop(address: str, fast_clock: FastC
             runtime.drain()
             await trio.sleep(LEASE)
             await trio.testing.wait_all_tasks_blocked(0.002)
-            assert runtime.ledger(name).in_hand == 1, "trio was never idle during the drain"
+            assert runtime.ledger(name).in_flight == 1, "trio was never idle during the drain"
             await runtime.finished()
 
 
@@ -85,13 +85,13 @@ async def test_a_key_goes_on_behind_one_that_was_moved_while_it_was_in_hand(
 ) -> None:
     """It came again in our hands, for the last time: after the nack nobody waits for it."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    seen, here_again, came_again = list[tuple[bytes, int]](), trio.Event(), holdings._came_again
+    seen, here_again, came_again = list[tuple[bytes, int]](), trio.Event(), outstanding._came_again
 
     def noted(*arguments: Any) -> None:
         came_again(*arguments)
         here_again.set()
 
-    monkeypatch.setattr(holdings, "_came_again", noted)
+    monkeypatch.setattr(outstanding, "_came_again", noted)
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
         seen.append((delivery.body, delivery.attempt))
@@ -117,8 +117,8 @@ async def test_a_key_waits_as_long_as_the_retry_policy_says(
     address: str, monkeypatch: pytest.MonkeyPatch, fast_clock: FastClock
 ) -> None:
     """Its order holds though the message comes again later than messages do without such a policy."""
-    monkeypatch.setattr(lanes, "ORDER_WAIT", 10.0)  # for a nack that takes its time, and shorter than the policy's
-    monkeypatch.setattr("links.pubsub.holdings.ORDER_WAIT", 10.0)
+    monkeypatch.setattr(ordering, "ORDER_WAIT", 10.0)  # for a nack that takes its time, and shorter than the policy's
+    monkeypatch.setattr("links.pubsub.outstanding.ORDER_WAIT", 10.0)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler({b"1": [Retry()]})
     backoff = {"minimum_backoff": {"seconds": 15}, "maximum_backoff": {"seconds": 15}}
     async with broker.connect():
@@ -186,7 +186,7 @@ async def test_a_nack_that_is_cut_short_makes_room(embedded: EmbeddedPubSub, add
         await broker.publisher(name).publish(b"x")
         async with broker.subscription(name).attach("full", lambda *_: None, 1.0, limit=1) as link:
             (first,) = await link.receive(1)
-            embedded.weather.fail("ModifyAckDeadline", times=1000, carried_out=True)
+            embedded.faults.fail("ModifyAckDeadline", times=1000, carried_out=True)
             (copy,) = embedded.service.store.subscription(full("subscription", name))._copies.values()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.give_back, [first])
@@ -205,9 +205,9 @@ async def test_a_nack_that_is_refused_is_no_end(embedded: EmbeddedPubSub, addres
         await broker.publisher(name).publish(b"x")
         async with broker.subscription(name).attach("refused", lambda *_: None, 1.0, limit=2) as link:
             (first,) = await link.receive(2)
-            embedded.weather.denied.add("ModifyAckDeadline")
+            embedded.faults.denied.add("ModifyAckDeadline")
             await link.give_back([first])
-            embedded.weather.denied.clear()
+            embedded.faults.denied.clear()
             kept = embedded.service.store.subscription(full("subscription", name))
             kept.modify([copy.ack_id for copy in kept._copies.values()], 0, time.time())
             with trio.fail_after(20):
@@ -225,10 +225,10 @@ async def test_a_nack_behind_an_extension_that_failed(embedded: EmbeddedPubSub, 
         async with broker.subscription(name).attach("failed", lambda *_: None, 1.0, limit=1) as link:
             (first,) = await link.receive(1)
             if how == "refused":
-                embedded.weather.denied.add("ModifyAckDeadline")
-                with pytest.raises(CallBroken):
+                embedded.faults.denied.add("ModifyAckDeadline")
+                with pytest.raises(OperationFailed):
                     await link.extend([first])
-                embedded.weather.denied.clear()
+                embedded.faults.denied.clear()
             else:
                 with trio.CancelScope() as scope:
                     scope.cancel()
@@ -425,7 +425,9 @@ async def test_nothing_stays_leased_to_nobody(
                 nursery.start_soon(lambda body, key: broker.publisher(name).publish(body, key=key), b"%d" % number, key)
         for number in range(0, 20, sized(fast=4, full=4, long=1)):
             with trio.move_on_after(0.02 + number * 0.005):
-                async with open_runtime(Subscription(broker.subscription(name), handle, concurrency=8), goodbye=30.0):
+                async with open_runtime(
+                    Subscription(broker.subscription(name), handle, concurrency=8), close_timeout=30.0
+                ):
                     await trio.sleep_forever()
             await until(lambda: embedded.unsettled(full("subscription", name)) == 0)  # a lease lasts for 60 s
         assert embedded.size(full("subscription", name)) > 0

@@ -11,10 +11,10 @@ import trio.testing
 
 from links.errors import ConnectionBroken, LinkBroken, NotConnected, PublishNotAccepted
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from links.pubsub.answers import Failure
-from links.pubsub.connection_life import CallFailed
+from links.pubsub.ack_results import Failure
+from links.pubsub.connection import CallFailed
 from links.pubsub.embedded import store
-from tests.support.pubsub_kit import PROJECT, full, make, new_name, restarting, until
+from tests.support.pubsub_fixtures import PROJECT, full, make, new_name, restarting, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -110,7 +110,7 @@ async def test_a_key_that_failed_goes_on(
     async with broker.connect():
         await make(broker, name)
         publisher = broker.publisher(name)
-        embedded.weather.fail("Publish", "PERMISSION_DENIED")
+        embedded.faults.fail("Publish", "PERMISSION_DENIED")
         errors = dict[bytes, str]()
 
         async def publish(body: bytes) -> None:
@@ -191,7 +191,7 @@ async def test_weather(embedded: EmbeddedPubSub, address: str) -> None:
     async with broker.connect():
         await make(broker, name)
         publisher = broker.publisher(name)
-        embedded.weather.fail("Publish", "UNAVAILABLE", carried_out=True)
+        embedded.faults.fail("Publish", "UNAVAILABLE", carried_out=True)
         with pytest.raises(LinkBroken, match="may be there or not"):
             await publisher.publish(b"once")
         assert embedded.size(full("subscription", name)) == 1

@@ -12,7 +12,7 @@ from links.errors import LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
 from links.pubsub import EmbeddedPubSub, PubSubBroker, source
 from settlement import DeadLetter, Policy
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name
 
 pytestmark = pytest.mark.pubsub
 
@@ -100,7 +100,7 @@ async def test_no_right_to_pull(embedded: EmbeddedPubSub, address: str, monkeypa
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
         await make(broker, name)
-    embedded.weather.denied.add("StreamingPull")
+    embedded.faults.denied.add("StreamingPull")
     with pytest.raises(LinkRefused, match=r"roles/pubsub\.subscriber"):
         async with open_runtime(Subscription(broker.subscription(name), Handler())):
             pass

@@ -10,7 +10,7 @@ import trio
 from actors import Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement import Drop, Policy, Retry
-from tests.support.pubsub_kit import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -47,7 +47,7 @@ async def test_nothing_declared_touches_nothing(embedded: EmbeddedPubSub, addres
         await make(broker, dead)
         policy = {"dead_letter_topic": full("topic", dead), "max_delivery_attempts": 9}
         await make(broker, name, dead_letter_policy=policy, ack_deadline_seconds=33)
-        embedded.weather.denied |= {"CreateTopic", "CreateSubscription", "UpdateSubscription"}
+        embedded.faults.denied |= {"CreateTopic", "CreateSubscription", "UpdateSubscription"}
         before = _config(embedded, name).SerializeToString()
         async with open_runtime(Subscription(broker.subscription(name), Handler())):
             pass

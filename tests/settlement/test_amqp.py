@@ -13,8 +13,8 @@ import pytest
 from settlement import amqp
 from settlement.amqp import AT_MOST_ONCE, LONGEST, Accepted, Facts, Modified, Rejected, Verb, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish, Unsayable, Wait
 from settlement.policy import DeadLetter, Ending, Policy
@@ -67,8 +67,8 @@ SCHEDULED = Facts("/queues/orders", Scheduled("x-opt-delivery-delay"))
 STORED = Facts("/queues/orders", Stored(Elsewhere("waiting")))
 
 
-def copy(of: Delivery[bytes], header: bytes, deliver_after: float | None = None) -> Letter:
-    return Letter(b"body", {"trace": b"7", HEADER: header}, "customer", deliver_after, of)
+def copy(of: Delivery[bytes], header: bytes, deliver_after: float | None = None) -> OutgoingMessage:
+    return OutgoingMessage(b"body", {"trace": b"7", HEADER: header}, "customer", deliver_after, of)
 
 
 def to_own(of: Delivery[bytes], header: bytes, deliver_after: float | None = None) -> Publish:
@@ -80,7 +80,7 @@ def to_table(of: Delivery[bytes], header: bytes, deliver_after: float) -> Publis
 
 
 def to_dead(of: Delivery[bytes]) -> Publish:
-    return Publish(Letter(b"body", of.headers, "customer", None, of, durable=True), "orders.dead")
+    return Publish(OutgoingMessage(b"body", of.headers, "customer", None, of, durable=True), "orders.dead")
 
 
 class Row(NamedTuple):
@@ -93,31 +93,33 @@ class Row(NamedTuple):
 
 
 def dead(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
-    return Plan(Line.DEAD_LETTERED, Accepted(), (to_dead(of),), (), Modified(), notice)
+    return Plan(FinalStatus.DEAD_LETTERED, Accepted(), (to_dead(of),), (), Modified(), notice)
 
 
 def dropped(attempt: int) -> Plan[Verb]:
-    return Plan(Line.DROPPED, Rejected(), notice=CapReached(attempt, None))
+    return Plan(FinalStatus.DROPPED, Rejected(), notice=CapReached(attempt, None))
 
 
 AT_LEAST_ONCE_TABLE = [
-    Row("A-1.1: ack is accepted", Ack(), OURS, COPIES, FREE, Plan(Line.ACKED, Accepted())),
-    Row("A-1.1, C-3.3: ack does not read the cap", Ack(), LAST, COPIES, BOTH, Plan(Line.ACKED, Accepted())),
-    Row("A-1.4: drop is rejected", Drop("why"), OURS, COPIES, FREE, Plan(Line.DROPPED, Rejected())),
-    Row("A-1.4, C-3.3: drop does not read the cap", Drop(), LAST, COPIES, BOTH, Plan(Line.DROPPED, Rejected())),
-    Row("A-4.1: no cap, counted", Retry(), FOREIGN, COPIES, FREE, Plan(Line.RETRIED, Modified())),
-    Row("A-4.1: no cap, not counted", Retry(), OURS, COPIES, FREE, Plan(Line.RETRIED, Modified())),
-    Row("A-4.1: no cap, for ever", Retry(), BEYOND, COPIES, FREE, Plan(Line.RETRIED, Modified())),
-    Row("A-4.2: below the cap, counted", Retry(), FOREIGN, COPIES, BOTH, Plan(Line.RETRIED, Modified())),
-    Row("A-4.2: the same without D", Retry(), FOREIGN, COPIES, CAP, Plan(Line.RETRIED, Modified())),
-    Row("A-4.2, OQ-2: a copy that is counted", Retry(), BOTH_COUNTS, COPIES, BOTH, Plan(Line.RETRIED, Modified())),
+    Row("A-1.1: ack is accepted", Ack(), OURS, COPIES, FREE, Plan(FinalStatus.ACKED, Accepted())),
+    Row("A-1.1, C-3.3: ack does not read the cap", Ack(), LAST, COPIES, BOTH, Plan(FinalStatus.ACKED, Accepted())),
+    Row("A-1.4: drop is rejected", Drop("why"), OURS, COPIES, FREE, Plan(FinalStatus.DROPPED, Rejected())),
+    Row("A-1.4, C-3.3: drop does not read the cap", Drop(), LAST, COPIES, BOTH, Plan(FinalStatus.DROPPED, Rejected())),
+    Row("A-4.1: no cap, counted", Retry(), FOREIGN, COPIES, FREE, Plan(FinalStatus.RETRIED, Modified())),
+    Row("A-4.1: no cap, not counted", Retry(), OURS, COPIES, FREE, Plan(FinalStatus.RETRIED, Modified())),
+    Row("A-4.1: no cap, for ever", Retry(), BEYOND, COPIES, FREE, Plan(FinalStatus.RETRIED, Modified())),
+    Row("A-4.2: below the cap, counted", Retry(), FOREIGN, COPIES, BOTH, Plan(FinalStatus.RETRIED, Modified())),
+    Row("A-4.2: the same without D", Retry(), FOREIGN, COPIES, CAP, Plan(FinalStatus.RETRIED, Modified())),
+    Row(
+        "A-4.2, OQ-2: a copy that is counted", Retry(), BOTH_COUNTS, COPIES, BOTH, Plan(FinalStatus.RETRIED, Modified())
+    ),
     Row(
         "A-4.3 by DESIGN 6: below the cap, not counted: publish first, then accept",
         Retry(),
         OURS,
         COPIES,
         BOTH,
-        Plan(Line.RETRIED, Accepted(), (to_own(OURS, b"1"),), (), Modified()),
+        Plan(FinalStatus.RETRIED, Accepted(), (to_own(OURS, b"1"),), (), Modified()),
     ),
     Row(
         "A-4.3 by DESIGN 6: a copy's header is the attempt that it copies",
@@ -125,7 +127,7 @@ AT_LEAST_ONCE_TABLE = [
         COPY,
         COPIES,
         CAP,
-        Plan(Line.RETRIED, Accepted(), (to_own(COPY, b"2"),), (), Modified()),
+        Plan(FinalStatus.RETRIED, Accepted(), (to_own(COPY, b"2"),), (), Modified()),
     ),
     Row("A-4.5: cap and D, not counted", Retry(), LAST, COPIES, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
     Row(
@@ -146,11 +148,11 @@ AT_LEAST_ONCE_TABLE = [
         COPIES,
         ELSEWHERE,
         Plan(
-            Line.DEAD_LETTERED,
+            FinalStatus.DEAD_LETTERED,
             Accepted(),
             (
                 Publish(
-                    Letter(b"body", {"trace": b"7", HEADER: b"3"}, "customer", None, LAST, durable=True),
+                    OutgoingMessage(b"body", {"trace": b"7", HEADER: b"3"}, "customer", None, LAST, durable=True),
                     Elsewhere("audit"),
                 ),
             ),
@@ -179,7 +181,7 @@ AT_LEAST_ONCE_TABLE = [
         OURS,
         COPIES,
         FREE,
-        Plan(Line.DELAYED, Rejected(), (), (Wait(5.0), to_own(OURS, b"1"))),
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_own(OURS, b"1"))),
     ),
     Row(
         "A-4.4: Copies, no cap, counted: the header takes the broker's count in",
@@ -187,7 +189,7 @@ AT_LEAST_ONCE_TABLE = [
         BOTH_COUNTS,
         COPIES,
         FREE,
-        Plan(Line.DELAYED, Rejected(), (), (Wait(5.0), to_own(BOTH_COUNTS, b"3"))),
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_own(BOTH_COUNTS, b"3"))),
     ),
     Row(
         "A-4.4: Copies, below the cap",
@@ -195,7 +197,7 @@ AT_LEAST_ONCE_TABLE = [
         COPY,
         COPIES,
         BOTH,
-        Plan(Line.DELAYED, Rejected(), (), (Wait(5.0), to_own(COPY, b"2"))),
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_own(COPY, b"2"))),
     ),
     Row(
         "DESIGN 6: Copies keeps the seed's order for 0 too",
@@ -203,7 +205,7 @@ AT_LEAST_ONCE_TABLE = [
         OURS,
         COPIES,
         CAP,
-        Plan(Line.DELAYED, Rejected(), (), (Wait(0.0), to_own(OURS, b"1"))),
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(0.0), to_own(OURS, b"1"))),
     ),
     Row(
         "DESIGN 6: Hold, no cap",
@@ -211,7 +213,7 @@ AT_LEAST_ONCE_TABLE = [
         OURS,
         HOLD,
         FREE,
-        Plan(Line.DELAYED, Modified(), (Wait(5.0),), (), Modified()),
+        Plan(FinalStatus.DELAYED, Modified(), (Wait(5.0),), (), Modified()),
     ),
     Row(
         "DESIGN 6: Hold, below the cap, counted",
@@ -219,7 +221,7 @@ AT_LEAST_ONCE_TABLE = [
         FOREIGN,
         HOLD,
         CAP,
-        Plan(Line.DELAYED, Modified(), (Wait(600.0),), (), Modified()),
+        Plan(FinalStatus.DELAYED, Modified(), (Wait(600.0),), (), Modified()),
     ),
     Row(
         "DESIGN 6: Hold, below the cap, not counted",
@@ -227,7 +229,7 @@ AT_LEAST_ONCE_TABLE = [
         OURS,
         HOLD,
         CAP,
-        Plan(Line.DELAYED, Accepted(), (Wait(5.0), to_own(OURS, b"1")), (), Modified()),
+        Plan(FinalStatus.DELAYED, Accepted(), (Wait(5.0), to_own(OURS, b"1")), (), Modified()),
     ),
     Row(
         "DESIGN 6: Hold cuts a delay to max_delay",
@@ -236,7 +238,7 @@ AT_LEAST_ONCE_TABLE = [
         HOLD,
         CAP,
         Plan(
-            Line.DELAYED,
+            FinalStatus.DELAYED,
             Modified(),
             (Wait(600.0),),
             (),
@@ -251,7 +253,7 @@ AT_LEAST_ONCE_TABLE = [
         HOLD,
         BOTH,
         Plan(
-            Line.DELAYED,
+            FinalStatus.DELAYED,
             Accepted(),
             (Wait(600.0), to_own(COPY, b"2")),
             (),
@@ -259,16 +261,16 @@ AT_LEAST_ONCE_TABLE = [
             DelayIgnored(601.0, "longer than Hold(max_delay=600)", 600.0),
         ),
     ),
-    Row("DESIGN 6: Native, counted", RetryAfter(5), FOREIGN, NATIVE, CAP, Plan(Line.DELAYED, Modified(5.0))),
-    Row("DESIGN 6: Native, no cap", RetryAfter(5), OURS, NATIVE, FREE, Plan(Line.DELAYED, Modified(5.0))),
-    Row("DESIGN 6: Native, 0", RetryAfter(0), FOREIGN, NATIVE, FREE, Plan(Line.DELAYED, Modified(0.0))),
+    Row("DESIGN 6: Native, counted", RetryAfter(5), FOREIGN, NATIVE, CAP, Plan(FinalStatus.DELAYED, Modified(5.0))),
+    Row("DESIGN 6: Native, no cap", RetryAfter(5), OURS, NATIVE, FREE, Plan(FinalStatus.DELAYED, Modified(5.0))),
+    Row("DESIGN 6: Native, 0", RetryAfter(0), FOREIGN, NATIVE, FREE, Plan(FinalStatus.DELAYED, Modified(0.0))),
     Row(
         "DESIGN 6, the law of counting: Native, below the cap, not counted",
         RetryAfter(5),
         OURS,
         NATIVE,
         CAP,
-        Plan(Line.DELAYED, Accepted(), (Wait(5.0), to_own(OURS, b"1")), (), Modified()),
+        Plan(FinalStatus.DELAYED, Accepted(), (Wait(5.0), to_own(OURS, b"1")), (), Modified()),
     ),
     Row(
         "DESIGN 6: Scheduled, not counted",
@@ -276,7 +278,7 @@ AT_LEAST_ONCE_TABLE = [
         OURS,
         SCHEDULED,
         CAP,
-        Plan(Line.DELAYED, Accepted(), (to_own(OURS, b"1", 5.0),), (), Modified()),
+        Plan(FinalStatus.DELAYED, Accepted(), (to_own(OURS, b"1", 5.0),), (), Modified()),
     ),
     Row(
         "DESIGN 6: Scheduled, counted, no cap",
@@ -284,7 +286,7 @@ AT_LEAST_ONCE_TABLE = [
         BOTH_COUNTS,
         SCHEDULED,
         FREE,
-        Plan(Line.DELAYED, Accepted(), (to_own(BOTH_COUNTS, b"3", 5.0),), (), Modified()),
+        Plan(FinalStatus.DELAYED, Accepted(), (to_own(BOTH_COUNTS, b"3", 5.0),), (), Modified()),
     ),
     Row(
         "DESIGN 6: Stored, not counted",
@@ -292,7 +294,7 @@ AT_LEAST_ONCE_TABLE = [
         COPY,
         STORED,
         BOTH,
-        Plan(Line.DELAYED, Accepted(), (to_table(COPY, b"2", 5.0),), (), Modified()),
+        Plan(FinalStatus.DELAYED, Accepted(), (to_table(COPY, b"2", 5.0),), (), Modified()),
     ),
     Row(
         "DESIGN 6: Stored, counted, no cap",
@@ -300,10 +302,10 @@ AT_LEAST_ONCE_TABLE = [
         FOREIGN,
         STORED,
         FREE,
-        Plan(Line.DELAYED, Accepted(), (to_table(FOREIGN, b"1", 0.0),), (), Modified()),
+        Plan(FinalStatus.DELAYED, Accepted(), (to_table(FOREIGN, b"1", 0.0),), (), Modified()),
     ),
     *(
-        Row(f"A-4.2: Retry waits under no {each}", Retry(), FOREIGN, facts, CAP, Plan(Line.RETRIED, Modified()))
+        Row(f"A-4.2: Retry waits under no {each}", Retry(), FOREIGN, facts, CAP, Plan(FinalStatus.RETRIED, Modified()))
         for each, facts in (("Hold", HOLD), ("Native", NATIVE), ("Scheduled", SCHEDULED), ("Stored", STORED))
     ),
     *(
@@ -313,7 +315,7 @@ AT_LEAST_ONCE_TABLE = [
             OURS,
             facts,
             CAP,
-            Plan(Line.RETRIED, Accepted(), (to_own(OURS, b"1"),), (), Modified()),
+            Plan(FinalStatus.RETRIED, Accepted(), (to_own(OURS, b"1"),), (), Modified()),
         )
         for each, facts in (("Hold", HOLD), ("Native", NATIVE), ("Scheduled", SCHEDULED), ("Stored", STORED))
     ),
@@ -325,14 +327,14 @@ LET_GO_STORED = Facts("/queues/orders", Stored(Elsewhere("waiting")), AT_MOST_ON
 
 
 def refused(outcome: str) -> Plan[Verb]:
-    return Plan(Line.REFUSED, None, notice=Unsayable(outcome))
+    return Plan(FinalStatus.REFUSED, None, notice=Unsayable(outcome))
 
 
 def dead_after(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
-    return Plan(Line.DEAD_LETTERED, None, (), (to_dead(of),), None, notice)
+    return Plan(FinalStatus.DEAD_LETTERED, None, (), (to_dead(of),), None, notice)
 
 
-GONE = Plan[Verb](Line.REFUSED, None, notice=CapReached(4, None))
+GONE = Plan[Verb](FinalStatus.REFUSED, None, notice=CapReached(4, None))
 
 AT_MOST_ONCE_TABLE = [
     Row("A-2.2: ack cannot be said", Ack(), OURS, LET_GO, FREE, refused("Ack")),
@@ -346,7 +348,7 @@ AT_MOST_ONCE_TABLE = [
         OURS,
         LET_GO,
         CAP,
-        Plan(Line.RETRIED, None, (), (to_own(OURS, b"1"),)),
+        Plan(FinalStatus.RETRIED, None, (), (to_own(OURS, b"1"),)),
     ),
     Row("A-2.5: below the cap, counted", Retry(), FOREIGN, LET_GO, CAP, refused("Retry")),
     Row(
@@ -355,7 +357,7 @@ AT_MOST_ONCE_TABLE = [
         OURS,
         LET_GO,
         FREE,
-        Plan(Line.DELAYED, None, (), (Wait(5.0), to_own(OURS, b"1"))),
+        Plan(FinalStatus.DELAYED, None, (), (Wait(5.0), to_own(OURS, b"1"))),
     ),
     Row(
         "A-2.6: the same, counted",
@@ -363,7 +365,7 @@ AT_MOST_ONCE_TABLE = [
         FOREIGN,
         LET_GO,
         FREE,
-        Plan(Line.DELAYED, None, (), (Wait(0.0), to_own(FOREIGN, b"1"))),
+        Plan(FinalStatus.DELAYED, None, (), (Wait(0.0), to_own(FOREIGN, b"1"))),
     ),
     Row(
         "A-2.6: below the cap",
@@ -371,7 +373,7 @@ AT_MOST_ONCE_TABLE = [
         COPY,
         LET_GO,
         BOTH,
-        Plan(Line.DELAYED, None, (), (Wait(5.0), to_own(COPY, b"2"))),
+        Plan(FinalStatus.DELAYED, None, (), (Wait(5.0), to_own(COPY, b"2"))),
     ),
     Row(
         "A-2.6, DESIGN 6: Scheduled keeps the copy",
@@ -379,7 +381,7 @@ AT_MOST_ONCE_TABLE = [
         COPY,
         LET_GO_SCHEDULED,
         BOTH,
-        Plan(Line.DELAYED, None, (), (to_own(COPY, b"2", 5.0),)),
+        Plan(FinalStatus.DELAYED, None, (), (to_own(COPY, b"2", 5.0),)),
     ),
     Row(
         "A-2.6, DESIGN 6: Stored keeps the copy",
@@ -387,7 +389,7 @@ AT_MOST_ONCE_TABLE = [
         COPY,
         LET_GO_STORED,
         BOTH,
-        Plan(Line.DELAYED, None, (), (to_table(COPY, b"2", 5.0),)),
+        Plan(FinalStatus.DELAYED, None, (), (to_table(COPY, b"2", 5.0),)),
     ),
     Row("A-2.7: cap and D", Retry(), LAST, LET_GO, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),
     Row("A-2.7: d is ignored", RetryAfter(5), LAST, LET_GO, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),

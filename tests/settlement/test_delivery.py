@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from settlement.delivery import NO_HEADERS, Delivery, Destination, Letter, decoded, made, name_of
+from settlement.delivery import NO_HEADERS, Delivery, Destination, OutgoingMessage, decoded, name_of, new_delivery
 
 
 @attrs.frozen
@@ -70,17 +70,17 @@ def test_a_delivery_cannot_be_changed() -> None:
 
 def test_the_cheap_way_makes_the_same_delivery() -> None:
     """DESIGN 3.2: what links make for each message is of the same class, with the same fields, and frozen."""
-    cheap = made(**VALUES, handle=PLACE)
+    cheap = new_delivery(**VALUES, handle=PLACE)
 
     assert type(cheap) is Delivery
     assert fields(cheap) == fields(delivery(handle=PLACE)) == {**VALUES, "_handle": PLACE}
     assert repr(cheap) == repr(delivery())
-    assert made(**VALUES) != made(**VALUES)
+    assert new_delivery(**VALUES) != new_delivery(**VALUES)
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         cheap.attempt = 1  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("make", [delivery, lambda **changes: made(**VALUES | changes)], ids=["usual", "cheap"])
+@pytest.mark.parametrize("make", [delivery, lambda **changes: new_delivery(**VALUES | changes)], ids=["usual", "cheap"])
 def test_a_decoded_delivery_is_the_same_with_another_message(make: Callable[..., Delivery[Any]]) -> None:
     """DESIGN 3.8: all but the message is kept, the transport's handle too; the first one stays as it is."""
     first = make(handle=PLACE)
@@ -93,7 +93,7 @@ def test_a_decoded_delivery_is_the_same_with_another_message(make: Callable[...,
 
 def test_the_constructor_is_used_if_the_slot_layouts_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("settlement.delivery._Draft", attrs.make_class("WithoutSlots", [*VALUES, "_handle"]))
-    result = made(**VALUES, handle=PLACE)
+    result = new_delivery(**VALUES, handle=PLACE)
 
     assert type(result) is Delivery
     assert fields(result) == {**VALUES, "_handle": PLACE}
@@ -102,7 +102,7 @@ def test_the_constructor_is_used_if_the_slot_layouts_differ(monkeypatch: pytest.
 def test_the_fast_path_works_with_the_installed_attrs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Delivery, "__init__", None)
 
-    assert type(made(**VALUES)) is Delivery
+    assert type(new_delivery(**VALUES)) is Delivery
 
 
 def test_a_handle_is_nobodys_business() -> None:
@@ -114,7 +114,7 @@ def test_a_handle_is_nobodys_business() -> None:
 def test_a_letter_as_it_arrived() -> None:
     """C-4.9: body, headers and key unchanged; the original goes with it, so that raw sections can be spliced."""
     original = delivery()
-    letter = Letter.of(original)
+    letter = OutgoingMessage.of(original)
 
     assert (letter.body, letter.key, letter.deliver_after) == (b'"hi"', "customer", None)
     assert letter.headers is original.headers
@@ -123,12 +123,12 @@ def test_a_letter_as_it_arrived() -> None:
 
 def test_a_letter_that_waits() -> None:
     """DESIGN 6: `Scheduled` and `Stored` let the receiving side wait."""
-    assert Letter.of(delivery(key=None), deliver_after=5.0).deliver_after == 5.0
+    assert OutgoingMessage.of(delivery(key=None), deliver_after=5.0).deliver_after == 5.0
 
 
 def test_a_letter_of_a_users_own() -> None:
     """DESIGN 2: a body is enough; the empty headers cannot be filled by accident."""
-    letter = Letter(b"hello")
+    letter = OutgoingMessage(b"hello")
 
     assert letter.headers is NO_HEADERS
     assert (letter.key, letter.deliver_after, letter.original) == (None, None, None)

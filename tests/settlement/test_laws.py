@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from settlement import amqp, memory, pubsub, sql
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
-from settlement.delivery import Delivery, Letter, name_of
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage, name_of
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
@@ -505,7 +505,7 @@ def a_plan_exists_for_every_legal_combination(decision: Decision) -> None:
     """DESIGN 0.2: `decide` is total, its steps are Wait and Publish, and a log can print every plan."""
     plan = decision.plan
 
-    assert isinstance(plan.line, Line)
+    assert isinstance(plan.line, FinalStatus)
     assert all(isinstance(step, Wait | Publish) for step in (*plan.before, *plan.after))
     assert str(plan)
     assert plan.notice is None or str(plan.notice)
@@ -535,7 +535,7 @@ def a_drain_always_knows_what_to_say(decision: Decision) -> None:
 def a_dead_letter_is_published_before_its_original_goes(decision: Decision) -> None:
     """DESIGN 6, C-4.9: published as it arrived and confirmed, then the verb; or the database moves the row itself."""
     plan, policy = decision.plan, decision.policy
-    if plan.line is not Line.DEAD_LETTERED:
+    if plan.line is not FinalStatus.DEAD_LETTERED:
         return
     if isinstance(plan.verb, sql.MoveToGroup | sql.MoveToTable):
         assert plan.before == plan.after == ()
@@ -544,7 +544,7 @@ def a_dead_letter_is_published_before_its_original_goes(decision: Decision) -> N
     assert isinstance(step, Publish)
     assert step.to is policy.dead_letter
     assert decision.at_most_once or plan.after == ()
-    assert repr(step.letter) == repr(Letter.of(decision.delivery))
+    assert repr(step.letter) == repr(OutgoingMessage.of(decision.delivery))
 
 
 @law
@@ -574,7 +574,7 @@ def only_copies_leave_something_to_do_after_the_verb(decision: Decision) -> None
 
     if plan.after and not decision.at_most_once:
         assert isinstance(decision.facts.delays, Copies)
-        assert plan.line is Line.DELAYED
+        assert plan.line is FinalStatus.DELAYED
 
 
 @law
@@ -589,18 +589,20 @@ def the_cap_warns_once_and_only_when_it_is_reached(decision: Decision) -> None:
 def every_copy_counts_the_delivery_that_it_copies(decision: Decision) -> None:
     """DESIGN 6, Counting: the header of every copy is the attempt; body and key stay."""
     for step in (*decision.plan.before, *decision.plan.after):
-        if isinstance(step, Publish) and decision.plan.line is not Line.DEAD_LETTERED:
+        if isinstance(step, Publish) and decision.plan.line is not FinalStatus.DEAD_LETTERED:
             assert step.letter.headers[HEADER] == b"%d" % decision.delivery.attempt
             assert (step.letter.body, step.letter.key) == (decision.delivery.body, decision.delivery.key)
             assert step.letter.original is decision.delivery
 
 
-LINES: dict[type, frozenset[Line]] = {
-    Ack: frozenset({Line.ACKED, Line.REFUSED}),
-    Drop: frozenset({Line.DROPPED, Line.REFUSED}),
-    Retry: frozenset({Line.RETRIED, Line.DROPPED, Line.DEAD_LETTERED, Line.REFUSED}),
-    RetryAfter: frozenset({Line.DELAYED, Line.RETRIED, Line.DROPPED, Line.DEAD_LETTERED, Line.REFUSED}),
-    DeadLetter: frozenset({Line.DEAD_LETTERED}),
+LINES: dict[type, frozenset[FinalStatus]] = {
+    Ack: frozenset({FinalStatus.ACKED, FinalStatus.REFUSED}),
+    Drop: frozenset({FinalStatus.DROPPED, FinalStatus.REFUSED}),
+    Retry: frozenset({FinalStatus.RETRIED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED, FinalStatus.REFUSED}),
+    RetryAfter: frozenset(
+        {FinalStatus.DELAYED, FinalStatus.RETRIED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED, FinalStatus.REFUSED}
+    ),
+    DeadLetter: frozenset({FinalStatus.DEAD_LETTERED}),
 }
 
 
@@ -610,5 +612,5 @@ def a_plan_ends_in_a_line_of_its_outcome(decision: Decision) -> None:
     line = decision.plan.line
 
     assert line in LINES[type(decision.outcome)]
-    assert line is not Line.REFUSED or decision.at_most_once
-    assert line is not Line.ACKED or isinstance(decision.outcome, Ack)
+    assert line is not FinalStatus.REFUSED or decision.at_most_once
+    assert line is not FinalStatus.ACKED or isinstance(decision.outcome, Ack)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, Ledger, Line, Took
+from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 
 
 def test_every_line_has_a_place_of_its_own() -> None:
     """DESIGN 3.9: a delivery ends in exactly one line; each counts on its own."""
     ledger = Ledger()
-    for count, line in enumerate(Line, start=1):
+    for count, line in enumerate(FinalStatus, start=1):
         ledger.enter(Ended(line, count))
 
     assert (ledger.acked, ledger.retried, ledger.delayed, ledger.dropped, ledger.dead_lettered) == (1, 2, 3, 4, 5)
@@ -22,13 +22,13 @@ def test_received_is_entered_and_not_derived() -> None:
     """DESIGN 3.9: a delivery that was taken and ended in no line shows as a difference."""
     ledger = Ledger()
     ledger.enter(Took(3))
-    ledger.enter(Ended(Line.ACKED))
+    ledger.enter(Ended(FinalStatus.ACKED))
 
     assert (ledger.received, ledger.acked) == (3, 1)
     assert not ledger.balanced
     assert ledger.deliveries.difference == 2
-    assert ledger.snapshot(in_hand=2, waiting=0).balanced
-    assert not ledger.snapshot(in_hand=3, waiting=0).balanced
+    assert ledger.snapshot(in_flight=2, waiting=0).balanced
+    assert not ledger.snapshot(in_flight=3, waiting=0).balanced
 
 
 def test_the_book_of_copies() -> None:
@@ -38,14 +38,14 @@ def test_the_book_of_copies() -> None:
         ledger.enter(entry)
 
     assert ledger.copies.difference == 1
-    assert ledger.snapshot(in_hand=0, waiting=1).copies.difference == 0
+    assert ledger.snapshot(in_flight=0, waiting=1).copies.difference == 0
     assert not ledger.balanced
-    assert ledger.snapshot(in_hand=0, waiting=1).balanced
+    assert ledger.snapshot(in_flight=0, waiting=1).balanced
 
 
 def test_an_entry_without_a_count_counts_one() -> None:
     """DESIGN 3.9: one delivery, one copy."""
-    entries = (Ended(Line.ACKED), CopiesOwed(), CopiesPublished(), CopiesLost())
+    entries = (Ended(FinalStatus.ACKED), CopiesOwed(), CopiesPublished(), CopiesLost())
 
     assert [entry.count for entry in entries] == [1, 1, 1, 1]
 
@@ -60,8 +60,8 @@ def test_an_empty_ledger_balances() -> None:
     [
         Took(0),
         Took(-1),
-        Ended(Line.ACKED, 0),
-        Ended(Line.UNKNOWN, -2),
+        Ended(FinalStatus.ACKED, 0),
+        Ended(FinalStatus.UNKNOWN, -2),
         CopiesOwed(0),
         CopiesPublished(-1),
         CopiesLost(0),
@@ -79,11 +79,11 @@ def test_a_snapshot_does_not_change() -> None:
     """DESIGN 2: `runtime.ledger(name)` is a value of its moment."""
     ledger = Ledger()
     ledger.enter(Took(1))
-    before = ledger.snapshot(in_hand=1, waiting=0)
-    ledger.enter(Ended(Line.DROPPED))
+    before = ledger.snapshot(in_flight=1, waiting=0)
+    ledger.enter(Ended(FinalStatus.DROPPED))
 
-    assert (before.dropped, before.in_hand, before.received) == (0, 1, 1)
-    assert (ledger.dropped, ledger.in_hand) == (1, 0)
+    assert (before.dropped, before.in_flight, before.received) == (0, 1, 1)
+    assert (ledger.dropped, ledger.in_flight) == (1, 0)
 
 
 def test_a_book_reads_as_its_equation() -> None:
@@ -99,7 +99,7 @@ def test_a_book_reads_as_its_equation() -> None:
 
 def test_the_lines_are_the_designs() -> None:
     """DESIGN 3.9: *lost* is no line of a delivery."""
-    assert [line.value for line in Line] == [
+    assert [line.value for line in FinalStatus] == [
         "acked",
         "retried",
         "delayed",

@@ -11,8 +11,8 @@ import attrs
 import pytest
 
 from settlement.delays import Copies, Native
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.memory import Accept, Facts, PutBack, Reject, Verb, decide
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, Plan, Publish, Wait
@@ -54,20 +54,20 @@ ELSEWHERE = Policy(max_attempts=3, dead_letter=Elsewhere("audit"))
 NATIVE = Facts("orders")
 COPIES = Facts("orders", Copies())
 
-ACKED = Plan[Verb](Line.ACKED, Accept())
-DROPPED = Plan[Verb](Line.DROPPED, Reject())
-BACK = Plan[Verb](Line.RETRIED, PutBack(0.0))
-DISCARDED = Plan[Verb](Line.DROPPED, Reject(), notice=CapReached(3, None))
+ACKED = Plan[Verb](FinalStatus.ACKED, Accept())
+DROPPED = Plan[Verb](FinalStatus.DROPPED, Reject())
+BACK = Plan[Verb](FinalStatus.RETRIED, PutBack(0.0))
+DISCARDED = Plan[Verb](FinalStatus.DROPPED, Reject(), notice=CapReached(3, None))
 
 
 def dead(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
-    letter = Letter(b"body", of.headers, "customer", None, of, durable=True)
-    return Plan(Line.DEAD_LETTERED, Accept(), (Publish(letter, "dead"),), (), PutBack(0.0), notice)
+    letter = OutgoingMessage(b"body", of.headers, "customer", None, of, durable=True)
+    return Plan(FinalStatus.DEAD_LETTERED, Accept(), (Publish(letter, "dead"),), (), PutBack(0.0), notice)
 
 
 def copied(of: Delivery[bytes], delay: float, header: bytes) -> Plan[Verb]:
-    letter = Letter(b"body", {"trace": b"7", HEADER: header}, "customer", None, of, durable=True)
-    return Plan(Line.DELAYED, Reject(), (), (Wait(delay), Publish(letter, "orders")))
+    letter = OutgoingMessage(b"body", {"trace": b"7", HEADER: header}, "customer", None, of, durable=True)
+    return Plan(FinalStatus.DELAYED, Reject(), (), (Wait(delay), Publish(letter, "orders")))
 
 
 class Row(NamedTuple):
@@ -90,8 +90,15 @@ TABLE = [
     Row("C-3.4: retry at the cap, D", Retry(), LAST, NATIVE, BOTH, dead(LAST, CapReached(3, "dead"))),
     Row("C-3.4: retry at the cap, no D", Retry(), LAST, NATIVE, CAP, DISCARDED),
     Row("C-3.4: D without a cap", Retry(), FIRST, NATIVE, ONLY_D, dead(FIRST, None)),
-    Row("C-11.1: native delay", RetryAfter(5), FIRST, NATIVE, FREE, Plan(Line.DELAYED, PutBack(5.0))),
-    Row("C-11.1: native delay below the cap", RetryAfter(0), FIRST, NATIVE, BOTH, Plan(Line.DELAYED, PutBack(0.0))),
+    Row("C-11.1: native delay", RetryAfter(5), FIRST, NATIVE, FREE, Plan(FinalStatus.DELAYED, PutBack(5.0))),
+    Row(
+        "C-11.1: native delay below the cap",
+        RetryAfter(0),
+        FIRST,
+        NATIVE,
+        BOTH,
+        Plan(FinalStatus.DELAYED, PutBack(0.0)),
+    ),
     Row("DESIGN 6: Copies", RetryAfter(5), FIRST, COPIES, FREE, copied(FIRST, 5.0, b"1")),
     Row("DESIGN 6: Copies, 0", RetryAfter(0), BOTH_COUNTS, COPIES, BOTH, copied(BOTH_COUNTS, 0.0, b"2")),
     Row("C-4.5: d is ignored at the cap", RetryAfter(5), LAST, NATIVE, BOTH, dead(LAST, CapReached(3, "dead"))),
@@ -106,11 +113,11 @@ TABLE = [
         NATIVE,
         ELSEWHERE,
         Plan(
-            Line.DEAD_LETTERED,
+            FinalStatus.DEAD_LETTERED,
             Accept(),
             (
                 Publish(
-                    Letter(b"body", {"trace": b"7", HEADER: b"1"}, "customer", None, LAST, durable=True),
+                    OutgoingMessage(b"body", {"trace": b"7", HEADER: b"1"}, "customer", None, LAST, durable=True),
                     Elsewhere("audit"),
                 ),
             ),

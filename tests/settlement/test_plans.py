@@ -6,8 +6,8 @@ import attrs
 import pytest
 
 from settlement.amqp import Accepted, Modified, Rejected
-from settlement.delivery import Letter
-from settlement.ledger import Line
+from settlement.delivery import OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.plans import (
     CapReached,
     DelayBeyondLease,
@@ -26,20 +26,25 @@ class Elsewhere:
     name: str
 
 
-LETTER = Letter(b"body")
+LETTER = OutgoingMessage(b"body")
 
 
 @pytest.mark.parametrize(
     ("plan", "text"),
     [
-        (Plan(Line.ACKED, Accepted()), "accepted"),
-        (Plan(Line.REFUSED, None), "nothing said"),
+        (Plan(FinalStatus.ACKED, Accepted()), "accepted"),
+        (Plan(FinalStatus.REFUSED, None), "nothing said"),
         (
-            Plan(Line.DELAYED, Rejected(), after=(Wait(5.0), Publish(LETTER, "orders"))),
+            Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(5.0), Publish(LETTER, "orders"))),
             "rejected → wait 5 s → publish to orders",
         ),
         (
-            Plan(Line.DELAYED, Accepted(), before=(Wait(0.5), Publish(LETTER, Elsewhere("audit"))), instead=Modified()),
+            Plan(
+                FinalStatus.DELAYED,
+                Accepted(),
+                before=(Wait(0.5), Publish(LETTER, Elsewhere("audit"))),
+                instead=Modified(),
+            ),
             "wait 0.5 s → publish to audit → accepted",
         ),
     ],
@@ -74,7 +79,7 @@ def test_a_notice_says_what_happened(notice: Notice, text: str) -> None:
 
 def test_a_plan_has_one_verb_and_nothing_else_by_default() -> None:
     """DESIGN 0.2: one thing is said to the broker."""
-    plan = Plan(Line.ACKED, Accepted())
+    plan = Plan(FinalStatus.ACKED, Accepted())
 
     assert (plan.before, plan.after, plan.instead, plan.notice) == ((), (), None, None)
 
@@ -82,4 +87,4 @@ def test_a_plan_has_one_verb_and_nothing_else_by_default() -> None:
 def test_a_plan_cannot_be_changed() -> None:
     """DESIGN 3.2: constants are shared by every delivery."""
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
-        Plan(Line.ACKED, Accepted()).line = Line.DROPPED  # type: ignore[misc]
+        Plan(FinalStatus.ACKED, Accepted()).line = FinalStatus.DROPPED  # type: ignore[misc]

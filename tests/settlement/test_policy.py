@@ -10,7 +10,7 @@ import pytest
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.policy import Answer, DeadLetter, FailFast, Policy, Turn, positive
+from settlement.policy import Answer, DeadLetter, FailFast, Policy, RetryDecision, positive
 
 DELIVERY = Delivery(
     body=b"", message=b"", headers={}, attempt=2, redelivery_count=None, source="orders", id="7", key=None
@@ -129,23 +129,23 @@ def test_the_dead_letters_name() -> None:
 @pytest.mark.parametrize(
     ("cap", "dead_letter", "attempt", "turn"),
     [
-        (None, None, 1, Turn.BACK),
-        (None, None, 10**6, Turn.BACK),
-        (None, "dead", 1, Turn.DEAD_LETTER),
-        (None, "dead", 10**6, Turn.DEAD_LETTER),
-        (3, None, 1, Turn.BACK),
-        (3, None, 2, Turn.BACK),
-        (3, None, 3, Turn.DISCARD),
-        (3, None, 4, Turn.DISCARD),
-        (3, "dead", 1, Turn.BACK),
-        (3, "dead", 2, Turn.BACK),
-        (3, "dead", 3, Turn.DEAD_LETTER),
-        (3, "dead", 4, Turn.DEAD_LETTER),
-        (1, None, 1, Turn.DISCARD),
-        (1, "dead", 1, Turn.DEAD_LETTER),
+        (None, None, 1, RetryDecision.BACK),
+        (None, None, 10**6, RetryDecision.BACK),
+        (None, "dead", 1, RetryDecision.DEAD_LETTER),
+        (None, "dead", 10**6, RetryDecision.DEAD_LETTER),
+        (3, None, 1, RetryDecision.BACK),
+        (3, None, 2, RetryDecision.BACK),
+        (3, None, 3, RetryDecision.DISCARD),
+        (3, None, 4, RetryDecision.DISCARD),
+        (3, "dead", 1, RetryDecision.BACK),
+        (3, "dead", 2, RetryDecision.BACK),
+        (3, "dead", 3, RetryDecision.DEAD_LETTER),
+        (3, "dead", 4, RetryDecision.DEAD_LETTER),
+        (1, None, 1, RetryDecision.DISCARD),
+        (1, "dead", 1, RetryDecision.DEAD_LETTER),
     ],
 )
-def test_what_becomes_of_a_retry(cap: int | None, dead_letter: str | None, attempt: int, turn: Turn) -> None:
+def test_what_becomes_of_a_retry(cap: int | None, dead_letter: str | None, attempt: int, turn: RetryDecision) -> None:
     """C-3.4, C-3.2: the table, row by row; n = 1 ends at the first retry."""
     assert turn is Policy(max_attempts=cap, dead_letter=dead_letter).turn(attempt)
 

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import attrs
 import pytest
 
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
@@ -54,20 +54,20 @@ BOTH = Policy(max_attempts=5, dead_letter="orders-dead")
 NO_CAP = Facts("orders", None, max_lease=3600.0)
 CAP = Facts("orders", 5, max_lease=3600.0)
 
-ACKED = Plan[Verb](Line.ACKED, Acknowledge())
-NACKED = Plan[Verb](Line.RETRIED, Nack())
-DROPPED = Plan[Verb](Line.DROPPED, Acknowledge())
-DROPPED_INTO_THE_DEAD_LETTER = Plan[Verb](Line.DROPPED, Nack())
-BEYOND_LEASE = Plan[Verb](Line.RETRIED, Nack(), notice=DelayBeyondLease(3601.0, 3600.0))
+ACKED = Plan[Verb](FinalStatus.ACKED, Acknowledge())
+NACKED = Plan[Verb](FinalStatus.RETRIED, Nack())
+DROPPED = Plan[Verb](FinalStatus.DROPPED, Acknowledge())
+DROPPED_INTO_THE_DEAD_LETTER = Plan[Verb](FinalStatus.DROPPED, Nack())
+BEYOND_LEASE = Plan[Verb](FinalStatus.RETRIED, Nack(), notice=DelayBeyondLease(3601.0, 3600.0))
 
 
 def held(seconds: float, notice: Outlived | None = None) -> Plan[Verb]:
-    return Plan(Line.DELAYED, Nack(), (Wait(seconds),), (), Nack(), notice)
+    return Plan(FinalStatus.DELAYED, Nack(), (Wait(seconds),), (), Nack(), notice)
 
 
 def dead(of: Delivery[bytes]) -> Plan[Verb]:
-    letter = Letter(b"body", {"trace": b"7"}, "customer", None, of, durable=True)
-    return Plan(Line.DEAD_LETTERED, Acknowledge(), (Publish(letter, "orders-dead"),), (), Nack())
+    letter = OutgoingMessage(b"body", {"trace": b"7"}, "customer", None, of, durable=True)
+    return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), (Publish(letter, "orders-dead"),), (), Nack())
 
 
 class Row(NamedTuple):
@@ -93,7 +93,7 @@ TABLE = [
         OUTLIVED,
         CAP,
         BOTH,
-        Plan(Line.RETRIED, Nack(), notice=Outlived(7, 5)),
+        Plan(FinalStatus.RETRIED, Nack(), notice=Outlived(7, 5)),
     ),
     Row(
         "DESIGN 6: and far above it",
@@ -101,7 +101,7 @@ TABLE = [
         LONG_OUTLIVED,
         CAP,
         BOTH,
-        Plan(Line.RETRIED, Nack(), notice=Outlived(31, 5)),
+        Plan(FinalStatus.RETRIED, Nack(), notice=Outlived(31, 5)),
     ),
     Row("P-3.1: a cap that an operator set", Drop(), LAST, CAP, FREE, DROPPED_INTO_THE_DEAD_LETTER),
     Row("P-2.3: drop", Drop("why"), UNCOUNTED, NO_CAP, FREE, DROPPED),
@@ -116,7 +116,7 @@ TABLE = [
         OUTLIVED,
         CAP,
         BOTH,
-        Plan(Line.DROPPED, Nack(), notice=Outlived(7, 5)),
+        Plan(FinalStatus.DROPPED, Nack(), notice=Outlived(7, 5)),
     ),
     Row("P-2.5: retry_after", RetryAfter(5), UNCOUNTED, NO_CAP, FREE, held(5.0)),
     Row("P-2.5: retry_after of 0", RetryAfter(0), FIRST, CAP, BOTH, held(0.0)),

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import attrs
 import pytest
 
-from settlement.delivery import Delivery, Letter
-from settlement.ledger import Line
+from settlement.delivery import Delivery, OutgoingMessage
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish
 from settlement.policy import DeadLetter, Ending, Policy
@@ -75,21 +75,21 @@ UNCOUNTED = Facts("orders", RowLock(), has_attempt=False, has_retry_after=True, 
 TABLES = Facts("orders", RowLock(), has_attempt=True, has_retry_after=True, has_group=False)
 UNDELAYED = Facts("orders", RowLock(), has_attempt=True, has_retry_after=False, has_group=True)
 
-ACKED = Plan[Verb](Line.ACKED, Finish())
-DROPPED = Plan[Verb](Line.DROPPED, Finish())
+ACKED = Plan[Verb](FinalStatus.ACKED, Finish())
+DROPPED = Plan[Verb](FinalStatus.DROPPED, Finish())
 
 
 def moved(verb: Verb, attempt: int) -> Plan[Verb]:
-    return Plan(Line.DEAD_LETTERED, verb, notice=CapReached(attempt, "dead"))
+    return Plan(FinalStatus.DEAD_LETTERED, verb, notice=CapReached(attempt, "dead"))
 
 
 def elsewhere(of: Delivery[bytes], instead: Verb, notice: CapReached | None) -> Plan[Verb]:
-    letter = Letter(b"body", {"trace": b"7"}, None, None, of, durable=True)
-    return Plan(Line.DEAD_LETTERED, Finish(), (Publish(letter, Elsewhere("audit")),), (), instead, notice)
+    letter = OutgoingMessage(b"body", {"trace": b"7"}, None, None, of, durable=True)
+    return Plan(FinalStatus.DEAD_LETTERED, Finish(), (Publish(letter, Elsewhere("audit")),), (), instead, notice)
 
 
 def undelayed(count: bool) -> Plan[Verb]:
-    return Plan(Line.RETRIED, PutBack(count), notice=DelayIgnored(5.0, "'orders' has no retry_after column"))
+    return Plan(FinalStatus.RETRIED, PutBack(count), notice=DelayIgnored(5.0, "'orders' has no retry_after column"))
 
 
 class Row(NamedTuple):
@@ -110,21 +110,32 @@ TABLE = [
     Row("S-3.4: drop finishes, lease", Drop(), FIRST, LEASE, FREE, DROPPED),
     Row("S-3.4: drop finishes, advisory", Drop(), FIRST, ADVISORY, FREE, DROPPED),
     Row("S-3.4: drop never dead-letters", Drop(), LAST, LEASE, BOTH, DROPPED),
-    Row("S-3 retry, S-4.1: row lock counts", Retry(), FIRST, ROW_LOCK, FREE, Plan(Line.RETRIED, PutBack(True))),
-    Row("S-3 retry, OQ-S6: a rollback", Retry(), FIRST, BARE_ROW_LOCK, FREE, Plan(Line.RETRIED, PutBack(False))),
-    Row("S-3 retry, S-4.1: lease has counted", Retry(), FIRST, LEASE, FREE, Plan(Line.RETRIED, PutBack(False))),
-    Row("S-3 retry, lease, nothing counts", Retry(), FIRST, BARE_LEASE, FREE, Plan(Line.RETRIED, PutBack(False))),
-    Row("S-3 retry, S-4.1: advisory has counted", Retry(), FIRST, ADVISORY, FREE, Plan(Line.RETRIED, PutBack(False))),
-    Row("S-3 retry, advisory, bare", Retry(), FIRST, BARE_ADVISORY, FREE, Plan(Line.RETRIED, PutBack(False))),
-    Row("S-3 retry, no cap: for ever", Retry(), BEYOND, ROW_LOCK, FREE, Plan(Line.RETRIED, PutBack(True))),
-    Row("S-4.5: retry below the cap", Retry(), SECOND, ROW_LOCK, BOTH, Plan(Line.RETRIED, PutBack(True))),
-    Row("S-4.5: retry below the cap, lease", Retry(), SECOND, LEASE, BOTH, Plan(Line.RETRIED, PutBack(False))),
-    Row("S-3 retry_after, row lock", RetryAfter(5), FIRST, ROW_LOCK, FREE, Plan(Line.DELAYED, Delay(5.0, True))),
-    Row("S-3 retry_after, D-S2", RetryAfter(5), FIRST, UNCOUNTED, FREE, Plan(Line.DELAYED, Delay(5.0, False))),
-    Row("S-3 retry_after, lease", RetryAfter(5), FIRST, LEASE, FREE, Plan(Line.DELAYED, Delay(5.0, False))),
-    Row("S-3 retry_after, advisory", RetryAfter(5), FIRST, ADVISORY, FREE, Plan(Line.DELAYED, Delay(5.0, False))),
-    Row("S-3 retry_after of 0", RetryAfter(0), FIRST, LEASE, FREE, Plan(Line.DELAYED, Delay(0.0, False))),
-    Row("S-4.5: retry_after below", RetryAfter(5), SECOND, ROW_LOCK, BOTH, Plan(Line.DELAYED, Delay(5.0, True))),
+    Row("S-3 retry, S-4.1: row lock counts", Retry(), FIRST, ROW_LOCK, FREE, Plan(FinalStatus.RETRIED, PutBack(True))),
+    Row("S-3 retry, OQ-S6: a rollback", Retry(), FIRST, BARE_ROW_LOCK, FREE, Plan(FinalStatus.RETRIED, PutBack(False))),
+    Row("S-3 retry, S-4.1: lease has counted", Retry(), FIRST, LEASE, FREE, Plan(FinalStatus.RETRIED, PutBack(False))),
+    Row(
+        "S-3 retry, lease, nothing counts", Retry(), FIRST, BARE_LEASE, FREE, Plan(FinalStatus.RETRIED, PutBack(False))
+    ),
+    Row(
+        "S-3 retry, S-4.1: advisory has counted",
+        Retry(),
+        FIRST,
+        ADVISORY,
+        FREE,
+        Plan(FinalStatus.RETRIED, PutBack(False)),
+    ),
+    Row("S-3 retry, advisory, bare", Retry(), FIRST, BARE_ADVISORY, FREE, Plan(FinalStatus.RETRIED, PutBack(False))),
+    Row("S-3 retry, no cap: for ever", Retry(), BEYOND, ROW_LOCK, FREE, Plan(FinalStatus.RETRIED, PutBack(True))),
+    Row("S-4.5: retry below the cap", Retry(), SECOND, ROW_LOCK, BOTH, Plan(FinalStatus.RETRIED, PutBack(True))),
+    Row("S-4.5: retry below the cap, lease", Retry(), SECOND, LEASE, BOTH, Plan(FinalStatus.RETRIED, PutBack(False))),
+    Row("S-3 retry_after, row lock", RetryAfter(5), FIRST, ROW_LOCK, FREE, Plan(FinalStatus.DELAYED, Delay(5.0, True))),
+    Row("S-3 retry_after, D-S2", RetryAfter(5), FIRST, UNCOUNTED, FREE, Plan(FinalStatus.DELAYED, Delay(5.0, False))),
+    Row("S-3 retry_after, lease", RetryAfter(5), FIRST, LEASE, FREE, Plan(FinalStatus.DELAYED, Delay(5.0, False))),
+    Row(
+        "S-3 retry_after, advisory", RetryAfter(5), FIRST, ADVISORY, FREE, Plan(FinalStatus.DELAYED, Delay(5.0, False))
+    ),
+    Row("S-3 retry_after of 0", RetryAfter(0), FIRST, LEASE, FREE, Plan(FinalStatus.DELAYED, Delay(0.0, False))),
+    Row("S-4.5: retry_after below", RetryAfter(5), SECOND, ROW_LOCK, BOTH, Plan(FinalStatus.DELAYED, Delay(5.0, True))),
     Row("S-3.5: no retry_after column, row lock", RetryAfter(5), FIRST, UNDELAYED, BOTH, undelayed(True)),
     Row("S-3.5: no column at all, row lock", RetryAfter(5), FIRST, BARE_ROW_LOCK, FREE, undelayed(False)),
     Row("S-3.5: no retry_after column, lease", RetryAfter(5), FIRST, BARE_LEASE, FREE, undelayed(False)),
@@ -181,7 +192,7 @@ TABLE = [
         FIRST,
         ROW_LOCK,
         BOTH,
-        Plan(Line.DEAD_LETTERED, MoveToGroup("dead")),
+        Plan(FinalStatus.DEAD_LETTERED, MoveToGroup("dead")),
     ),
     Row(
         "DESIGN 2: DeadLetter() to a table, no warning",
@@ -189,7 +200,7 @@ TABLE = [
         LAST,
         TABLES,
         BOTH,
-        Plan(Line.DEAD_LETTERED, MoveToTable("dead")),
+        Plan(FinalStatus.DEAD_LETTERED, MoveToTable("dead")),
     ),
     Row(
         "DESIGN 2: DeadLetter() to a foreign publisher",
@@ -308,16 +319,16 @@ OWN = Facts(
 @pytest.mark.parametrize(
     ("outcome", "delivery", "line", "verb"),
     [
-        (Ack(), FIRST, Line.ACKED, Custom("ack", "say ack")),
-        (Drop(), FIRST, Line.DROPPED, Custom("drop", "say drop")),
-        (Retry(), FIRST, Line.RETRIED, Custom("retry", "say retry")),
-        (RetryAfter(9.0), FIRST, Line.DELAYED, Custom("retry_after", "say retry_after", 9.0)),
-        (Retry(), LAST, Line.DEAD_LETTERED, Custom("dead_letter", "say dead_letter", None, "dead")),
-        (RetryAfter(9.0), LAST, Line.DEAD_LETTERED, Custom("dead_letter", "say dead_letter", None, "dead")),
-        (DeadLetter(), FIRST, Line.DEAD_LETTERED, Custom("dead_letter", "say dead_letter", None, "dead")),
+        (Ack(), FIRST, FinalStatus.ACKED, Custom("ack", "say ack")),
+        (Drop(), FIRST, FinalStatus.DROPPED, Custom("drop", "say drop")),
+        (Retry(), FIRST, FinalStatus.RETRIED, Custom("retry", "say retry")),
+        (RetryAfter(9.0), FIRST, FinalStatus.DELAYED, Custom("retry_after", "say retry_after", 9.0)),
+        (Retry(), LAST, FinalStatus.DEAD_LETTERED, Custom("dead_letter", "say dead_letter", None, "dead")),
+        (RetryAfter(9.0), LAST, FinalStatus.DEAD_LETTERED, Custom("dead_letter", "say dead_letter", None, "dead")),
+        (DeadLetter(), FIRST, FinalStatus.DEAD_LETTERED, Custom("dead_letter", "say dead_letter", None, "dead")),
     ],
 )
-def test_statements_of_the_users_own(outcome: Ending, delivery: Delivery[bytes], line: Line, verb: Verb) -> None:
+def test_statements_of_the_users_own(outcome: Ending, delivery: Delivery[bytes], line: FinalStatus, verb: Verb) -> None:
     """S-10.1: in place of the verb; the rest of the plan stays, and a delay needs no column of ours."""
     plan = decide(outcome, delivery, OWN, BOTH)
     assert (plan.line, plan.verb, plan.before) == (line, verb, ())

@@ -13,12 +13,12 @@ import trio
 
 import actors.supervisor
 from actors import Runtime
-from actors.events import Attached, Booked, Broke, Event
-from actors.restarts import Restarts
+from actors.events import Attached, Disconnected, Event, Recorded
+from actors.restart_policy import RestartPolicy
 from links.amqp.broker import AmqpBroker
 from settlement import Delivery
-from settlement.ledger import Ended, Line, Took
-from tests.support.rabbit_kit import Rabbit
+from settlement.ledger import Ended, FinalStatus, Took
+from tests.support.rabbitmq_fixtures import Rabbit
 
 __all__ = ["PATIENCE", "Log", "fill", "numbered", "often", "until", "until_more"]
 
@@ -34,19 +34,19 @@ class Log:
         self.running = 0
         self.events: list[tuple[float, Event]] = []
         self.takes: Counter[bytes] = Counter()
-        self.ends: dict[bytes, list[Line]] = defaultdict(list)
+        self.ends: dict[bytes, list[FinalStatus]] = defaultdict(list)
         self.wrong: list[str] = []
 
     def __call__(self, event: Event) -> None:
         self.events.append((trio.current_time(), event))
-        if not isinstance(event, Booked):
+        if not isinstance(event, Recorded):
             return
         for delivery in event.deliveries:
             if isinstance(event.entry, Ended):
                 self.ends[delivery.body].append(event.entry.line)
             elif isinstance(event.entry, Took):
                 self.takes[delivery.body] += 1
-                if Line.ACKED in self.ends[delivery.body]:
+                if FinalStatus.ACKED in self.ends[delivery.body]:
                     self.wrong.append(f"{delivery.body!r} was booked as acked, and is here again")
 
     @contextmanager
@@ -58,13 +58,13 @@ class Log:
         finally:
             self.running -= 1
 
-    def booked(self, line: Line) -> set[bytes]:
+    def booked(self, line: FinalStatus) -> set[bytes]:
         """Which have ended so."""
         return {body for body, lines in self.ends.items() if line in lines}
 
-    def breaks(self, name: str) -> list[tuple[float, Broke]]:
+    def breaks(self, name: str) -> list[tuple[float, Disconnected]]:
         """When a life of this one broke."""
-        return [(at, event) for at, event in self.events if isinstance(event, Broke) and event.name == name]
+        return [(at, event) for at, event in self.events if isinstance(event, Disconnected) and event.name == name]
 
     def attached(self, name: str) -> list[float]:
         """When a life of this one had attached."""
@@ -76,12 +76,14 @@ class Log:
         ledger = runtime.ledger(name)
         assert ledger.balanced, ledger.deliveries
         assert ledger.received == ledger.acked + ledger.unsettled + ledger.unknown == self.takes.total()
-        assert ledger.in_hand == 0
+        assert ledger.in_flight == 0
         assert set(self.handled) == set(self.takes) == set(bodies)
         for body, lines in self.ends.items():
-            assert lines.count(Line.ACKED) <= 1, f"{body!r}: {lines}"
-            assert lines.count(Line.ACKED) or Line.UNKNOWN in lines, f"{body!r} never got to its end: {lines}"
-            again = lines.count(Line.UNSETTLED) + lines.count(Line.UNKNOWN)
+            assert lines.count(FinalStatus.ACKED) <= 1, f"{body!r}: {lines}"
+            assert lines.count(FinalStatus.ACKED) or FinalStatus.UNKNOWN in lines, (
+                f"{body!r} never got to its end: {lines}"
+            )
+            again = lines.count(FinalStatus.UNSETTLED) + lines.count(FinalStatus.UNKNOWN)
             assert self.takes[body] - 1 <= again, f"{body!r} was taken {self.takes[body]} times: {lines}"
 
 
@@ -115,4 +117,4 @@ def numbered(count: int) -> list[bytes]:
 
 def often(patch: pytest.MonkeyPatch) -> None:
     """Let lives break often: so many are flapping, which a supervisor gives up."""
-    patch.setattr(actors.supervisor, "Restarts", partial(Restarts, intensity=1000, period=1.0))
+    patch.setattr(actors.supervisor, "Restarts", partial(RestartPolicy, intensity=1000, period=1.0))

@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from links.amqp.wire.headers import WELL_KNOWN
 from settlement.attempts import RETRY_HEADER
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 NONE = b"\x40"
 
@@ -21,7 +21,7 @@ known_headers = st.fixed_dictionaries(
     {}, optional={"message-id": utf8, "reply-to": utf8, "correlation-id": utf8, "content-type": ascii_text}
 )
 letters = st.builds(
-    lambda body, own, known, key: Letter(body, {**own, **known}, key),
+    lambda body, own, known, key: OutgoingMessage(body, {**own, **known}, key),
     st.one_of(st.binary(), st.binary(min_size=250, max_size=260)),
     own_headers,
     known_headers,

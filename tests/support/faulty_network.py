@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import attrs
 import trio
 
-from links.abc import beside
+from links.abc import in_background
 
 
 @attrs.define(eq=False)
@@ -185,5 +185,5 @@ def reset(sock: socket.socket) -> None:
 async def faulty_network(host: str, port: int) -> AsyncGenerator[FaultyNetwork, None]:
     """A network in front of a server, for the block. An exception of the block leaves bare."""
     network = FaultyNetwork(host, port)
-    async with beside(network.run):
+    async with in_background(network.run):
         yield network

@@ -1,4 +1,6 @@
-"""Queue tables on MariaDB and MySQL for the tests: the shapes of tests/support/sqlite_kit.py, in a database each."""
+"""Queue tables on MariaDB and MySQL for the tests: the shapes of tests/support/sqlite_fixtures.py, in a database
+each.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ import attrs
 from pymysql.cursors import DictCursor
 
 from links.sql import SqlBroker, Table
-from tests.support.mysql_kit import connect, run
+from tests.support.mysql_fixtures import connect, run
 
 __all__ = ["MysqlTables"]
 

@@ -29,8 +29,8 @@ from actors import Subscription, open_runtime
 from links.abc import Publisher
 from links.sql import Outbox, SqlBroker, Table
 from settlement import Ack, Delivery, Outcome
-from settlement.delivery import Letter
-from tests.support.outbox_kit import RecordTables
+from settlement.delivery import OutgoingMessage
+from tests.support.outbox_fixtures import RecordTables
 
 QUEUE = Table("orders", id="id", payload="payload", headers="headers", locked_until="locked_until", generated=["id"])
 NEVER = 10_000
@@ -131,7 +131,7 @@ class Numbered(Publisher):
     def __init__(self, to: Publisher, point: Callable[[], None]) -> None:
         self.broker, self.name, self._to, self._point = to.broker, to.name, to, point
 
-    async def send(self, letter: Letter) -> None:
+    async def send(self, letter: OutgoingMessage) -> None:
         self._point()
         await self._to.send(letter)
         self._point()

@@ -6,9 +6,9 @@ from functools import partial
 
 import attrs
 
-from links.abc import Broker, Settles
+from links.abc import Broker, SettlementMode
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlPublisher, SqlQueue, Table
-from links.testing import Capabilities, Caps, Harness
+from links.testing import Capabilities, Harness, RetryLimitSupport
 from tests.support.postgres_tables import PostgresTables
 
 
@@ -31,11 +31,11 @@ class PostgresHarness(Harness):
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=Caps.BOTH, twice=False)
+        can = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False)
         if self.locks or self.keyed:
-            can = attrs.evolve(can, lease=None, settles=Settles.ALONE)
+            can = attrs.evolve(can, lease=None, settles=SettlementMode.ALONE)
         if self.bare:
-            can = attrs.evolve(can, caps=Caps.NONE, counts=False, counts_redeliveries=False, delays=False)
+            can = attrs.evolve(can, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False)
         self.capabilities = can
 
     def table(self, name: str) -> Table[bytes]:

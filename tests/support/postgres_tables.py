@@ -1,4 +1,6 @@
-"""Queue tables on PostgreSQL for the tests: the shapes of tests/support/sqlite_kit.py, in a database of their own."""
+"""Queue tables on PostgreSQL for the tests: the shapes of tests/support/sqlite_fixtures.py, in a database of their
+own.
+"""
 
 from __future__ import annotations
 

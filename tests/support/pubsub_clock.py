@@ -15,7 +15,7 @@ from typing import Any, Final
 import pytest
 import trio
 
-from links.pubsub import asyncio_bridge, connection_life
+from links.pubsub import asyncio_bridge, connection
 from links.pubsub.embedded import service
 from links.pubsub.link import PubSubLink
 
@@ -83,9 +83,9 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
     monkeypatch.setattr(asyncio_bridge, "SelectorEventLoop", lambda: ThreadLoop(Selector()))
     monkeypatch.setattr(service, "time", SimpleNamespace(time=lambda: epoch + clock.now))
     for owner, name in [
-        (connection_life, "_ready"),
-        (connection_life.ConnectionLife, "call"),
-        (connection_life.ConnectionLife, "close"),
+        (connection, "_ready"),
+        (connection.ConnectionLife, "call"),
+        (connection.ConnectionLife, "close"),
         (PubSubLink, "leave"),
     ]:
         monkeypatch.setattr(owner, name, clock.at_normal_speed(getattr(owner, name)))

@@ -29,7 +29,7 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import Database, until
+from tests.support.sqlite_fixtures import Database, until
 
 __all__ = ["FAKETIME", "Child", "a_child", "message", "queue_of", "work"]
 

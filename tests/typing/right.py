@@ -12,8 +12,8 @@ import psycopg
 import trio
 
 from actors import BatchSubscription, Runtime, Statistics, Subscription, open_runtime
-from actors.events import DrainBegan, Event
-from actors.testing import a_delivery, run_once
+from actors.events import DrainStarted, Event
+from actors.testing import make_delivery, run_once
 from links.abc import Publisher
 from links.amqp import AT_MOST_ONCE, AmqpBroker, Raw
 from links.memory import MemoryBroker
@@ -27,9 +27,9 @@ from settlement import (
     FailFast,
     Hold,
     Ledger,
-    Letter,
     Native,
     Outcome,
+    OutgoingMessage,
     Policy,
     Retry,
     RetryAfter,
@@ -193,21 +193,21 @@ Subscription(queue, raw, policy=Policy(on_error=lambda delivery, error: Drop(f"{
 
 
 def observe(event: Event) -> None:
-    assert event != DrainBegan()
+    assert event != DrainStarted()
 
 
 async def main() -> None:
-    async with open_runtime(one, two, grace=10.0, goodbye=3.0, observers=[observe]) as runtime:
+    async with open_runtime(one, two, grace=10.0, close_timeout=3.0, observers=[observe]) as runtime:
         await memory.publisher("orders").publish(b'{"id": 1}', headers={"tenant": b"7"}, key="7")
-        await memory.publisher("orders").send(Letter(b"{}", deliver_after=1.5))
+        await memory.publisher("orders").send(OutgoingMessage(b"{}", deliver_after=1.5))
         books: Ledger = runtime.ledger("two")
         state: dict[str, Statistics] = runtime.statistics()
-        assert books.balanced or state["two"].in_hand
+        assert books.balanced or state["two"].in_flight
         runtime.drain()
         await runtime.finished()
     async with trio.open_nursery() as nursery:
         await nursery.start(Runtime(one).run)
     async with sql.connect():
         await elsewhere.publish(b"")
-    outcome: Outcome = await run_once(charge, a_delivery(Order(1), attempt=2))
+    outcome: Outcome = await run_once(charge, make_delivery(Order(1), attempt=2))
     assert outcome == Ack()

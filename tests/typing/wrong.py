@@ -11,7 +11,7 @@ from typing import Any
 import attrs
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
-from actors.testing import a_delivery, run_once
+from actors.testing import make_delivery, run_once
 from links.amqp import AmqpBroker
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table, forward
@@ -179,7 +179,7 @@ async def main(delivery: Delivery[Order]) -> None:
     Runtime([Subscription(queue, raw)])  # wrong
     await memory.publisher("orders").publish("text")  # wrong
     await memory.publisher("orders").publish(b"", headers={"a": "1"})  # wrong
-    await run_once(charge, a_delivery(b""))  # wrong
+    await run_once(charge, make_delivery(b""))  # wrong
     async with open_runtime(Subscription(queue, raw), grace="10") as runtime:  # wrong
         runtime.ledger(0)  # wrong
         await runtime.drain()  # wrong

@@ -37,13 +37,13 @@ from typing import Final
 import trio
 import trio.testing
 
-from links.abc import beside
+from links.abc import in_background
 from links.amqp.embedded.exchange import Exchange
 from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import QueuePolicy, Store, letter_of
 from links.amqp.engine.settings import Settings
 from links.errors import LinkError
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["EmbeddedBroker", "QueuePolicy"]
 
@@ -89,7 +89,7 @@ class EmbeddedBroker(Exchange):
 
         Cancellation: as the end of the block.
         """
-        async with beside(self.run):
+        async with in_background(self.run):
             yield
 
     @asynccontextmanager
@@ -144,7 +144,7 @@ class EmbeddedBroker(Exchange):
 
     # --- for tests
 
-    def ready(self, address: str) -> list[Letter]:
+    def ready(self, address: str) -> list[OutgoingMessage]:
         """What waits in a queue, in order. Nothing is taken."""
         return [letter_of(message.raw) for message in self.store.queue(address)]
 

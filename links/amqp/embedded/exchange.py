@@ -20,7 +20,7 @@ from links.amqp.engine.events import Condition, Disposition, Terminus
 from links.amqp.engine.handles import LinkHandle
 from links.errors import LinkError
 
-__all__ = ["Consumer", "Exchange", "Outlet", "SaidByClient"]
+__all__ = ["ClientDisposition", "Consumer", "Exchange", "Outlet"]
 
 
 class Outlet(Protocol):
@@ -76,7 +76,7 @@ class Consumer:
 
 
 @attrs.frozen
-class SaidByClient:
+class ClientDisposition:
     """A disposition that a client sent.
 
     Attributes:
@@ -96,7 +96,7 @@ class Exchange:
     def __init__(self, store: Store, *, topic_prefix: str, keep: int) -> None:
         self.store = store
         self.topic_prefix = topic_prefix
-        self.said: deque[SaidByClient] = deque(maxlen=keep)
+        self.said: deque[ClientDisposition] = deque(maxlen=keep)
         """The last dispositions, oldest first."""
         self.refuses_by_session = False
         """Answer a refused attach by ending its session, as RabbitMQ 4.0 does."""
@@ -159,7 +159,7 @@ class Exchange:
 
     def settle(self, consumer: Consumer, message: Message, disposition: Disposition | None) -> None:
         """Do what a client said."""
-        self.said.append(SaidByClient(consumer.address, disposition, message.count))
+        self.said.append(ClientDisposition(consumer.address, disposition, message.count))
         now = trio.current_time()
         touched = self.store.settle(consumer.queue, message, disposition, now, time.time())
         if touched:

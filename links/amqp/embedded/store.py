@@ -16,7 +16,7 @@ import attrs
 from links.amqp.engine.events import DELIVERY_TIME, Disposition, State
 from links.amqp.wire.sections import HEADER, split, walk
 from links.amqp.wire.values import LIST, Timestamp, Undecodable, compound, elements, skip
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["Message", "QueuePolicy", "Store", "StoredQueue", "letter_of", "recounted"]
 
@@ -61,13 +61,13 @@ class Message:
         return recounted(self.raw, self.count) if self.returned or self.count else self.raw
 
 
-def letter_of(raw: bytes) -> Letter:
+def letter_of(raw: bytes) -> OutgoingMessage:
     """A message as a letter; one that cannot be read is a body as it came."""
     try:
         sections = split(raw)
-        return Letter(sections.body, sections.headers, sections.key)
+        return OutgoingMessage(sections.body, sections.headers, sections.key)
     except Undecodable:
-        return Letter(raw)
+        return OutgoingMessage(raw)
 
 
 def recounted(raw: bytes, delivery_count: int) -> bytes:

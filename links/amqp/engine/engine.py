@@ -21,7 +21,6 @@ from collections.abc import Iterable, Mapping
 
 from links.amqp.engine.binding import ffi, lib, put_condition, put_map
 from links.amqp.engine.configure import configure
-from links.amqp.engine.echoes import Echoes
 from links.amqp.engine.event_reader import EventReader
 from links.amqp.engine.events import (
     ACCEPTED,
@@ -33,6 +32,7 @@ from links.amqp.engine.events import (
     State,
     Terminus,
 )
+from links.amqp.engine.flow_echo import Echoes
 from links.amqp.engine.handles import Arrival, LinkHandle, SessionHandle
 from links.amqp.engine.limits import check_links, check_sessions, note_links
 from links.amqp.engine.settings import Settings

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from links.amqp.engine.awaited import Awaited
 from links.amqp.engine.driver import Driver
+from links.amqp.engine.endpoint import Awaited
 from links.amqp.engine.events import Condition, Disposition, LinkAttached, Terminus
 from links.amqp.engine.handles import Arrival, LinkHandle
 from links.amqp.engine.session import Session, because

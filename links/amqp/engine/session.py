@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import trio
 
-from links.amqp.engine.awaited import Awaited
 from links.amqp.engine.driver import Driver
+from links.amqp.engine.endpoint import Awaited
 from links.amqp.engine.events import Condition
 from links.amqp.engine.handles import SessionHandle
 from links.errors import LinkBroken

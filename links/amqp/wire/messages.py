@@ -36,7 +36,7 @@ from links.amqp.wire.values import (
     unsigned,
     variable,
 )
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["copy", "encode", "with_annotation"]
 
@@ -56,7 +56,7 @@ def _described(section: int, value: bytes) -> bytes:
 # --- letters
 
 
-def encode(letter: Letter, *, durable: bool) -> bytes:
+def encode(letter: OutgoingMessage, *, durable: bool) -> bytes:
     """A letter as a message: without a header section unless `durable`.
 
     Its key is the group-id, also where a header `partition-key` says another. Raises `ValueError` for a header that

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import attrs
 
-from links.pubsub.embedded.timetable import Timetable
+from links.pubsub.embedded.scheduler import Timetable
 
 __all__ = ["Copy", "KeptBacklog", "Taker"]
 

@@ -22,8 +22,9 @@ import grpc
 import trio
 
 from links.pubsub.asyncio_bridge import open_bridge
+from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.service import Service
-from links.pubsub.embedded.weather import Weather
+from settlement.aliases import AttributeAlias
 
 __all__ = ["EmbeddedPubSub"]
 
@@ -44,9 +45,11 @@ class EmbeddedPubSub:
         service: What it answers, and its store.
     """
 
+    weather = AttributeAlias("faults")  # released name
+
     def __init__(self) -> None:
-        self.weather = Weather()
-        self.service = Service(self.weather)
+        self.faults = Faults()
+        self.service = Service(self.faults)
 
     @asynccontextmanager
     async def serve(self, port: int = 0) -> AsyncGenerator[str, None]:

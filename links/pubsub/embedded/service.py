@@ -21,12 +21,12 @@ from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.empty_pb2 import Empty
 from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMissingTypeStubs]
 
-from links.pubsub.answers import MAX_IDS
+from links.pubsub.ack_results import MAX_IDS
 from links.pubsub.asyncio_bridge import AsyncioBridge
 from links.pubsub.embedded.backlog import Copy, Taker
-from links.pubsub.embedded.refusal import ServiceError
+from links.pubsub.embedded.errors import ServiceError
+from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
-from links.pubsub.embedded.weather import Weather
 from links.pubsub.wire import DETAILS, EXACTLY_ONCE, raw
 
 __all__ = ["Service"]
@@ -42,8 +42,8 @@ _TRANSIENT: Final = "TRANSIENT_FAILURE_SERVICE_UNAVAILABLE"
 class Service:
     """All that it answers, over one store. Times are `time.time()`."""
 
-    def __init__(self, weather: Weather) -> None:
-        self.weather = weather
+    def __init__(self, faults: Faults) -> None:
+        self.faults = faults
         self.store = Store(self._changed)
         self.bridge = AsyncioBridge()
         """Replaced by the bridge whose loop runs the gRPC server."""
@@ -105,9 +105,9 @@ class Service:
 
     async def _answer(self, name: str, method: Callable[[Any], Any], request: Any, context: Any) -> Any:
         """One call, as the weather has it."""
-        if name in self.weather.mute:
+        if name in self.faults.mute:
             await asyncio.sleep(context.time_remaining() or 3600.0)
-        fault = self.weather.fault(name)
+        fault = self.faults.fault(name)
         if fault is not None and not fault.carried_out:
             await _abort(context, ServiceError(fault.code, f"{name} fails, as the weather has it"))
         try:
@@ -192,9 +192,9 @@ class Service:
         return self._said(asked.subscription, failed)
 
     def _failing(self, config: Any, ids: list[str]) -> dict[str, str]:
-        if not self.weather.transient or not config.enable_exactly_once_delivery:
+        if not self.faults.transient or not config.enable_exactly_once_delivery:
             return {}
-        return dict.fromkeys(self.weather.failing(ids), _TRANSIENT)
+        return dict.fromkeys(self.faults.failing(ids), _TRANSIENT)
 
     def _said(self, subscription: str, failed: dict[str, str]) -> Any:
         self._changed(subscription)  # there is room for others
@@ -242,7 +242,7 @@ class Service:
             event.set()
 
     async def _stream(self, requests: object, context: Any) -> None:  # noqa: ARG002 -- trio-asyncio cannot iterate it
-        fault = self.weather.fault("StreamingPull")
+        fault = self.faults.fault("StreamingPull")
         if fault is not None:
             await _abort(context, ServiceError(fault.code, "StreamingPull fails, as the weather has it"))
         try:
@@ -259,7 +259,7 @@ class Service:
             raise ServiceError("INVALID_ARGUMENT", f"a stream's deadline of {seconds} s, of 10 to 600")
         taker = Taker(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
         await context.send_initial_metadata(())
-        event, life = asyncio.Event(), self.weather.stream_life
+        event, life = asyncio.Event(), self.faults.stream_life
         ends = math.inf if life is None else time.time() + life
         confirmations: list[Any] = []
         hearing = asyncio.ensure_future(self._hear(name, context, confirmations, event))
@@ -310,7 +310,7 @@ class Service:
     def _next_response(self, name: str, seconds: int, taker: Taker, confirmations: list[Any]) -> Any:
         """Lease the next messages to a stream and return its response, or None if there is nothing to send."""
         kept = self.store.subscription(name)
-        copies = kept.take(self.weather.per_response, seconds, taker, time.time())
+        copies = kept.take(self.faults.per_response, seconds, taker, time.time())
         if not copies and not confirmations:
             return None
         self._tick()

@@ -7,10 +7,10 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
+from links.pubsub.codec import MAX_BYTES, wrong
 from links.pubsub.embedded.backlog import Copy, KeptBacklog
-from links.pubsub.embedded.refusal import ServiceError
-from links.pubsub.embedded.timetable import Timetable
-from links.pubsub.letters import MAX_BYTES, wrong
+from links.pubsub.embedded.errors import ServiceError
+from links.pubsub.embedded.scheduler import Timetable
 from links.pubsub.names import resource_name
 from links.pubsub.wire import raw
 from settlement.pubsub import CAP_RANGE

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import pymysql
 
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from links.sql.custom import fetched, ids_of, ours_of
 from links.sql.jobs import Passing
 from links.sql.mysql.codes import first_line, is_again, is_reshaped
@@ -47,14 +47,14 @@ def asked(
 ) -> tuple[Sequence[str], Sequence[tuple[Any, ...]]]:
     """Carry out the statement for this event: the names of its columns, and its rows; of one that gives none, neither.
 
-    Raises `CallBroken`, and `pymysql.MySQLError` for what is tried again.
+    Raises `OperationFailed`, and `pymysql.MySQLError` for what is tried again.
     """
     try:
         answers = session.say(values_of(text, values))
     except (pymysql.MySQLError, ValueError) as error:
         if session.closed or is_again(error) or is_reshaped(error):
             raise
-        raise CallBroken(f"the statement for {event!r}: {first_line(error)}") from error
+        raise OperationFailed(f"the statement for {event!r}: {first_line(error)}") from error
     for answer in answers:  # of a CALL: what it selects, then that it is done
         if answer.columns:
             return answer.columns, answer.rows
@@ -67,13 +67,13 @@ _UNTIL: Final = "SELECT CAST(UTC_TIMESTAMP(6) + INTERVAL %(lease)s MICROSECOND A
 def claimed(form: Any, session: MysqlSession, room: int, passing: Passing) -> list[Row]:
     """By a transaction of its own: the rows that the statement for claim has leased, as that for fetch gives them.
 
-    `form`: a `MysqlLease`. Raises `CallBroken`, and `pymysql.MySQLError` for what is tried again.
+    `form`: a `MysqlLease`. Raises `OperationFailed`, and `pymysql.MySQLError` for what is tried again.
     """
     _, end = session.say("START TRANSACTION", form.text(_UNTIL, lease=int(form.lease * 1_000_000)))
     until = str(end.rows[0][0])
     names, found = asked(session, "claim", form.own["claim"], {"group": form.group, "room": room, "until": until})
     if not names:
-        raise CallBroken("the statement for 'claim' gives no rows, and must give ids")
+        raise OperationFailed("the statement for 'claim' gives no rows, and must give ids")
     ids = ids_of(found, room)
     passing.complete = len(ids) < room
     looked: list[Row] = []

@@ -23,7 +23,7 @@ from links.sql.mysql.schema import MysqlColumn, MysqlSchema, bound, quote, quote
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.statements import in_utc, insert, later, micros
 from links.sql.table import Table
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["MysqlInserter", "as_stored"]
 
@@ -79,7 +79,7 @@ class MysqlInserter:
     group: str | None
     _schema: MysqlSchema | None = None
 
-    def insert(self, session: MysqlSession, letter: Letter, key: Any, *, once: bool) -> bool:
+    def insert(self, session: MysqlSession, letter: OutgoingMessage, key: Any, *, once: bool) -> bool:
         """Insert one row; `once`: False where the id is there already.
 
         Raises `PublishNotAccepted`, and `BINDING` where the row is not to blame.
@@ -117,7 +117,9 @@ class MysqlInserter:
             self._schema = schema
         return self._schema
 
-    def _write(self, session: MysqlSession, schema: MysqlSchema, letter: Letter, key: Any, *, once: bool) -> bool:
+    def _write(
+        self, session: MysqlSession, schema: MysqlSchema, letter: OutgoingMessage, key: Any, *, once: bool
+    ) -> bool:
         row = row_of(self.table, schema, letter, key, group=self.group, due=_due, fills=_FILLS)
         try:
             session.say(self._text(schema, [row]))
@@ -196,7 +198,7 @@ class MysqlInserter:
         self,
         session: MysqlSession,
         schema: MysqlSchema,
-        letters: Sequence[tuple[Any, Letter]],
+        letters: Sequence[tuple[Any, OutgoingMessage]],
         first: int,
         singly: Container[int],
     ) -> list[dict[str, Any]]:

@@ -18,11 +18,11 @@ import trio
 
 from links.abc import Verdict
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     LinkRefused,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
     TransactionEnded,
 )
@@ -69,7 +69,7 @@ class MysqlLender:
         return MysqlLoan(self)
 
     async def begun(self) -> TrioSession:
-        """A connection in a transaction of its own. Raises `CallBroken`. Cancellation: there is none."""
+        """A connection in a transaction of its own. Raises `OperationFailed`. Cancellation: there is none."""
         why = f"no answer within {_PATIENCE:g} s"
         with trio.move_on_after(_PATIENCE):
             try:
@@ -83,7 +83,7 @@ class MysqlLender:
                 why = "the connection was ended"
             except (ConnectionBroken, LinkRefused) as error:
                 why = str(error)
-        raise CallBroken(f"there is no connection for a handler's transaction: {why}")
+        raise OperationFailed(f"there is no connection for a handler's transaction: {why}")
 
     @staticmethod
     async def _begins(connection: TrioSession) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Final
 import pymysql
 import trio
 
-from links.errors import TransactionHeld
+from links.errors import TransactionUsageError
 from links.sql.mysql.codes import is_undone
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.trio_session import TrioSession
@@ -60,7 +60,8 @@ class LentConnection:
         """Carry out one statement; all its rows, of PyMySQL's values. Parameters stand as `%s` or `%(name)s` in it.
 
         A statement that fails has changed nothing, and the transaction goes on; but a deadlock (1213) rolls all of it
-        back. Raises `pymysql.MySQLError`; `TransactionHeld` when it is lent no more, and for what ends a transaction by
+        back. Raises `pymysql.MySQLError`; `TransactionUsageError` when it is lent no more, and for what ends a
+        transaction by
         its name. DDL commits, and is found out when the delivery is settled: `TransactionEnded`, and the outcome is
         unknown.
 
@@ -68,9 +69,9 @@ class LentConnection:
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._over:
-            raise TransactionHeld("this connection was lent for the time of a handler, and that is over")
+            raise TransactionUsageError("this connection was lent for the time of a handler, and that is over")
         if _ENDS.match(statement):
-            raise TransactionHeld("this connection is lent: the handler's outcome ends its transaction")
+            raise TransactionUsageError("this connection is lent: the handler's outcome ends its transaction")
         if self.undone:
             raise pymysql.OperationalError(1213, "the server has rolled the transaction back; there is none any more")
         async with self._lock:

@@ -26,7 +26,7 @@ from links.sql.mysql.turn import MysqlTurn
 from links.sql.outbox_table import OutboxTable
 from links.sql.records import Record
 from links.sql.table import split
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["MysqlRecords"]
 
@@ -121,11 +121,11 @@ class MysqlRecords:
 
     # --- statements --------------------------------------------------------------------------------------------------
 
-    def add(self, name: str, letter: Letter) -> Call[int]:
+    def add(self, name: str, letter: OutgoingMessage) -> Call[int]:
         """As `Records.add`."""
         return partial(self._add, name=name, letter=letter)
 
-    def _add(self, session: MysqlSession, _: None, *, name: str, letter: Letter) -> int:
+    def _add(self, session: MysqlSession, _: None, *, name: str, letter: OutgoingMessage) -> int:
         inserter = self._inserters.setdefault(name, MysqlInserter(self._letters, name))
         inserter.insert(session, letter, None, once=False)
         return int(session.say("SELECT LAST_INSERT_ID()")[0].rows[0][0])

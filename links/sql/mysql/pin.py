@@ -18,15 +18,15 @@ import pymysql
 
 from links.abc import Verdict
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     LinkError,
     LinkRefused,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
     TransactionEnded,
-    TransactionHeld,
+    TransactionUsageError,
 )
 from links.sql.jobs import Passing
 from links.sql.mysql.codes import BINDING, NO_SAVEPOINT, code_of, first_line, is_again, is_reshaped, is_undone
@@ -131,7 +131,7 @@ class MysqlPin(Generic[T]):
                 self._form.look_again(session, now=True)
         except pymysql.MySQLError as error:
             raise ConnectionBroken(first_line(error)) from error
-        raise CallBroken(first_line(failure)) from failure
+        raise OperationFailed(first_line(failure)) from failure
 
     async def _connected(self) -> TrioSession:
         connection = self._connection
@@ -146,10 +146,10 @@ class MysqlPin(Generic[T]):
         return connection
 
     async def lend(self) -> LentConnection:
-        """As `Pin.lend`. Raises `pymysql.MySQLError`, and `TransactionHeld` where there is no connection."""
+        """As `Pin.lend`. Raises `pymysql.MySQLError`, and `TransactionUsageError` where there is no connection."""
         connection = self._connection
         if connection is None:  # it was closed, and nobody has heard of it yet
-            raise TransactionHeld("its connection has ended, and the claim with it")
+            raise TransactionUsageError("its connection has ended, and the claim with it")
         if not self._written:
             await connection.run(self._lend)
         self._lent = LentConnection(connection, self._lent)

@@ -23,7 +23,7 @@ from typing import Any, Final
 import pymysql
 
 from links.abc import Verdict
-from links.errors import CallBroken, LinkError, NotApplied
+from links.errors import LinkError, NotApplied, OperationFailed
 from links.sql.custom import fetched, ids_of
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing
@@ -111,7 +111,7 @@ class RowLockPin(MysqlPin[RowLockStatements]):
         try:
             names, found = asked(session, "claim", form.own["claim"], {"group": form.group, "room": most})
             if not names:
-                raise CallBroken("the statement for 'claim' gives no rows, and must give ids")
+                raise OperationFailed("the statement for 'claim' gives no rows, and must give ids")
             ids = ids_of(found, most)
             passing.complete = len(ids) < most
             locked = session.say(form.text(form.texts.chosen, ids=ids))[0].rows if ids else ()

@@ -18,7 +18,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import pymysql
 
 from links.abc import Received
-from links.errors import CallBroken, ConnectionBroken, LeaseLost, LinkError, SettlementUnknown
+from links.errors import ConnectionBroken, LeaseLost, LinkError, OperationFailed, SettlementUnknown
 from links.sql.jobs import Claim, Each, Extend, Insert, Job, Look, Purge, Release, Run, Saying, Settling
 from links.sql.mysql.codes import BINDING, is_again, is_reshaped
 from links.sql.mysql.insert import MysqlInserter
@@ -86,7 +86,7 @@ class _Whole(Generic[J]):
         raise NotImplementedError
 
     def lost(self, error: ConnectionBroken) -> bool:
-        self.fail(CallBroken(str(error)))
+        self.fail(OperationFailed(str(error)))
         return False
 
     def fail(self, error: BaseException) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 import psycopg
 
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from links.sql.custom import fetched, for_psycopg, ids_of, ours_of
 from links.sql.jobs import Passing
 from links.sql.postgres.codes import is_again, is_reshaped
@@ -35,7 +35,7 @@ def _named(connection: TrioConnection, event: str) -> Generator[None]:
     except psycopg.Error as error:
         if connection.closed or is_again(error) or is_reshaped(error):
             raise
-        raise CallBroken(f"the statement for {event!r}: {str(error).partition(chr(10))[0]}") from error
+        raise OperationFailed(f"the statement for {event!r}: {str(error).partition(chr(10))[0]}") from error
 
 
 async def asked(
@@ -43,7 +43,7 @@ async def asked(
 ) -> tuple[Sequence[str], list[tuple[Any, ...]]]:
     """Carry out the statement for this event: the names of its columns, and its rows; of one that gives none, neither.
 
-    Raises `CallBroken`, and `psycopg.Error` for what is tried again.
+    Raises `OperationFailed`, and `psycopg.Error` for what is tried again.
     """
     with _named(connection, event):
         cursor = await connection.execute(for_psycopg(text).encode(), values)
@@ -57,14 +57,14 @@ async def claimed(
 ) -> list[Row]:
     """The rows that the statement for claim gave and this transaction holds, with what that for fetch gave of each.
 
-    `until`: the lease's end; None: there is none, and they are locked. Raises `CallBroken`, and `psycopg.Error`.
+    `until`: the lease's end; None: there is none, and they are locked. Raises `OperationFailed`, and `psycopg.Error`.
     """
     over = () if until is not None else passing.over  # behind a lock they are free again, and may all stand in front
     most = room + len(over)
     values = {"group": form.group, "room": most, "until": until}
     names, found = await asked(connection, "claim", form.own["claim"], values)
     if not names:
-        raise CallBroken("the statement for 'claim' gives no rows, and must give ids, such as by RETURNING")
+        raise OperationFailed("the statement for 'claim' gives no rows, and must give ids, such as by RETURNING")
     ids = ids_of(found, most)
     passing.complete = len(ids) < most
     if not ids:

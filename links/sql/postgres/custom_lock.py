@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from links.errors import CallBroken, ConnectionBroken
+from links.errors import ConnectionBroken, OperationFailed
 from links.sql.custom import yes
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing
@@ -60,7 +60,7 @@ class CustomLockPin(AdvisoryPin):
                 await self._walk(connection, passing, room, rows, tried)
                 if connection.closed:
                     raise ConnectionBroken("a key was not unlocked, so the connection was closed")
-        except CallBroken as error:
+        except OperationFailed as error:
             failure = error
         else:
             return rows
@@ -116,7 +116,7 @@ class CustomLockPin(AdvisoryPin):
             try:
                 if await self._says(connection, "unlock", name):
                     continue
-            except (CallBroken, psycopg.Error) as error:
+            except (OperationFailed, psycopg.Error) as error:
                 why = first_line(error)
             table = self._form.table.name
             _log.warning("table %r: key %r was not unlocked, so its connection was closed: %s", table, name, why)

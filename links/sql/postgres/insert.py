@@ -20,7 +20,7 @@ from links.sql.postgres.schema import PostgresSchema, quote, quote_table, read_s
 from links.sql.postgres.statements import insert, later
 from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.table import Table
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["PostgresInserter"]
 
@@ -72,7 +72,7 @@ class PostgresInserter:
     group: str | None
     _schema: PostgresSchema | None = None
 
-    async def insert(self, connection: TrioConnection, letter: Letter, key: Any, *, once: bool) -> bool:
+    async def insert(self, connection: TrioConnection, letter: OutgoingMessage, key: Any, *, once: bool) -> bool:
         """Insert one row; `once`: False where the id is there already.
 
         Raises `PublishNotAccepted`, and `psycopg.Error` where the row is not to blame.
@@ -146,7 +146,7 @@ class PostgresInserter:
             connection.unprepare()
 
     def _alike(
-        self, schema: PostgresSchema, letters: Sequence[tuple[Any, Letter]], first: int, singly: Container[int]
+        self, schema: PostgresSchema, letters: Sequence[tuple[Any, OutgoingMessage]], first: int, singly: Container[int]
     ) -> list[dict[str, Any]]:
         """The rows of the letters from `first` on that one statement may write: 1 or more.
 
@@ -200,7 +200,7 @@ class PostgresInserter:
             raise PublishNotAccepted(f"table {self.table.name!r}: not every row was written: a trigger has ignored one")
 
     async def _write(
-        self, connection: TrioConnection, schema: PostgresSchema, letter: Letter, key: Any, *, once: bool
+        self, connection: TrioConnection, schema: PostgresSchema, letter: OutgoingMessage, key: Any, *, once: bool
     ) -> bool:
         row = row_of(self.table, schema, letter, key, group=self.group, due=_due, fills=_FILLS)
         written: list[tuple[str, str]] = []

@@ -18,11 +18,11 @@ from psycopg.pq import TransactionStatus
 
 from links.abc import Verdict
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     LinkRefused,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
     TransactionEnded,
 )
@@ -79,7 +79,7 @@ class PostgresLender:
         return PostgresLoan(self)
 
     async def begun(self) -> TrioConnection:
-        """A connection in a transaction of its own. Raises `CallBroken`. Cancellation: there is none."""
+        """A connection in a transaction of its own. Raises `OperationFailed`. Cancellation: there is none."""
         why = f"no answer within {_PATIENCE:g} s"
         with trio.move_on_after(_PATIENCE):
             try:
@@ -93,7 +93,7 @@ class PostgresLender:
                 why = "the connection was ended"
             except (ConnectionBroken, LinkRefused) as error:
                 why = str(error)
-        raise CallBroken(f"there is no connection for a handler's transaction: {why}")
+        raise OperationFailed(f"there is no connection for a handler's transaction: {why}")
 
     async def _as_new(self, connection: TrioConnection) -> TrioConnection | None:
         """Without what the handler before has set, prepared, locked or made; None: it was ended meanwhile."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, TypeVar
 
-from links.errors import TransactionHeld
+from links.errors import TransactionUsageError
 from links.sql.postgres.psycopg_internals import Ready, Wait, force_autocommit
 from links.sql.postgres.trio_connection import TrioConnection
 
@@ -33,23 +33,23 @@ class LentConnection(TrioConnection):
         self._over = True
 
     async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature
-        """As `TrioConnection.wait`. Raises `TransactionHeld` when it is lent no more."""
+        """As `TrioConnection.wait`. Raises `TransactionUsageError` when it is lent no more."""
         if self._over:
             gen.close()
-            raise TransactionHeld("this connection was lent for the time of a handler, and that is over")
+            raise TransactionUsageError("this connection was lent for the time of a handler, and that is over")
         return await super().wait(gen, interval, timeout)
 
     async def commit(self) -> None:
-        """Raises `TransactionHeld`: the handler's outcome commits."""
-        raise TransactionHeld("this connection is lent: the handler's Ack commits, and nothing else")
+        """Raises `TransactionUsageError`: the handler's outcome commits."""
+        raise TransactionUsageError("this connection is lent: the handler's Ack commits, and nothing else")
 
     async def rollback(self) -> None:
-        """Raises `TransactionHeld`: the handler's outcome rolls back."""
-        raise TransactionHeld("this connection is lent: any outcome but Ack rolls back, and nothing else")
+        """Raises `TransactionUsageError`: the handler's outcome rolls back."""
+        raise TransactionUsageError("this connection is lent: any outcome but Ack rolls back, and nothing else")
 
     async def close(self) -> None:
-        """Raises `TransactionHeld`: it is the link's."""
-        raise TransactionHeld("this connection is lent: it is closed by the link")
+        """Raises `TransactionUsageError`: it is the link's."""
+        raise TransactionUsageError("this connection is lent: it is closed by the link")
 
     def __del__(self, *_: Any) -> None:
         """Nothing: psycopg would warn of a connection that was not closed."""

@@ -28,7 +28,7 @@ from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.postgres.turn import PostgresTurn
 from links.sql.records import Record
 from links.sql.table import split
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["PostgresRecords"]
 
@@ -139,11 +139,11 @@ class PostgresRecords:
 
     # --- statements --------------------------------------------------------------------------------------------------
 
-    def add(self, name: str, letter: Letter) -> Call[int]:
+    def add(self, name: str, letter: OutgoingMessage) -> Call[int]:
         """As `Records.add`."""
         return partial(self._add, name=name, letter=letter)
 
-    async def _add(self, connection: TrioConnection, _: None, *, name: str, letter: Letter) -> int:
+    async def _add(self, connection: TrioConnection, _: None, *, name: str, letter: OutgoingMessage) -> int:
         schema = await self._known(connection)
         table = self._letters
         body: bytes | str = letter.body

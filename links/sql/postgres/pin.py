@@ -17,15 +17,15 @@ from psycopg.pq import TransactionStatus
 
 from links.abc import Verdict
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     LinkError,
     LinkRefused,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
     TransactionEnded,
-    TransactionHeld,
+    TransactionUsageError,
 )
 from links.sql.jobs import Passing
 from links.sql.pin import Settled
@@ -116,7 +116,7 @@ class PostgresPin(Generic[T]):
         assert failure is not None, "else it has returned"  # noqa: S101 -- an invariant of ours
         if is_reshaped(failure):
             await self._look_again(connection)
-        raise CallBroken(first_line(failure)) from failure
+        raise OperationFailed(first_line(failure)) from failure
 
     async def _connected(self) -> TrioConnection:
         connection = self._connection
@@ -131,13 +131,13 @@ class PostgresPin(Generic[T]):
         try:
             await self._form.look_again(connection, now=now)
         except psycopg.Error as error:
-            raise (ConnectionBroken if connection.closed else CallBroken)(first_line(error)) from error
+            raise (ConnectionBroken if connection.closed else OperationFailed)(first_line(error)) from error
 
     async def lend(self) -> LentConnection:
-        """As `Pin.lend`. Raises `psycopg.Error`, and `TransactionHeld` where there is no connection."""
+        """As `Pin.lend`. Raises `psycopg.Error`, and `TransactionUsageError` where there is no connection."""
         connection = self._connection
         if connection is None:  # it was closed, and nobody has heard of it yet
-            raise TransactionHeld("its connection has ended, and the claim with it")
+            raise TransactionUsageError("its connection has ended, and the claim with it")
         if not self._written:
             await results(connection, [*self.opening, "SAVEPOINT handling"])
             self._written = True

@@ -30,7 +30,7 @@ import trio
 from psycopg.pq import TransactionStatus
 
 from links.abc import Verdict
-from links.errors import CallBroken, LeaseLost, LinkError
+from links.errors import LeaseLost, LinkError, OperationFailed
 from links.sql.dialect import Writer
 from links.sql.foreign_keys import ForeignKey
 from links.sql.jobs import Passing
@@ -175,7 +175,7 @@ class RowLockPin(PostgresPin[RowLockStatements]):
         """All by one message, and what follows by the same."""
         if connection.info.transaction_status != TransactionStatus.INTRANS:  # such as by a cancel that came late
             await self._roll_back(connection)
-            return self._not_committed(CallBroken("a statement of its transaction had failed"), said, rest)
+            return self._not_committed(OperationFailed("a statement of its transaction had failed"), said, rest)
         if any(isinstance(verb, MoveToTable | Custom) for _, verb in said):
             return await self._one_by_one(connection, said, rest)
         alike: dict[Verb, list[Any]] = {}

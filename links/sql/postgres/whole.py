@@ -9,7 +9,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import psycopg
 
-from links.errors import CallBroken, ConnectionBroken, LinkError
+from links.errors import ConnectionBroken, LinkError, OperationFailed
 from links.sql.jobs import Job, Run
 from links.sql.postgres.codes import BINDING
 from links.sql.postgres.trio_connection import TrioConnection
@@ -59,7 +59,7 @@ class Whole(Generic[J]):
 
     def lost(self, error: ConnectionBroken) -> bool:
         """As `Work.lost`: it has failed."""
-        self.fail(CallBroken(str(error)))
+        self.fail(OperationFailed(str(error)))
         return False
 
     def fail(self, error: BaseException) -> None:

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from links.sql.sqlite.codes import BINDING, is_busy, is_fatal
 
 __all__ = ["asked"]
@@ -17,7 +17,7 @@ def asked(
 ) -> tuple[Sequence[str], list[tuple[Any, ...]]]:
     """Carry out the statement for this event: the names of its columns, and its rows; of one that gives none, neither.
 
-    Raises `CallBroken` with the statement's name, and what has ended the transaction.
+    Raises `OperationFailed` with the statement's name, and what has ended the transaction.
     """
     try:
         cursor = connection.execute(text, values)
@@ -25,5 +25,5 @@ def asked(
     except BINDING as error:
         if not connection.in_transaction or is_busy(error) or is_fatal(error):
             raise
-        raise CallBroken(f"the statement for {event!r}: {error}") from error
+        raise OperationFailed(f"the statement for {event!r}: {error}") from error
     return [column[0] for column in cursor.description or ()], rows

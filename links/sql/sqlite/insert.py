@@ -15,7 +15,7 @@ from links.sql.sqlite.schema import SqliteSchema, read_schema, schema_version, u
 from links.sql.sqlite.statements import insert, quote, quote_table
 from links.sql.sqlite.times import micros
 from links.sql.table import Table
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["SqliteInserter"]
 
@@ -34,7 +34,9 @@ class SqliteInserter:
     _schema: SqliteSchema | None = None
     _version: int | None = None
 
-    def insert(self, connection: sqlite3.Connection, now: int, letter: Letter, key: Any, *, once: bool) -> bool:
+    def insert(
+        self, connection: sqlite3.Connection, now: int, letter: OutgoingMessage, key: Any, *, once: bool
+    ) -> bool:
         """Insert one row; `once`: False where the id is there already.
 
         Raises `PublishNotAccepted`, and `Ignored` where the database has written no row.
@@ -68,7 +70,7 @@ class SqliteInserter:
         text = f"SELECT 1 FROM {quote_table(self.table.name)} WHERE {quote(self.table.id)} = ?"  # noqa: S608
         return connection.execute(text, (key,)).fetchone() is not None
 
-    def _row(self, schema: SqliteSchema, now: int, letter: Letter, key: Any) -> dict[str, Any]:
+    def _row(self, schema: SqliteSchema, now: int, letter: OutgoingMessage, key: Any) -> dict[str, Any]:
         def due(column: str, when: When) -> Any:
             return schema.encoder(column)(micros(when, now))
 

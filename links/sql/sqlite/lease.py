@@ -15,7 +15,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from links.sql.custom import fetched, ids_of, ours_of
 from links.sql.jobs import Passing
 from links.sql.rows import BadText, Row, Token
@@ -87,12 +87,12 @@ class SqliteLease(SqliteLooked):
             look = min(2 * look, room - len(taken) + passing.size)
 
     def _own_claim(self, connection: sqlite3.Connection, now: int, room: int, passing: Passing) -> list[Row]:
-        """By the statements for claim and fetch. Raises `CallBroken`."""
+        """By the statements for claim and fetch. Raises `OperationFailed`."""
         until = self._lock(self._expiry(now))
         values = {"now": self._lock(now), "group": self.group, "room": room, "until": until}
         names, found = asked(connection, "claim", self.own["claim"], values)
         if not names:
-            raise CallBroken("the statement for 'claim' gives no rows, and must give ids, such as by RETURNING")
+            raise OperationFailed("the statement for 'claim' gives no rows, and must give ids, such as by RETURNING")
         ids = ids_of(found, room)
         passing.complete = len(ids) < room
         looked: list[Row] = []

@@ -23,13 +23,13 @@ import trio
 
 from links.abc import Verdict
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     LinkError,
     LinkRefused,
+    OperationFailed,
     SettlementUnknown,
-    TransactionHeld,
+    TransactionUsageError,
 )
 from links.sql.patience import PATIENCE
 from links.sql.rows import Token
@@ -137,11 +137,11 @@ class SqliteLoan:
             for step in steps:
                 while not await self._tried(step):
                     if trio.current_time() >= end:
-                        raise CallBroken(f"{_NONE}: others have kept the file locked for {PATIENCE:g} s")
+                        raise OperationFailed(f"{_NONE}: others have kept the file locked for {PATIENCE:g} s")
                     await trio.sleep(random.uniform(0.005, 0.05))  # noqa: S311 -- spread, not secrecy
         except (LinkRefused, ConnectionBroken, Fatal) as error:
             self._close()
-            raise CallBroken(f"{_NONE}: {error}") from error
+            raise OperationFailed(f"{_NONE}: {error}") from error
         except BaseException:
             self._close()
             raise
@@ -279,7 +279,9 @@ def _execute(
         return session.execute(statement, parameters).fetchall()
     except sqlite3.DatabaseError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_AUTH:
-            raise TransactionHeld("this connection is lent: the handler's outcome ends its transaction") from error
+            raise TransactionUsageError(
+                "this connection is lent: the handler's outcome ends its transaction"
+            ) from error
         raise
     finally:
         session.set_authorizer(None)

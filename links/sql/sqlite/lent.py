@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 import trio
 
-from links.errors import TransactionHeld
+from links.errors import TransactionUsageError
 
 __all__ = ["Execute", "LentConnection"]
 
@@ -31,11 +31,12 @@ class LentConnection:
         """Carry out one statement; all its rows, of Python's `sqlite3` values (a text that is not UTF-8: bytes).
 
         A statement that fails has changed nothing; the transaction goes on. Raises `sqlite3.Error`, or `ValueError` for
-        a value that cannot be bound; `TransactionHeld` when it is lent no more, and for BEGIN, COMMIT and ROLLBACK.
+        a value that cannot be bound; `TransactionUsageError` when it is lent no more, and for BEGIN, COMMIT and
+        ROLLBACK.
 
         Cancellation: the statement is interrupted, and the transaction is of no more use.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._over:
-            raise TransactionHeld("this connection was lent for the time of a handler, and that is over")
+            raise TransactionUsageError("this connection was lent for the time of a handler, and that is over")
         return await self._execute(statement, parameters)

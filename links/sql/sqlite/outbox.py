@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from links.errors import CallBroken, LinkRefused, PublishNotAccepted
+from links.errors import LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.inserting import Style, Written
 from links.sql.jobs import Call
 from links.sql.outbox_table import OutboxTable
@@ -28,7 +28,7 @@ from links.sql.sqlite.statements import quote, quote_table
 from links.sql.sqlite.times import DEFAULTS, ENCODERS, FORMS, is_default, now, strange
 from links.sql.sqlite.turn import SqliteTurn
 from links.sql.table import split
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 
 __all__ = ["SqliteRecords"]
 
@@ -118,11 +118,11 @@ class SqliteRecords:
 
     # --- statements --------------------------------------------------------------------------------------------------
 
-    def add(self, name: str, letter: Letter) -> Call[int]:
+    def add(self, name: str, letter: OutgoingMessage) -> Call[int]:
         """As `Records.add`."""
         return partial(self._add, name=name, letter=letter)
 
-    def _add(self, connection: sqlite3.Connection, moment: int, *, name: str, letter: Letter) -> int:
+    def _add(self, connection: sqlite3.Connection, moment: int, *, name: str, letter: OutgoingMessage) -> int:
         inserter = self._inserters.setdefault(name, SqliteInserter(self._letters, name))
         try:
             inserter.insert(connection, moment, letter, None, once=False)
@@ -140,7 +140,7 @@ class SqliteRecords:
         try:
             inode = self._path.stat().st_ino
         except OSError as error:
-            raise CallBroken(f"cannot access the database file: {error}") from error
+            raise OperationFailed(f"cannot access the database file: {error}") from error
         return f"{inode}/{split(self.table.table)[-1].lower()}"
 
     def one(self, key: int) -> Call[Record | None]:

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import trio
 
 from links.abc import Verdict
-from links.errors import ConnectionBroken, LeaseLost, SettlementUnknown, TransactionHeld
+from links.errors import ConnectionBroken, LeaseLost, SettlementUnknown, TransactionUsageError
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing, Run
 from links.sql.patience import PATIENCE
@@ -145,13 +145,13 @@ class SqlitePin:
     async def lend(self) -> LentConnection:
         """As `Pin.lend`: in a transaction of the handler's own, from the first call on.
 
-        Raises `TransactionHeld` where the claim ends meanwhile. Cancellation: what had begun before is as it was.
+        Raises `TransactionUsageError` where the claim ends meanwhile. Cancellation: what had begun before is as it was.
         """
         loan = self._loan = self._loan or self._lender.loan()
         try:
             lent = await loan.lend()
             if self._loan is not loan:
-                raise TransactionHeld(f"table {self._form.table.name!r}: the claim has ended")
+                raise TransactionUsageError(f"table {self._form.table.name!r}: the claim has ended")
         except BaseException:
             if self._loan is not loan:  # it was ended while it began
                 loan.give_up()

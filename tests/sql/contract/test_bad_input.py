@@ -11,10 +11,10 @@ import trio
 
 import links.sql
 from links.errors import PublishNotAccepted
-from settlement import Ack, Delivery, Letter, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Delivery, Outcome, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.faults.schedule import sized
-from tests.support.forms_kit import FORMS, ON_MYSQL, ON_POSTGRES, Place, serving, shorten_retry_delays
-from tests.support.sqlite_kit import broker_of, until
+from tests.support.sql_variants import FORMS, ON_MYSQL, ON_POSTGRES, Place, serving, shorten_retry_delays
+from tests.support.sqlite_fixtures import broker_of, until
 
 pytestmark = pytest.mark.slow
 
@@ -358,7 +358,7 @@ async def test_a_due_time_without_its_column(form: str, request: pytest.FixtureR
             publisher.publish(b"a", due=due),
             publisher.publish(b"a", delay=1.0),
             publisher.publish_once(1, b"a", due=due),
-            publisher.publish_many([b"a", Letter(b"b", deliver_after=1.0)]),
+            publisher.publish_many([b"a", OutgoingMessage(b"b", deliver_after=1.0)]),
         ):
             with pytest.raises(PublishNotAccepted, match="a delay"):
                 await publish
@@ -459,7 +459,7 @@ async def test_a_handlers_transaction_that_is_idle_too_long(form: str, request: 
         if place.leased:  # end the first lease instead of waiting for it to expire
             await until(lambda: books().superseded + books().unsettled + books().unknown, 20)
             await place.alter("UPDATE jobs SET locked_until = now() WHERE attempt = 2")
-        await until(lambda: books().acked == 1 and books().in_hand == 0, 40)
+        await until(lambda: books().acked == 1 and books().in_flight == 0, 40)
         # the third where the connection ends just as the `Ack` is said
         assert books().superseded + books().unsettled + books().unknown == 1
     assert place.run("SELECT attempt FROM notes") == [(2,)]

@@ -24,7 +24,7 @@ from settlement.sql import ClaimForm
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import order, until
+from tests.support.sqlite_fixtures import order, until
 
 CAP = Policy(max_attempts=9, dead_letter="nowhere")
 

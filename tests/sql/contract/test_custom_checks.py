@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from links.sql.custom import check_custom, fetched, for_psycopg, ids_of, ours_of, yes
 from links.sql.jobs import Passing
@@ -97,9 +97,9 @@ def test_ids() -> None:
     """Each once, in order; NULL is none."""
     assert ids_of([(3,), (None,), (1, "more"), (3,)], 2) == [3, 1]
     assert ids_of([(None,)], 1) == []
-    with pytest.raises(CallBroken, match="gave 2 rows, and there is room for 1: let it end with LIMIT :room"):
+    with pytest.raises(OperationFailed, match="gave 2 rows, and there is room for 1: let it end with LIMIT :room"):
         ids_of([(1,), (2,)], 1)
-    with pytest.raises(CallBroken, match=r"must give ids, not \[1\]"):
+    with pytest.raises(OperationFailed, match=r"must give ids, not \[1\]"):
         ids_of([([1],)], 1)
 
 
@@ -111,7 +111,7 @@ def test_which_are_worked_on() -> None:
         3: "the statement for 'claim' gave it, but it is not there",
         2: "the statement for 'claim' gave it, but it is not due, or finished, or of another group",
     }
-    with pytest.raises(CallBroken, match="has leased row 9, which is in hand"):
+    with pytest.raises(OperationFailed, match="has leased row 9, which is in hand"):
         ours_of([9], [(0, True, 9, "until", 2)], passing, "not there")
 
 
@@ -135,5 +135,5 @@ def test_yes_and_no(answer: object, said: bool) -> None:
     [([], "0 rows"), ([(None,)], "None"), ([("t",)], "'t'"), ([(True,), (True,)], "2 rows"), ([()], "None")],
 )
 def test_neither(found: list[tuple[Any, ...]], what: str) -> None:
-    with pytest.raises(CallBroken, match=f"'unlock' must give one row with true or false, not {what}"):
+    with pytest.raises(OperationFailed, match=f"'unlock' must give one row with true or false, not {what}"):
         yes("unlock", found)

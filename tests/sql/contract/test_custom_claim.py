@@ -13,11 +13,11 @@ import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Link, Received
-from links.errors import CallBroken, LeaseLost, LinkRefused, NotApplied
+from links.errors import LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql import pinned_link
 from settlement import Ack, Delivery, Retry
-from tests.support.custom_kit import LEASE, ROW_LOCK, SQLITE, World, world_of
-from tests.support.sqlite_kit import bodies, order, until
+from tests.support.custom_sql import LEASE, ROW_LOCK, SQLITE, World, world_of
+from tests.support.sqlite_fixtures import bodies, order, until
 
 ALL = [SQLITE, LEASE, ROW_LOCK]
 
@@ -239,7 +239,7 @@ async def test_a_row_that_is_in_hand_is_not_leased_anew(world: World) -> None:
     async with world.linked(queue, limit=2) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(2)
-            with pytest.raises(CallBroken, match="the statement for 'claim' has leased row 1, which is in hand"):
+            with pytest.raises(OperationFailed, match="the statement for 'claim' has leased row 1, which is in hand"):
                 await link.receive(1)
         link.stop()
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
@@ -254,7 +254,7 @@ async def test_one_that_waits_for_a_lock(world: World) -> None:
         with psycopg.connect(world.url) as other:
             other.execute("SELECT FROM jobs FOR UPDATE")
             why = "the statement for 'claim': canceling statement due to lock timeout"
-            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
                 await link.receive(1)
         assert (await one(link)).delivery.id == "1"
 
@@ -377,7 +377,7 @@ async def test_more_than_there_is_room_for(world: World) -> None:
     why = "the statement for 'claim' gave 3 rows, and there is room for 1: let it end with LIMIT :room"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
-            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
                 await link.receive(1)
         else:
             await until_told(world, link, why)
@@ -391,7 +391,7 @@ async def test_one_that_gives_no_rows(world: World) -> None:
     why = "the statement for 'claim' gives no rows, and must give ids"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
-            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
                 await link.receive(1)
         else:
             await until_told(world, link, why)
@@ -415,7 +415,7 @@ async def test_one_that_fails(world: World, event: str) -> None:
     async with world.linked(queue) as link:
         why = f"the statement for '{event}': (malformed JSON|invalid input syntax for type integer)"
         if world.leased:
-            with trio.fail_after(30), pytest.raises(CallBroken, match=why):
+            with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
                 await link.receive(1)
         else:
             await until_told(world, link, f"the statement for '{event}': invalid input syntax for type integer")

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.errors import CallBroken
+from links.errors import OperationFailed
 from settlement import Ack, Delivery
-from tests.support.custom_kit import LEASE, SQLITE, World, world_of
-from tests.support.sqlite_kit import order, until
+from tests.support.custom_sql import LEASE, SQLITE, World, world_of
+from tests.support.sqlite_fixtures import order, until
 
 EXTEND = (
     "UPDATE jobs SET locked_until = :until, note = coalesce(note, '') || :group "
@@ -73,7 +73,7 @@ async def test_one_that_does_not_extend(world: World, extend: str) -> None:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
             before = world.rows("locked_until, attempt, note")
-            with pytest.raises(CallBroken, match="extension of 'test': "):
+            with pytest.raises(OperationFailed, match="extension of 'test': "):
                 await link.extend([received])
         assert world.rows("locked_until, attempt, note") == before
         link.stop()

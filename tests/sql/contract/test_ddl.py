@@ -23,7 +23,7 @@ from links.sql.sqlite.schema import read_schema
 from settlement import Policy
 from settlement.sql import AdvisoryLock, Finish, MoveToTable
 from tests.faults.schedule import sized
-from tests.support.sqlite_kit import Database, attached, bodies, broker_of, finish, open_link, say
+from tests.support.sqlite_fixtures import Database, attached, bodies, broker_of, finish, open_link, say
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

@@ -14,9 +14,9 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import Finish
 from tests.servers.mysql import KINDS
-from tests.support.fifo_kit import FORMS, FifoTable, linked, nothing, some, whoever
-from tests.support.forms_kit import shorten_retry_delays
-from tests.support.sqlite_kit import finish, order, say, until
+from tests.support.fifo_tables import FORMS, FifoTable, linked, nothing, some, whoever
+from tests.support.sql_variants import shorten_retry_delays
+from tests.support.sqlite_fixtures import finish, order, say, until
 
 SERVER = [pytest.mark.postgres, pytest.mark.servers]
 MARKS: dict[str, list[pytest.MarkDecorator]] = {

@@ -12,13 +12,13 @@ import pytest
 import trio
 
 from actors import connected
-from links.errors import CallBroken, LinkRefused
+from links.errors import LinkRefused, OperationFailed
 from links.memory import MemoryBroker
 from links.sql import RowLock, SqlBroker, SqlQueue, Table
 from links.sql.foreign_keys import ForeignKey, review
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from tests.support.forms_kit import FORMS, ON_POSTGRES, Place, serving
-from tests.support.sqlite_kit import attached, order, until
+from tests.support.sql_variants import FORMS, ON_POSTGRES, Place, serving
+from tests.support.sqlite_fixtures import attached, order, until
 
 ON_MYSQL = [
     pytest.param(f"{kind} lease", marks=[pytest.mark.mysql, pytest.mark.servers]) for kind in ("mariadb", "mysql")
@@ -194,7 +194,7 @@ async def test_purge_obeys_a_restricting_key(
     refer(place, "RESTRICT", "tags")
     broker = place.broker()
     async with broker.connect():
-        with pytest.raises(CallBroken, match="tags"):
+        with pytest.raises(OperationFailed, match="tags"):
             await broker.purge(place.table(), older_than=1)
         await place.alter("DELETE FROM tags")
         assert await broker.purge(place.table(), older_than=1) == 2
@@ -220,7 +220,7 @@ async def test_which_rows_count_as_referring_on_sqlite(key: str, blocks: bool, r
     place.run("INSERT INTO notes VALUES (2, 1, 7)")
     broker = place.broker()
     async with broker.connect():
-        with pytest.raises(CallBroken, match="notes") if blocks else nullcontext():
+        with pytest.raises(OperationFailed, match="notes") if blocks else nullcontext():
             await broker.purge(place.table(), older_than=1)
     assert len(place.rows()) == (2 if blocks else 0)
 

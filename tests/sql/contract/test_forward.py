@@ -13,10 +13,10 @@ from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import forward
 from settlement import Policy, RetryAfter
-from settlement.delivery import Letter
-from tests.support.outbox_kit import BOTH
+from settlement.delivery import OutgoingMessage
+from tests.support.outbox_fixtures import BOTH
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import Database, until
+from tests.support.sqlite_fixtures import Database, until
 
 
 @pytest.fixture(params=BOTH)
@@ -49,7 +49,7 @@ async def test_a_refused_message_is_the_policys(tables: Any) -> None:
     sent: list[bytes] = []
     original = to.send
 
-    async def send(letter: Letter) -> None:
+    async def send(letter: OutgoingMessage) -> None:
         sent.append(letter.body)
         if len(sent) == 1:
             raise PublishNotAccepted("full")

@@ -12,7 +12,7 @@ import trio
 from links.sql import Lease
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import a_child, message
-from tests.support.sqlite_kit import Database, attached, bodies, finish, open_link
+from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link
 
 LEASE = 1.5
 TAKEN = 60.0

@@ -25,7 +25,7 @@ from links.errors import PublishNotAccepted
 from links.sql import RowLock, Table, insert, insert_statement, transaction
 from settlement import Ack, Delivery, Outcome
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import TIMES, Database, bodies, open_link, seconds, until
+from tests.support.sqlite_fixtures import TIMES, Database, bodies, open_link, seconds, until
 
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
 INSTANT = datetime(2031, 5, 6, 7, 8, 9, 125000, UTC)

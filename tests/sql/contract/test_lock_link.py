@@ -11,14 +11,14 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from links.abc import Received, Settlement, Verdict, beside
+from links.abc import Received, Settlement, Verdict, in_background
 from links.errors import (
-    CallBroken,
     ConnectionBroken,
     LeaseLost,
     NotApplied,
+    OperationFailed,
     SettlementUnknown,
-    TransactionHeld,
+    TransactionUsageError,
 )
 from links.sql import Table
 from links.sql.jobs import Passing
@@ -28,7 +28,7 @@ from links.sql.rows import Row, RowReader
 from links.sql.transaction import transaction
 from links.sql.wakes import Wakes
 from settlement import Policy
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from settlement.sql import Delay, Finish, Verb
 
@@ -159,7 +159,7 @@ async def linked(
 ) -> AsyncGenerator[tuple[PinnedLink[Any], list[Any]], None]:
     lost: list[Any] = []
 
-    def lose(received: Received[Any], line: Line) -> None:
+    def lose(received: Received[Any], line: FinalStatus) -> None:
         lost.append((received, line))
 
     link: PinnedLink[Any] = PinnedLink(
@@ -171,11 +171,11 @@ async def linked(
         writer=NotImplemented,
         reader=RowReader(server.table, "jobs", Policy()),
         subscription="test",
-        goodbye=5.0,
+        close_timeout=5.0,
         limit=limit,
         size=size,
     )
-    async with beside(link.run):
+    async with in_background(link.run):
         try:
             yield link, lost
         finally:
@@ -190,7 +190,7 @@ async def some(link: PinnedLink[Any], count: int) -> list[Received[Any]]:
 
 
 def finish(received: Received[Any]) -> Settlement:
-    return Settlement(received, Plan(Line.ACKED, Finish()))
+    return Settlement(received, Plan(FinalStatus.ACKED, Finish()))
 
 
 async def test_slots_look_side_by_side_while_there_are_rows(autojump_clock: MockClock) -> None:
@@ -282,7 +282,7 @@ async def test_a_connection_that_ends_under_a_handler(autojump_clock: MockClock)
         (received,) = await some(link, 1)
         server.pins[0].ended.set()
         (other,) = await some(link, 1)
-        assert lost == [(received, Line.UNSETTLED)]
+        assert lost == [(received, FinalStatus.UNSETTLED)]
         assert server.pins[0].closed == 1
         assert [type(each) for each in await link.settle([finish(received), finish(other)])] == [LeaseLost, type(None)]
     assert server.said == [(2, "finish")]
@@ -349,7 +349,7 @@ async def test_a_claim_that_hangs_is_given_up(autojump_clock: MockClock, monkeyp
     assert told == ["'test': no answer to a claim within 30 s", None]
 
 
-@pytest.mark.parametrize("trouble", [ConnectionBroken("full"), CallBroken("no")])
+@pytest.mark.parametrize("trouble", [ConnectionBroken("full"), OperationFailed("no")])
 async def test_connections_that_cannot_be_had(trouble: Exception, autojump_clock: MockClock) -> None:
     """DESIGN 4: degraded, tried again with backoff, and told when it is over."""
     server = Server([1], trouble=[trouble] * 5)
@@ -409,7 +409,7 @@ async def test_a_connection_that_ends_under_a_batch(autojump_clock: MockClock) -
         batch = await some(link, 3)
         server.pins[0].ended.set()
         await trio.sleep(1)  # a claim that lasts is watched
-        assert lost == [(received, Line.UNSETTLED) for received in batch]
+        assert lost == [(received, FinalStatus.UNSETTLED) for received in batch]
 
 
 async def test_what_a_handler_wrote_is_undone_before_other_steps(autojump_clock: MockClock) -> None:
@@ -439,7 +439,7 @@ async def test_what_was_let_go_while_it_was_being_lent_is_not_lent(autojump_cloc
         async def handler() -> None:
             try:
                 lent.append(await handle_of(received).lend(received.delivery))
-            except TransactionHeld as error:
+            except TransactionUsageError as error:
                 lent.append(error)
 
         async with trio.open_nursery() as nursery:
@@ -456,9 +456,9 @@ async def test_what_is_lost_while_it_is_being_lent_is_not_lent(autojump_clock: M
         (received,) = await some(link, 1)
         await trio.sleep(1)  # a claim that lasts is watched
         server.pins[0].ended.set()
-        with pytest.raises(TransactionHeld, match="'jobs': delivery 1 is in hand no more"):
+        with pytest.raises(TransactionUsageError, match="'jobs': delivery 1 is in hand no more"):
             await handle_of(received).lend(received.delivery)
-        assert lost == [(received, Line.UNSETTLED)]
+        assert lost == [(received, FinalStatus.UNSETTLED)]
 
 
 async def test_two_settlements_of_one_claim_at_once(autojump_clock: MockClock) -> None:
@@ -654,7 +654,7 @@ async def test_a_delay_whose_answer_was_lost_needs_no_poll(autojump_clock: MockC
     server = Server([1], verdicts=[SettlementUnknown("lost")])
     async with linked(server, limit=1) as (link, _):
         (received,) = await some(link, 1)
-        delayed = Settlement(received, Plan(Line.DELAYED, Delay(30.0, count=True)))
+        delayed = Settlement(received, Plan(FinalStatus.DELAYED, Delay(30.0, count=True)))
         assert [type(verdict) for verdict in await link.settle([delayed])] == [SettlementUnknown]
         await trio.sleep(20.0)
         server.rows.append(1)  # to the claims it is there when it is due

@@ -16,11 +16,11 @@ from links.errors import NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import OUTBOX_ID, Outbox, OutboxTable, transaction
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from settlement.delivery import Letter
-from settlement.ledger import Ended, Line
-from tests.support.outbox_kit import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, a_delivery, answering, made
+from settlement.delivery import OutgoingMessage
+from settlement.ledger import Ended, FinalStatus
+from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, answering, made, make_delivery
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 
 @pytest.fixture(params=BOTH)
@@ -55,7 +55,7 @@ async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) ->
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         with pytest.raises(PublishNotAccepted, match=r"cannot hold .*retry_after|cannot hold a delay"):
-            await orders.send(Letter(b"a", deliver_after=1.0))
+            await orders.send(OutgoingMessage(b"a", deliver_after=1.0))
         with pytest.raises(PublishNotAccepted, match="a body is bytes"):
             await orders.publish("text")  # type: ignore[arg-type]
         tables.run("ALTER TABLE outbox RENAME COLUMN payload TO other")
@@ -197,9 +197,9 @@ async def test_the_outcome_marks_the_record_or_leaves_it(
     tracked = outbox.tracked(handler)
     async with outbox.broker.connect():
         await orders.publish(b"a")
-        assert await tracked(a_delivery(1)) == outcome
+        assert await tracked(make_delivery(1)) == outcome
         assert tables.rows() == [(1, "orders", b"a", marked)]
-        assert await tracked(a_delivery(1)) == (Ack() if skipped else outcome)
+        assert await tracked(make_delivery(1)) == (Ack() if skipped else outcome)
     assert len(handler.calls) == (1 if skipped else 2)
 
 
@@ -213,7 +213,7 @@ async def test_without_processed_at_the_record_is_deleted(tables: RecordTables) 
     async with outbox.broker.connect():
         await orders.publish(b"a")
         for _ in range(2):
-            assert await outbox.tracked(handler)(a_delivery(1)) == Ack()
+            assert await outbox.tracked(handler)(make_delivery(1)) == Ack()
     assert tables.run("SELECT count(*) FROM plain") == [(0,)]
     assert len(handler.calls) == 2
 
@@ -226,7 +226,7 @@ async def test_what_has_no_record_passes_untracked(tables: RecordTables) -> None
         await orders.publish(b"a")
         for key in (None, b"", b"one", b"1.0", b" 1", b"1\n", "١".encode(), b"9" * 19, b"9" * 40, b"\xff", 7):
             handler = answering(Ack())
-            assert await outbox.tracked(handler)(a_delivery(key)) == Ack(), key
+            assert await outbox.tracked(handler)(make_delivery(key)) == Ack(), key
             assert handler.calls == [b"a"], key
     assert tables.rows() == [(1, "orders", b"a", False)]
 
@@ -238,10 +238,10 @@ async def test_another_name_is_another_record(tables: RecordTables) -> None:
     handler = answering(Ack())
     async with outbox.broker.connect():
         await orders.publish(b"a")
-        await outbox.tracked(handler)(a_delivery(1, "other"))  # not registered
-        await outbox.tracked(handler, name="bills")(a_delivery(1, "other"))
+        await outbox.tracked(handler)(make_delivery(1, "other"))  # not registered
+        await outbox.tracked(handler, name="bills")(make_delivery(1, "other"))
         assert tables.rows() == [(1, "orders", b"a", False)]
-        await outbox.tracked(handler, name="orders")(a_delivery(1, "another"))
+        await outbox.tracked(handler, name="orders")(make_delivery(1, "another"))
     assert len(handler.calls) == 3
     assert tables.rows() == [(1, "orders", b"a", True)]
 
@@ -253,7 +253,7 @@ async def test_a_record_that_cannot_be_looked_up_is_retried(tables: RecordTables
     handler = answering(Ack())
     tables.run("DROP TABLE outbox")
     async with outbox.broker.connect():
-        assert await outbox.tracked(handler)(a_delivery(1)) == Retry()
+        assert await outbox.tracked(handler)(make_delivery(1)) == Retry()
     assert handler.calls == []
     (line,) = [record.getMessage() for record in caplog.records]
     assert line.startswith("record 1 of 'orders', table 'outbox': not looked up, so it is retried: ")
@@ -270,7 +270,7 @@ async def test_a_record_that_cannot_be_marked_is_warned_of(tables: RecordTables,
 
     async with outbox.broker.connect():
         await orders.publish(b"a")
-        assert await outbox.tracked(handler)(a_delivery(1)) == Drop()
+        assert await outbox.tracked(handler)(make_delivery(1)) == Drop()
     (line,) = [record.getMessage() for record in caplog.records]
     assert line.startswith("record 1 of 'orders', table 'outbox': not marked, so it may be sent again: ")
 
@@ -290,16 +290,16 @@ async def test_a_handler_that_swallows_its_cancellation_marks_nothing(tables: Re
     async with outbox.broker.connect():
         await orders.publish(b"a")
         with trio.CancelScope() as scope:
-            await outbox.tracked(handler)(a_delivery(1))
+            await outbox.tracked(handler)(make_delivery(1))
         assert scope.cancelled_caught
     assert tables.rows() == [(1, "orders", b"a", False)]
 
 
-POLICIES: dict[str, tuple[Any, Policy, Line]] = {
-    "at the cap": (Retry(), Policy(max_attempts=2, dead_letter="dead"), Line.DEAD_LETTERED),
-    "at once": (ValueError(), Policy(dead_letter="dead", on_error=DeadLetter()), Line.DEAD_LETTERED),
-    "by a function": (ValueError(), Policy(failures={ValueError: lambda _, __: Drop()}), Line.DROPPED),
-    "acked": (ValueError(), Policy(on_error=Ack()), Line.ACKED),
+POLICIES: dict[str, tuple[Any, Policy, FinalStatus]] = {
+    "at the cap": (Retry(), Policy(max_attempts=2, dead_letter="dead"), FinalStatus.DEAD_LETTERED),
+    "at once": (ValueError(), Policy(dead_letter="dead", on_error=DeadLetter()), FinalStatus.DEAD_LETTERED),
+    "by a function": (ValueError(), Policy(failures={ValueError: lambda _, __: Drop()}), FinalStatus.DROPPED),
+    "acked": (ValueError(), Policy(on_error=Ack()), FinalStatus.ACKED),
 }
 
 
@@ -338,13 +338,13 @@ async def test_what_is_observed_is_bounded_and_marked_once(tables: RecordTables,
         outbox.observe(Told(None))
         for _ in range(4):
             await orders.publish(b"a")
-        first = a_delivery(1)
+        first = make_delivery(1)
         await outbox.tracked(answering(Ack()))(first)
         assert outbox._tracking._marked == {("orders", "1", ("orders", 1))}
-        outbox.observe(Told(Ended(Line.ACKED), (first,)))
+        outbox.observe(Told(Ended(FinalStatus.ACKED), (first,)))
         assert (outbox._tracking._marked, outbox._tracking._pending) == (set(), {})
-        outbox.observe(Told(Ended(Line.RETRIED), (a_delivery(2),)))
-        outbox.observe(Told(Ended(Line.DEAD_LETTERED, 3), tuple(map(a_delivery, (2, 3, 4)))))
+        outbox.observe(Told(Ended(FinalStatus.RETRIED), (make_delivery(2),)))
+        outbox.observe(Told(Ended(FinalStatus.DEAD_LETTERED, 3), tuple(map(make_delivery, (2, 3, 4)))))
         assert [record.getMessage() for record in caplog.records] == [
             "record 4 of 'orders', table 'outbox': not marked, so it is sent again: too many wait for that"
         ]
@@ -364,6 +364,6 @@ async def test_who_marks_beside_the_background_keeps_no_news_from_it(
         await orders.publish(b"a")
         await nursery.start(lambda *, task_status: outbox.run(every=3600.0, task_status=task_status))
         await outbox.mark_observed()
-        outbox.observe(Told(Ended(Line.DEAD_LETTERED), (a_delivery(1),)))
+        outbox.observe(Told(Ended(FinalStatus.DEAD_LETTERED), (make_delivery(1),)))
         await until(lambda: tables.rows() == [(1, "orders", b"a", True)])
         nursery.cancel_scope.cancel()

@@ -10,7 +10,7 @@ import trio
 
 from settlement import Ack
 from tests.faults.schedule import sized
-from tests.support.outbox_kit import BOTH, RecordTables, Sent, a_delivery, answering, made
+from tests.support.outbox_fixtures import BOTH, RecordTables, Sent, answering, made, make_delivery
 
 
 class Cut(trio.abc.Instrument):
@@ -44,7 +44,7 @@ async def story(tables: RecordTables, to: Sent, at: int) -> bool:
                     key = outbox.record(connection, "orders", b"b")
                 await outbox.send(key)
                 await outbox.republish()
-                await tracked(a_delivery(1))
+                await tracked(make_delivery(1))
             finally:
                 trio.lowlevel.remove_instrument(cut)
         return cut.done
@@ -67,7 +67,7 @@ async def test_cancelled_at_every_step(dialect: str, tmp_path: Path, request: py
                 await outbox.republish()
                 again = outbox.tracked(answering(Ack()))
                 for key, body in set(zip(to.ids, to.bodies, strict=True)):
-                    assert await again(a_delivery(key, body=body)) == Ack()
+                    assert await again(make_delivery(key, body=body)) == Ack()
         rows = tables.rows()
         assert {key for key, *_ in rows} == set(to.ids), at  # each record's message, and no message without a record
         assert all(done for *_, done in rows), at

@@ -17,9 +17,9 @@ from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import OUTBOX_ID, OutboxTable
 from settlement import Ack, Delivery, Drop, Policy, Retry
-from settlement.delivery import Letter
-from tests.support.outbox_kit import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, a_delivery, answering, made
-from tests.support.sqlite_kit import until
+from settlement.delivery import OutgoingMessage
+from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, answering, made, make_delivery
+from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
 
@@ -32,11 +32,13 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:
     return made(request.param, tmp_path, request).create()
 
 
-def delivered(message: Letter, source: str = "orders") -> Delivery[bytes]:
-    return attrs.evolve(a_delivery(None, source), body=message.body, headers=message.headers)
+def delivered(message: OutgoingMessage, source: str = "orders") -> Delivery[bytes]:
+    return attrs.evolve(make_delivery(None, source), body=message.body, headers=message.headers)
 
 
-async def published(tables: RecordTables, message: Letter = Letter(b"a"), table: OutboxTable = RECORDS) -> Letter:
+async def published(
+    tables: RecordTables, message: OutgoingMessage = OutgoingMessage(b"a"), table: OutboxTable = RECORDS
+) -> OutgoingMessage:
     outbox, to = tables.outbox(table), Sent()
     async with outbox.broker.connect():
         await outbox.register("orders", to).send(message)
@@ -56,7 +58,7 @@ async def handled(
 
 
 async def test_each_subscriber_handles_a_message_once(tables: RecordTables) -> None:
-    message = await published(tables, Letter(b"a", {"x": "é😀".encode()}))
+    message = await published(tables, OutgoingMessage(b"a", {"x": "é😀".encode()}))
     billing, shipping = delivered(message, "billing"), delivered(message, "shipping")
     assert await handled(tables, billing) == 1
     first = tables.run("SELECT processed_at FROM outbox")
@@ -144,9 +146,10 @@ async def test_a_file_is_recognized_by_any_path_and_told_from_others(tables: Rec
 
 
 async def test_a_message_without_a_fingerprint_is_compared_by_content(tables: RecordTables) -> None:
-    await published(tables, Letter(b"a", {"x": b"1"}))
+    await published(tables, OutgoingMessage(b"a", {"x": b"1"}))
     ours, *theirs = (
-        delivered(Letter(body, {OUTBOX_ID: b"1", "x": x})) for body, x in ((b"a", b"1"), (b"b", b"1"), (b"a", b"2"))
+        delivered(OutgoingMessage(body, {OUTBOX_ID: b"1", "x": x}))
+        for body, x in ((b"a", b"1"), (b"b", b"1"), (b"a", b"2"))
     )
     assert await handled(tables, *theirs) == 2
     assert tables.rows() == [(1, "orders", b"a", False)]
@@ -158,14 +161,16 @@ async def test_a_payload_that_the_database_reformats_is_recognized(tables: Recor
     if not tables.lite:
         change = "MODIFY payload JSON" if tables.mysql else "ALTER payload TYPE jsonb USING NULL"
         tables.run(f"ALTER TABLE outbox {change}")
-    message = await published(tables, Letter(b'{"b":1,"a":2}'))
-    assert await handled(tables, delivered(message), delivered(Letter(b'{"a":2,"b":1}', {OUTBOX_ID: b"1"}))) == 1
+    message = await published(tables, OutgoingMessage(b'{"b":1,"a":2}'))
+    assert (
+        await handled(tables, delivered(message), delivered(OutgoingMessage(b'{"a":2,"b":1}', {OUTBOX_ID: b"1"}))) == 1
+    )
 
 
 @on_sqlite
 async def test_another_body_under_copied_headers_is_no_duplicate(tables: RecordTables) -> None:
     message = await published(tables)
-    derived = delivered(Letter(b"b", message.headers))
+    derived = delivered(OutgoingMessage(b"b", message.headers))
     assert await handled(tables, derived, delivered(message), derived) == 3
 
 
@@ -173,7 +178,7 @@ async def test_another_body_under_copied_headers_is_no_duplicate(tables: RecordT
 async def test_a_mark_without_a_receipt_skips_nothing(tables: RecordTables) -> None:
     """The record may have been marked for a dead letter. The application's headers keep their JSON types."""
     tables.run("""INSERT INTO outbox (name, payload, headers, processed_at) VALUES ('orders', 'a', '{"n": 1}', 1)""")
-    delivery = delivered(Letter(b"a", {OUTBOX_ID: b"1", "n": b"1"}))
+    delivery = delivered(OutgoingMessage(b"a", {OUTBOX_ID: b"1", "n": b"1"}))
     assert await handled(tables, delivery, delivery, consumer="billing") == 1
     ((headers,),) = tables.run("SELECT headers FROM outbox")
     assert json.loads(headers) == {"n": 1, "x-outbox-completed-by": "44f14416b2a9b51b"}
@@ -197,7 +202,7 @@ async def test_without_a_headers_column_the_latest_receipts_are_kept_in_memory(
     tables: RecordTables, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("links.sql.tracking._REMEMBERED", 1)
-    a, b = await published(tables, Letter(b"a", {"x": b"1"})), await published(tables)
+    a, b = await published(tables, OutgoingMessage(b"a", {"x": b"1"})), await published(tables)
     assert await handled(tables, delivered(a), delivered(a), table=NO_HEADERS) == 1
     assert not caplog.records
     assert await handled(tables, delivered(b), delivered(b, "other"), delivered(a), delivered(b), table=NO_HEADERS) == 4

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.support.outbox_kit import BOTH, made
+from tests.support.outbox_fixtures import BOTH, made
 
 ROOT = Path(__file__).parents[3]
 KILLED = -9

@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import OUTBOX_ID
 from settlement import Ack
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from tests.faults.schedule import sized
-from tests.support.outbox_kit import BOTH, FINGERPRINT, RecordTables, Sent, a_delivery, answering, made
-from tests.support.sqlite_kit import until
+from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RecordTables, Sent, answering, made, make_delivery
+from tests.support.sqlite_fixtures import until
 
 ROOT = Path(__file__).parents[3]
 
@@ -149,7 +149,7 @@ async def test_a_cancelled_one_lets_the_next_one_go(tables: RecordTables) -> Non
     async with outbox.broker.connect():
         await orders.publish(b"a")
 
-        async def cancel(_: Letter) -> None:
+        async def cancel(_: OutgoingMessage) -> None:
             scope.cancel()
             await trio.sleep_forever()
 
@@ -172,7 +172,7 @@ async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
     tables.age()
     async with outbox.broker.connect():
 
-        def taken(letter: Letter) -> None:
+        def taken(letter: OutgoingMessage) -> None:
             if letter.body == b"50":
                 if tables.lite:
                     (lock,) = Path(tables.url.removeprefix("sqlite:///")).parent.glob("*.outbox-outbox-lock")
@@ -318,7 +318,7 @@ async def test_connections_that_are_ended_are_weather(database: str) -> None:
             await orders.publish(body)
         to.letters.clear()
 
-        def ended(_: Letter) -> None:
+        def ended(_: OutgoingMessage) -> None:
             tables.run(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'idle' "
                 "AND datname = current_database() AND pid <> pg_backend_pid()"
@@ -327,7 +327,7 @@ async def test_connections_that_are_ended_are_weather(database: str) -> None:
         to.fail = ended
         with trio.fail_after(20):
             assert await outbox.republish() == 2
-            assert await outbox.tracked(answering(Ack()))(a_delivery(1)) == Ack()
+            assert await outbox.tracked(answering(Ack()))(make_delivery(1)) == Ack()
     assert to.bodies == [b"a", b"b"]
     assert [done for *_, done in tables.rows()] == [True, False]
 

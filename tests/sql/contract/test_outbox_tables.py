@@ -17,7 +17,7 @@ from links.errors import LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table
 from settlement import Ack, Delivery
-from tests.support.outbox_kit import BOTH, RECORDS, RecordTables, Sent, a_delivery, answering, made
+from tests.support.outbox_fixtures import BOTH, RECORDS, RecordTables, Sent, answering, made, make_delivery
 
 pytestmark = pytest.mark.slow
 
@@ -276,7 +276,7 @@ async def test_names_of_columns_are_quoted(tables: RecordTables) -> None:
         assert await outbox.send(1)
         assert await outbox.republish() == 2
         handled = outbox.tracked(answering(Ack()))
-        assert await handled(a_delivery(1)) == Ack()
+        assert await handled(make_delivery(1)) == Ack()
         assert await outbox.republish() == 1
     assert to.bodies == [b"b", b"a", b"a", b"b", b"b"]
 

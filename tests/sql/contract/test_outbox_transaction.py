@@ -10,9 +10,9 @@ import trio
 from actors import Subscription, open_runtime
 from links.sql import Outbox, transaction
 from settlement import Ack, Delivery, Drop, Outcome, Retry
-from tests.support.forms_kit import FORMS, Place, serving
-from tests.support.outbox_kit import RECORDS, RecordTables
-from tests.support.sqlite_kit import Database, until
+from tests.support.outbox_fixtures import RECORDS, RecordTables
+from tests.support.sql_variants import FORMS, Place, serving
+from tests.support.sqlite_fixtures import Database, until
 
 
 class Shop:
@@ -119,7 +119,7 @@ async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
 
     monkeypatch.setattr(shop.outbox._tracking, "_mark", cancel_and_hang)
     with trio.CancelScope() as scope:
-        async with open_runtime(Subscription(shop.queue, shop.outbox.tracked(ship)), goodbye=10.0) as runtime:
+        async with open_runtime(Subscription(shop.queue, shop.outbox.tracked(ship)), close_timeout=10.0) as runtime:
             await trio.sleep_forever()
     assert (runtime.ledger("jobs").acked, shop.state()) == (1, (1, False))
     assert "not marked, so it may be sent again: the database did not answer" in caplog.text

@@ -14,14 +14,14 @@ import psycopg
 import pytest
 import trio
 
-from links.errors import CallBroken, LinkRefused, NotConnected
+from links.errors import LinkRefused, NotConnected, OperationFailed
 from links.sql import SqlBroker, Table
 from settlement.sql import Finish
 from tests.servers.mysql import KINDS
-from tests.support.mysql_kit import connect
+from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import TIMES, Database, Gate, now, open_link, say, stored, until
+from tests.support.sqlite_fixtures import TIMES, Database, Gate, now, open_link, say, stored, until
 
 DAY = 86400.0
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
@@ -274,7 +274,7 @@ async def test_a_row_that_the_database_keeps(make: Make) -> None:
     keep: Any = "keep" if isinstance(world, Lite) else b"keep"
     world.add(payload=keep, processed_at=old)
     async with opened(world) as broker:
-        with pytest.raises(CallBroken, match=r"purge of table 'jobs', after 0 rows: .*kept"):
+        with pytest.raises(OperationFailed, match=r"purge of table 'jobs', after 0 rows: .*kept"):
             await broker.purge(world.kit.table(), older_than=1.0)
         assert len(payloads(world)) == 2
         world.kit.run("DROP TRIGGER keep" + (" ON jobs" if isinstance(world, Postgres) else ""))

@@ -22,7 +22,7 @@ from links.sql import SqlBroker, Table
 from links.sql.row_class import fields_of, lacking, maker
 from settlement import Ack, Delivery, Drop, Outcome, Policy
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import open_link, until
+from tests.support.sqlite_fixtures import open_link, until
 
 
 @attrs.frozen

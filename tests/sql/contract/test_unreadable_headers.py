@@ -13,8 +13,8 @@ from links.memory import MemoryBroker
 from links.sql import lease_link, pinned_link, rows
 from links.sql.passed_over import PassedOver
 from settlement import Ack, Delivery, Drop, Outcome, Policy
-from tests.support.forms_kit import FORMS, ON_POSTGRES, Place, serving
-from tests.support.sqlite_kit import until
+from tests.support.sql_variants import FORMS, ON_POSTGRES, Place, serving
+from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
 

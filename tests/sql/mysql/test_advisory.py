@@ -16,9 +16,9 @@ from links.sql.mysql import advisory
 from links.sql.mysql.session import Answer, MysqlSession
 from settlement import Ack, Delivery, RetryAfter
 from settlement.policy import Ending
-from tests.support.mysql_kit import connect
+from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import bodies, nothing_lost, order, until
+from tests.support.sqlite_fixtures import bodies, nothing_lost, order, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

@@ -13,10 +13,10 @@ import trio
 from actors import Subscription, open_runtime
 from links.sql.passed_over import PassedOver
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
-from tests.support.forms_kit import ON_MYSQL, Place, serving
-from tests.support.mysql_kit import connect
+from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import until
+from tests.support.sql_variants import ON_MYSQL, Place, serving
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -27,7 +27,7 @@ forms = pytest.mark.parametrize("form", ON_MYSQL)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("links.sql.mysql.looked.AGAIN", 0.2)
     monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.2)
-    monkeypatch.setattr("actors.repeater.FIRST", 0.2)
+    monkeypatch.setattr("actors.settlement_retrier.FIRST", 0.2)
     for module in ("lease_link", "pinned_link"):
         monkeypatch.setattr(f"links.sql.{module}.PassedOver", partial(PassedOver, first=0.2))
 
@@ -153,7 +153,7 @@ async def test_a_service_ends_while_the_table_is_locked(
 
     with ExitStack() as stack:
         queue = place.broker().queue(place.table(), claim=place.claim)
-        async with open_runtime(Subscription(queue, held, name="billing"), grace=0.2, goodbye=0.3) as runtime:
+        async with open_runtime(Subscription(queue, held, name="billing"), grace=0.2, close_timeout=0.3) as runtime:
             await entered.wait()
             if "row lock" in form:  # its transaction would bar the lock
                 gate.set()

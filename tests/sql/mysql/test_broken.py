@@ -26,9 +26,9 @@ from links.sql.mysql.url import parse
 from links.sql.rows import Token
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimForm, Finish
-from tests.support.mysql_kit import Mysqls, connect
+from tests.support.mysql_fixtures import Mysqls, connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import bodies, broker_of, open_link, say, until
+from tests.support.sqlite_fixtures import bodies, broker_of, open_link, say, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

@@ -17,9 +17,9 @@ from links.errors import PublishNotAccepted
 from links.sql import Lease, RowLock, insert, insert_statement
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from settlement.sql import Delay
-from tests.support.mysql_kit import connect
+from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import open_link, say, until
+from tests.support.sqlite_fixtures import open_link, say, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

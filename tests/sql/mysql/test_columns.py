@@ -15,10 +15,10 @@ from actors import Subscription, open_runtime
 from links.errors import LinkRefused
 from links.sql import Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
-from tests.support.forms_kit import ON_MYSQL, Place
-from tests.support.mysql_kit import connect
+from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import until
+from tests.support.sql_variants import ON_MYSQL, Place
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

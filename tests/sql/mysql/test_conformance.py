@@ -7,10 +7,10 @@ from functools import partial
 import attrs
 import pytest
 
-from links.abc import Broker, Settles
+from links.abc import Broker, SettlementMode
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlPublisher, SqlQueue, Table
-from links.testing import CHECKS, Capabilities, Caps, Check, Harness
-from tests.support.mysql_kit import run
+from links.testing import CHECKS, Capabilities, Check, Harness, RetryLimitSupport
+from tests.support.mysql_fixtures import run
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -34,11 +34,11 @@ class MysqlHarness(Harness):
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=Caps.BOTH, twice=False, patience=30.0)
+        can = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False, patience=30.0)
         if self.locks or self.keyed:
-            can = attrs.evolve(can, lease=None, settles=Settles.ALONE)
+            can = attrs.evolve(can, lease=None, settles=SettlementMode.ALONE)
         if self.bare:
-            can = attrs.evolve(can, caps=Caps.NONE, counts=False, counts_redeliveries=False, delays=False)
+            can = attrs.evolve(can, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False)
         self.capabilities = can
 
     def table(self, name: str) -> Table[bytes]:

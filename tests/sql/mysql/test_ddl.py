@@ -13,8 +13,8 @@ from pymysql.constants import CLIENT
 from links.sql import Lease, RowLock, SqlBroker, Table
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
-from tests.support.mysql_kit import connect, run
-from tests.support.sqlite_kit import attached, bodies, broker_of, finish, open_link, say
+from tests.support.mysql_fixtures import connect, run
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, say
 
 ON_SERVERS = [pytest.mark.mysql, pytest.mark.servers]
 OPTIONAL = {"group": "group", "priority": "rank", "retry_after": "due", "processed_at": "done"}

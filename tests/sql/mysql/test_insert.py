@@ -20,7 +20,7 @@ from pymysql.converters import conversions
 from links.errors import PublishNotAccepted
 from links.sql import Table, insert, insert_statement
 from tests.servers.mysql import KINDS
-from tests.support.mysql_kit import a_database, connect, own_server, run
+from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]

@@ -12,11 +12,11 @@ import pytest
 import trio
 
 from tests.servers.mysql import Kind
-from tests.support.mysql_kit import Mysqls, a_database
+from tests.support.mysql_fixtures import Mysqls, a_database
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_consumer import message
 from tests.support.sql_load import CLAIMERS, Sent, asked, claimers, handled, overlaps, produce
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers, pytest.mark.slow]
 

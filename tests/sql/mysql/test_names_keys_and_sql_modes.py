@@ -17,9 +17,9 @@ from links.abc import Received
 from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimForm
-from tests.support.mysql_kit import run
+from tests.support.mysql_fixtures import run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import broker_of, nothing_lost, order, until
+from tests.support.sqlite_fixtures import broker_of, nothing_lost, order, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

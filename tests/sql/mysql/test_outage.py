@@ -20,9 +20,9 @@ from links.sql.mysql.session import MysqlSession
 from settlement import Delivery
 from tests.faults.schedule import sized
 from tests.servers.mysql import Server
-from tests.support.mysql_kit import own_server, run
+from tests.support.mysql_fixtures import own_server, run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import open_link, until
+from tests.support.sqlite_fixtures import open_link, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers, pytest.mark.slow]
 

@@ -11,10 +11,10 @@ import trio
 
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import Table
-from settlement import Letter
-from tests.support.mysql_kit import connect, run
+from settlement import OutgoingMessage
+from tests.support.mysql_fixtures import connect, run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import bodies, open_link, until
+from tests.support.sqlite_fixtures import bodies, open_link, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -101,17 +101,17 @@ async def test_once_by_many_at_the_same_time(mysql_database: str) -> None:
 # --- what the table does not take
 
 
-BAD: dict[str, tuple[str, Letter, str]] = {
-    "a key that is too long": ("", Letter(b"x", key="k" * 101), "too long for column 'lane'"),
-    "a body that is too long": ("ALTER TABLE jobs MODIFY payload VARBINARY(3)", Letter(b"abcd"), "too long"),
-    "no text": ("ALTER TABLE jobs MODIFY payload TEXT", Letter(b"\xff"), "'payload' is text, and the value is no UTF"),
-    "no JSON": ("ALTER TABLE jobs MODIFY payload JSON", Letter(b"{"), "payload|JSON"),
-    "a check": ("ALTER TABLE jobs ADD CONSTRAINT good CHECK (payload <> 'bad')", Letter(b"bad"), "good"),
-    "a column that nothing fills": ("ALTER TABLE jobs ADD shop INT NOT NULL", Letter(b"x"), "shop"),
+BAD: dict[str, tuple[str, OutgoingMessage, str]] = {
+    "a key that is too long": ("", OutgoingMessage(b"x", key="k" * 101), "too long for column 'lane'"),
+    "a body that is too long": ("ALTER TABLE jobs MODIFY payload VARBINARY(3)", OutgoingMessage(b"abcd"), "too long"),
+    "no text": ("ALTER TABLE jobs MODIFY payload TEXT", OutgoingMessage(b"\xff"), "'payload' is text, and the value is no UTF"),
+    "no JSON": ("ALTER TABLE jobs MODIFY payload JSON", OutgoingMessage(b"{"), "payload|JSON"),
+    "a check": ("ALTER TABLE jobs ADD CONSTRAINT good CHECK (payload <> 'bad')", OutgoingMessage(b"bad"), "good"),
+    "a column that nothing fills": ("ALTER TABLE jobs ADD shop INT NOT NULL", OutgoingMessage(b"x"), "shop"),
     "a character of a smaller set": (
-        "ALTER TABLE jobs MODIFY lane VARCHAR(9) CHARACTER SET latin1", Letter(b"x", key="語"), "lane"
+        "ALTER TABLE jobs MODIFY lane VARCHAR(9) CHARACTER SET latin1", OutgoingMessage(b"x", key="語"), "lane"
     ),
-    "a lone surrogate": ("", Letter(b"x", key="\ud800"), "surrogates"),
+    "a lone surrogate": ("", OutgoingMessage(b"x", key="\ud800"), "surrogates"),
 }  # fmt: skip
 
 
@@ -174,8 +174,8 @@ async def test_a_message_beyond_the_servers_packet(mysql_database: str) -> None:
 async def test_many_letters_in_their_order(mysql_database: str) -> None:
     """5,000, the last ten of them with more columns; in the order of their ids, and each as one alone would be."""
     tables = MysqlTables(mysql_database, grouped=True).create()
-    letters: list[Letter | bytes] = [b"%d" % number for number in range(4990)]
-    letters += [Letter(b"%d" % number, {"n": b"\xff"}, f"k{number}", 100.0) for number in range(4990, 5000)]
+    letters: list[OutgoingMessage | bytes] = [b"%d" % number for number in range(4990)]
+    letters += [OutgoingMessage(b"%d" % number, {"n": b"\xff"}, f"k{number}", 100.0) for number in range(4990, 5000)]
     broker = tables.broker()
     async with broker.connect():
         await broker.publisher(tables.table(), group="g'\"%s\\").publish_many(letters)
@@ -191,7 +191,9 @@ async def test_letters_of_every_shape_in_turn(mysql_database: str) -> None:
     """Headers or none, a key or none, a delay or none: each is what it was, in its place."""
     tables = MysqlTables(mysql_database).create()
     shapes = [
-        Letter(b"%d" % n, {"n": b"%d" % n} if n & 1 else {}, f"k{n}" if n & 2 else None, 50.0 if n & 4 else None)
+        OutgoingMessage(
+            b"%d" % n, {"n": b"%d" % n} if n & 1 else {}, f"k{n}" if n & 2 else None, 50.0 if n & 4 else None
+        )
         for n in [*range(8), *range(8), 7, 7, 0, 0]
     ]
     broker = tables.broker()
@@ -228,7 +230,7 @@ async def test_many_are_all_there_or_none(ended: str, mysql_database: str) -> No
     tables = MysqlTables(mysql_database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
     broker, errors = tables.broker(), list[LinkBroken]()
-    letters = [Letter(b"x", key=f"k{number}") for number in range(3000)]
+    letters = [OutgoingMessage(b"x", key=f"k{number}") for number in range(3000)]
 
     async def publish() -> None:
         try:

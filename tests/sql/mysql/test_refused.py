@@ -17,9 +17,9 @@ from links.errors import ConnectionBroken, LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import Policy
 from settlement.sql import ClaimForm
-from tests.support.mysql_kit import a_database, connect, own_server, run
+from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import attached, nothing_lost
+from tests.support.sqlite_fixtures import attached, nothing_lost
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

@@ -16,9 +16,9 @@ from settlement import Ack, Drop, Policy, Retry, RetryAfter
 from settlement.policy import Ending
 from settlement.sql import ClaimForm
 from tests.servers.mysql import KINDS
-from tests.support.mysql_kit import Mysqls, a_database
+from tests.support.mysql_fixtures import Mysqls, a_database
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import nothing_lost, open_link, order
+from tests.support.sqlite_fixtures import nothing_lost, open_link, order
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

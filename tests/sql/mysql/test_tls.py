@@ -16,7 +16,7 @@ from links.sql import SqlBroker
 from links.sql.mysql.tls import peek_greeting
 from tests.servers.folders import a_folder
 from tests.servers.mysql import KINDS
-from tests.support.mysql_kit import own_server, run
+from tests.support.mysql_fixtures import own_server, run
 
 pytestmark = pytest.mark.mysql
 

@@ -10,14 +10,14 @@ import pytest
 import trio
 
 from actors import Runtime, Subscription, open_runtime
-from links.errors import TransactionHeld
+from links.errors import TransactionUsageError
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
 from links.sql.mysql.session import MysqlSession
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimForm
-from tests.support.mysql_kit import a_database, connect
+from tests.support.mysql_fixtures import a_database, connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -35,13 +35,13 @@ def made(url: str, claim: ClaimForm, **shape: Any) -> MysqlTables:
 
 def serving(tables: MysqlTables, claim: ClaimForm, handler: Any, policy: Policy = Policy(), **more: Any) -> Any:
     queue = tables.broker().queue(tables.table(), claim=claim)
-    return open_runtime(Subscription(queue, handler, policy=policy, name="billing", **more), goodbye=10.0)
+    return open_runtime(Subscription(queue, handler, policy=policy, name="billing", **more), close_timeout=10.0)
 
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.05)
-    monkeypatch.setattr("actors.repeater.FIRST", 0.05)
+    monkeypatch.setattr("actors.settlement_retrier.FIRST", 0.05)
     for module in ("lender", "pin"):
         monkeypatch.setattr(f"links.sql.mysql.{module}.PATIENCE", 0.5)
 
@@ -49,7 +49,7 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:
     """Wait until the row is acked or delayed. If its first delivery is lost, end that lease instead of waiting."""
     ledger = partial(runtime.ledger, "billing")
-    await until(lambda: ledger().received > ledger().in_hand, 40)
+    await until(lambda: ledger().received > ledger().in_flight, 40)
     if tables.leased:
         await trio.to_thread.run_sync(tables.run, "UPDATE jobs SET locked_until = NULL WHERE attempt = 2")
     await until(lambda: ledger().acked + ledger().delayed == 1, 40)
@@ -95,7 +95,7 @@ async def test_a_connection_that_is_killed_behind_its_commit(
     monkeypatch.setattr(MysqlSession, "say", saying)
     async with serving(tables, claim, handler) as runtime:
         await until(lambda: tables.rows() == [], 20)
-        await until(lambda: runtime.ledger("billing").in_hand == 0, 20)
+        await until(lambda: runtime.ledger("billing").in_flight == 0, 20)
         tables.add(b"b")  # the link goes on, with another connection
         await until(lambda: tables.rows() == [], 20)
     assert killed
@@ -140,7 +140,7 @@ async def test_ddl_ends_it(claim: ClaimForm, mysql_database: str) -> None:
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('written', %s)", [len(calls)])
             for ends in ("COMMIT", " rollback", "BEGIN", "/* x */ START TRANSACTION", "SET autocommit = 1"):
-                with pytest.raises(TransactionHeld, match="outcome ends its transaction"):
+                with pytest.raises(TransactionUsageError, match="outcome ends its transaction"):
                     await connection.execute(ends)
             await connection.execute("SAVEPOINT own")
             await connection.execute("ROLLBACK TO SAVEPOINT own")
@@ -269,10 +269,10 @@ async def test_it_is_of_no_use_behind_the_block(claim: ClaimForm, mariadb_databa
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         async with transaction(delivery) as connection:
             kept.append(connection)
-            with pytest.raises(TransactionHeld, match="lent already"):
+            with pytest.raises(TransactionUsageError, match="lent already"):
                 async with transaction(delivery):
                     pass
-        with pytest.raises(TransactionHeld, match="that is over"):
+        with pytest.raises(TransactionUsageError, match="that is over"):
             await connection.execute("SELECT 1")
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('n', 1)")
@@ -280,7 +280,7 @@ async def test_it_is_of_no_use_behind_the_block(claim: ClaimForm, mariadb_databa
 
     async with serving(tables, claim, handler) as runtime:
         await until(lambda: runtime.ledger("billing").acked == 1, 20)
-    with pytest.raises(TransactionHeld):
+    with pytest.raises(TransactionUsageError):
         await kept[0].execute("SELECT 1")
     assert tables.run("SELECT * FROM notes") == [("n", 1)]
 

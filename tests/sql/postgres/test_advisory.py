@@ -19,10 +19,10 @@ from links.errors import LeaseLost, LinkRefused, SettlementUnknown, TransactionE
 from links.sql import AdvisoryLock, SqlQueue
 from links.sql.postgres import advisory
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.policy import DeadLetter, Ending
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, order, until
+from tests.support.sqlite_fixtures import bodies, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -37,9 +37,9 @@ OURS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND dat
 class Losses:
     """What a link has told as lost."""
 
-    told: list[tuple[bytes, Line]] = attrs.Factory(list[tuple[bytes, Line]])
+    told: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
 
-    def __call__(self, received: Received[Any], line: Line) -> None:
+    def __call__(self, received: Received[Any], line: FinalStatus) -> None:
         self.told.append((received.delivery.body, line))
 
 
@@ -250,7 +250,7 @@ async def test_a_connection_that_ends_frees_its_row(database: str) -> None:
     async with linked(queue, losses, limit=1) as link:
         (received,) = await some(link, 1)
         tables.run("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
-        await until(lambda: losses.told == [(b"1", Line.UNSETTLED)])
+        await until(lambda: losses.told == [(b"1", FinalStatus.UNSETTLED)])
         assert [type(each) for each in await link.settle([order(queue, received, Ack())])] == [LeaseLost]
         (again,) = await some(link, 1)
         assert again.delivery.attempt == 2
@@ -269,7 +269,7 @@ async def test_a_connection_that_has_ended_when_a_part_of_a_batch_is_let_go(data
             "WHERE pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory')"
         )
         link.forget(first)
-        await until(lambda: losses.told == [(b"2", Line.UNSETTLED)])
+        await until(lambda: losses.told == [(b"2", FinalStatus.UNSETTLED)])
         assert sorted(bodies(await some(link, 2))) == [b"1", b"2"]
 
 
@@ -427,7 +427,7 @@ async def test_a_transaction_on_the_locks_connection(database: str, outcome: Out
     subscription = Subscription(queue_of(tables), handle, policy=Policy(on_error=Drop()))
     with trio.fail_after(20):
         async with open_runtime(subscription) as runtime:
-            await until(lambda: runtime.ledger("jobs").received > runtime.ledger("jobs").in_hand)
+            await until(lambda: runtime.ledger("jobs").received > runtime.ledger("jobs").in_flight)
     assert tables.run("SELECT * FROM written") == ([(b"1",)] if outcome == Ack() else [])
 
 

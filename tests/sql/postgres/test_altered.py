@@ -14,12 +14,12 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.abc import Link, Received
-from links.errors import CallBroken, LinkBroken, LinkRefused, NotApplied, PublishNotAccepted
+from links.errors import LinkBroken, LinkRefused, NotApplied, OperationFailed, PublishNotAccepted
 from links.sql import SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, broker_of, finish, open_link, order, say, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -123,7 +123,7 @@ async def test_a_verb_on_an_altered_table_is_not_applied(verb: Verb, column: str
         (verdict,) = await link.settle([say(received, verb)])
         assert isinstance(verdict, NotApplied)
         assert f"there is no column '{column}'" in str(verdict)
-        with pytest.raises(CallBroken, match="there is no column"):
+        with pytest.raises(OperationFailed, match="there is no column"):
             await link.extend([received])
         assert (tables.rows(), tables.rows("dead")) == before
         tables.run(f"ALTER TABLE jobs RENAME COLUMN other TO {column}")
@@ -322,7 +322,7 @@ async def test_a_lock_timeout_is_weather(database: str) -> None:
                 received = await one(impatient)
                 with psycopg.connect(database) as connection:
                     connection.execute("LOCK TABLE jobs")
-                    with pytest.raises(CallBroken, match="lock timeout"):
+                    with pytest.raises(OperationFailed, match="lock timeout"):
                         await impatient.receive(1)
                     (verdict,) = await impatient.settle([say(received, Finish())])
                     assert isinstance(verdict, NotApplied)

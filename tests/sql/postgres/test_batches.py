@@ -15,10 +15,10 @@ from links.abc import Link, Received
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
 from links.sql import SqlQueue
 from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.outcomes import Outcome
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import order, until
+from tests.support.sqlite_fixtures import order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -39,7 +39,7 @@ def queue_of(tables: PostgresTables) -> SqlQueue[bytes]:
 
 @asynccontextmanager
 async def linked(queue: SqlQueue[Any], size: int, told: list[Any] | None = None) -> AsyncGenerator[Link[Any], None]:
-    def lost(received: Received[Any], line: Line) -> None:
+    def lost(received: Received[Any], line: FinalStatus) -> None:
         assert told is not None
         told.append((received.delivery.body, line))
 
@@ -160,7 +160,7 @@ async def test_a_row_that_is_gone_in_between_is_lost(database: str) -> None:
     async with linked(queue, 3, told) as link:
         one, two, three = await batch_of(link, 3)
         assert list(await link.settle([order(queue, one, Ack())])) == [None]
-        assert told == [(b"2", Line.UNSETTLED)]
+        assert told == [(b"2", FinalStatus.UNSETTLED)]
         verdicts = await link.settle([order(queue, two, Ack()), order(queue, three, Ack())])
         assert [type(verdict) for verdict in verdicts] == [type(None), LeaseLost]
     assert tables.rows() == []
@@ -193,7 +193,11 @@ async def test_a_connection_that_ends_amid_a_batch(database: str) -> None:
             "AND state = 'idle in transaction'"
         )
         await until(lambda: len(told) == 3)
-        assert sorted(told) == [(b"0", Line.UNSETTLED), (b"1", Line.UNSETTLED), (b"2", Line.UNSETTLED)]
+        assert sorted(told) == [
+            (b"0", FinalStatus.UNSETTLED),
+            (b"1", FinalStatus.UNSETTLED),
+            (b"2", FinalStatus.UNSETTLED),
+        ]
         assert len(await batch_of(link, 3)) == 3
     assert tables.rows() == before
 

@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 from trio.testing import MockClock
 
 from actors import Subscription, open_runtime
-from links.errors import CallBroken, ConnectionBroken, LinkBroken, LinkRefused, SettlementUnknown
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed, SettlementUnknown
 from links.sql import AdvisoryLock, SqlBroker
 from links.sql.jobs import Job
 from links.sql.postgres import writer
@@ -23,7 +23,7 @@ from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.postgres.turn import PostgresTurn
 from settlement import Ack, Delivery, Policy, Retry
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, broker_of, open_link, order, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -82,7 +82,7 @@ async def test_the_connections_are_ended_again_and_again(database: str) -> None:
                 ended += end_all(tables)
                 await trio.sleep(0.5)
         assert ended
-        await until(lambda: not runtime.ledger("jobs").in_hand)  # the last answer may not have been read yet
+        await until(lambda: not runtime.ledger("jobs").in_flight)  # the last answer may not have been read yet
         ledger = runtime.ledger("jobs")
         assert ledger.acked + ledger.unknown + ledger.superseded == ledger.received
         assert ledger.acked >= len(seen) - ledger.unknown
@@ -148,7 +148,7 @@ async def test_amid_a_claim(database: str, monkeypatch: pytest.MonkeyPatch) -> N
     tables.add(b"a")
     async with open_link(queue) as link:
         async with breaking(monkeypatch, "WITH due", before=False):
-            with pytest.raises(CallBroken, match="'test'"):
+            with pytest.raises(OperationFailed, match="'test'"):
                 await link.receive(1)
         assert tables.row()["locked_until"] is not None
         tables.run("UPDATE jobs SET locked_until = clock_timestamp()")
@@ -243,7 +243,9 @@ async def test_while_a_dead_letter_is_looked_up(database: str, monkeypatch: pyte
 
 
 async def test_a_look_that_breaks_when_the_life_is_over(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 4: whatever comes together, attaching ends in weather: a `CallBroken` would be a bug to the runtime."""
+    """DESIGN 4: whatever comes together, attaching ends in weather: a `OperationFailed` would be a bug to the
+    runtime.
+    """
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
 
@@ -253,7 +255,7 @@ async def test_a_look_that_breaks_when_the_life_is_over(database: str, monkeypat
 
             async def carry_out(job: Job) -> None:
                 await trio.lowlevel.checkpoint()
-                job.fail(CallBroken("its connection broke"))
+                job.fail(OperationFailed("its connection broke"))
                 queues.error = ConnectionBroken("over")
 
             monkeypatch.setattr(queues, "carry_out", carry_out)
@@ -391,7 +393,7 @@ async def test_a_statement_that_hangs_ends_by_itself(database: str, monkeypatch:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as hasty:
                 hasty.setattr(writer, "STATEMENT", 0.5)
-                with pytest.raises(CallBroken, match="has not answered within"):
+                with pytest.raises(OperationFailed, match="has not answered within"):
                     await link.receive(1)
         with trio.fail_after(10):
             assert bodies(await link.receive(1)) == [b"a"]

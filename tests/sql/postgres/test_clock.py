@@ -16,7 +16,7 @@ from links.sql import Lease, SqlQueue
 from settlement import RetryAfter
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import FAKETIME, Child, a_child, message
-from tests.support.sqlite_kit import bodies, finish, nothing_lost, open_link, order, until
+from tests.support.sqlite_fixtures import bodies, finish, nothing_lost, open_link, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

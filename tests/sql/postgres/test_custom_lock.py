@@ -17,9 +17,9 @@ from links.abc import Link, Received
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, Delivery, Retry
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, order, until
+from tests.support.sqlite_fixtures import bodies, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -48,7 +48,7 @@ class Shop:
         def told(what: str, why: str | None) -> None:
             self.told += [f"{what}: {why}"] if why is not None else []
 
-        def lost(received: Received[Any], line: Line) -> None:
+        def lost(received: Received[Any], line: FinalStatus) -> None:
             raise AssertionError(f"{received} was lost: {line}")
 
         async with queue.broker.connect(), queue.attach("test", lost, 5.0, limit=limit, size=size) as link:

@@ -12,7 +12,7 @@ from links.sql import SqlBroker, Table
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import MoveToTable
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, open_link, say, until
+from tests.support.sqlite_fixtures import attached, open_link, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -22,11 +22,11 @@ from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.sql import Lease, RowLock
 from tests.faults.schedule import sized
-from tests.support.fifo_kit import FifoTable, Losses, linked, nothing, some
-from tests.support.sqlite_kit import order, until
+from tests.support.fifo_tables import FifoTable, Losses, linked, nothing, some
+from tests.support.sqlite_fixtures import order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -207,7 +207,7 @@ async def test_a_connection_that_is_ended_keeps_the_order(fifo: FifoTable) -> No
             first.stop()
             fifo.run(f"SELECT pg_terminate_backend(pid) {OURS} AND state = 'idle in transaction'")
             again = await some(second)
-            await until(lambda: losses.told == [(b"a", Line.UNSETTLED)])
+            await until(lambda: losses.told == [(b"a", FinalStatus.UNSETTLED)])
             assert (again.delivery.body, again.delivery.attempt) == (b"a", received.delivery.attempt)
 
 

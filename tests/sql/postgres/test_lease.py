@@ -8,7 +8,7 @@ import trio
 from links.errors import LeaseLost
 from settlement import Ack, Outcome, Policy, Retry, RetryAfter
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, broker_of, open_link, order
+from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

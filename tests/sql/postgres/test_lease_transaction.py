@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.errors import CallBroken, LeaseLost, NotApplied, SettlementUnknown, TransactionHeld
+from links.errors import LeaseLost, NotApplied, OperationFailed, SettlementUnknown, TransactionUsageError
 from links.sql import Lease, SqlBroker, transaction
 from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.trio_connection import TrioConnection
@@ -21,7 +21,7 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import finish, open_link, until
+from tests.support.sqlite_fixtures import finish, open_link, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -440,7 +440,7 @@ async def test_where_the_server_has_no_connection_left_the_handler_is_told(
     async def handler(delivery: Delivery[bytes]) -> None:
         try:
             await write(delivery)
-        except CallBroken as error:
+        except OperationFailed as error:
             errors.append(error)
             tables.run("ALTER ROLE few CONNECTION LIMIT 4")  # one that was refused may count for a while
             raise
@@ -476,7 +476,7 @@ async def test_no_connection_outlives_the_link(tables: PostgresTables) -> None:
             assert list(await link.settle(finish([third]))) == [None]
             assert backends(tables) == 4
         await until(lambda: backends(tables) == 2)
-        with pytest.raises((TransactionHeld, psycopg.OperationalError)):
+        with pytest.raises((TransactionUsageError, psycopg.OperationalError)):
             await connection.execute("SELECT 1")
         await lent.__aexit__(None, None, None)
     assert (notes(tables), tables.row()["locked_until"]) == ([b"a"], None)
@@ -500,7 +500,7 @@ async def test_what_is_forgotten_while_it_is_begun_is_not_lent(
         (received,) = await link.receive(1)
 
         async def late() -> None:
-            with pytest.raises(TransactionHeld, match="in hand no more"):
+            with pytest.raises(TransactionUsageError, match="in hand no more"):
                 await write(received.delivery)
 
         nursery.start_soon(late)
@@ -535,7 +535,7 @@ async def test_every_row_is_handled_and_written_once_whatever_breaks(tables: Pos
         told = Subscription(queue, handler, policy=Policy(on_error=Retry()), concurrency=4)
         broken = 0
         with trio.fail_after(60), trio.CancelScope() as scope:
-            async with open_runtime(told, goodbye=2.0):
+            async with open_runtime(told, close_timeout=2.0):
                 while True:
                     await trio.sleep(dice.uniform(0.02, 0.2))
                     which = dice.choice(["state = 'idle in transaction'", "state = 'active'", "state = 'idle'"])

@@ -11,7 +11,7 @@ from links.sql import Lease, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import broker_of, until
+from tests.support.sqlite_fixtures import broker_of, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -110,7 +110,7 @@ async def test_megabytes_from_publishing_to_the_dead_letter(leased: bool, databa
     queue = queue_of(tables)
     policy = Policy(max_attempts=2, dead_letter="dead")
     subscription = Subscription(queue, handler, policy=policy, concurrency=2)
-    async with open_runtime(subscription, goodbye=30.0) as runtime:  # for a settlement that moves so much
+    async with open_runtime(subscription, close_timeout=30.0) as runtime:  # for a settlement that moves so much
         publisher = broker_of(queue).publisher(tables.table())
         with trio.fail_after(60):
             await publisher.publish_many([b"small", body, b"small too"])

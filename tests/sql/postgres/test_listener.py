@@ -24,7 +24,7 @@ from settlement import RetryAfter
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, broker_of, finish, open_link, order, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -14,7 +14,7 @@ import trio
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import message
 from tests.support.sql_load import CLAIMERS, Sent, asked, claimers, handled, overlaps, produce
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 

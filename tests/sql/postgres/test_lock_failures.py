@@ -20,11 +20,11 @@ from links.sql import AdvisoryLock, RowLock, SqlBroker, SqlQueue, Table
 from links.sql.postgres import advisory, looked
 from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.sql import ClaimForm
 from tests.faults.schedule import dice_of, sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import order, until
+from tests.support.sqlite_fixtures import order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -44,7 +44,7 @@ def tables_of(database: str, count: int, **shape: bool) -> PostgresTables:
 async def linked(
     queue: SqlQueue[Any], *, limit: int = 1, size: int = 1, told: list[Any] | None = None
 ) -> AsyncGenerator[Link[Any], None]:
-    def lost(received: Received[Any], line: Line) -> None:
+    def lost(received: Received[Any], line: FinalStatus) -> None:
         if told is not None:
             told.append((received.delivery.body, line))
 
@@ -140,7 +140,7 @@ async def test_a_part_whose_rest_cannot_be_locked_again(
         monkeypatch.setattr(PostgresRowLock, "begin", "SELECT 1 / 0")
         assert list(await link.settle([order(queue, batch[0], Ack())])) == [None]
         monkeypatch.undo()
-        assert sorted(told) == [(b"1", Line.UNSETTLED), (b"2", Line.UNSETTLED)]
+        assert sorted(told) == [(b"1", FinalStatus.UNSETTLED), (b"2", FinalStatus.UNSETTLED)]
         assert [row["payload"] for row in tables.rows()] == [b"1", b"2"]
 
 
@@ -354,7 +354,7 @@ async def test_spoiled_rows_are_settled_with_the_rest_of_their_claim(database: s
             if cancelled:
                 runtime.drain()
             else:
-                await until(lambda: runtime.ledger("jobs").in_hand == 0)
+                await until(lambda: runtime.ledger("jobs").in_flight == 0)
     ledger = runtime.ledger("jobs")
     assert called == [[b"1", b"2", b"3"]]
     if cancelled:

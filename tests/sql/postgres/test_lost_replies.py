@@ -9,12 +9,12 @@ import pytest
 import trio
 
 from links.abc import Received
-from links.errors import CallBroken, LeaseLost, LinkBroken, SettlementUnknown
+from links.errors import LeaseLost, LinkBroken, OperationFailed, SettlementUnknown
 from links.sql import Lease
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.faults.postgres_faults import Faults, faulty_connections
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, broker_of, finish, open_link, say
+from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, say
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -111,13 +111,15 @@ async def test_an_extension_that_broke_loses_no_lease(fault: str, faults: Faults
 
 
 async def test_a_claim_whose_answer_was_lost_comes_back_with_its_lease(faults: Faults, database: str) -> None:
-    """One `CallBroken`; the rows are known to nobody, until their lease ends; the attempt that it cost is counted."""
+    """One `OperationFailed`; the rows are known to nobody, until their lease ends; the attempt that it cost is
+    counted.
+    """
     tables = PostgresTables(database).create()
     tables.add(b"a", b"b")
     queue = tables.broker().queue(tables.table(), claim=Lease(0.5))
     faults.order("lose_answer")
     async with open_link(queue) as link:
-        with pytest.raises(CallBroken):
+        with pytest.raises(OperationFailed):
             await link.receive(5)
         assert [row["attempt"] for row in tables.rows()] == [2, 2]
         received: list[Received[Any]] = []

@@ -13,7 +13,7 @@ import trio
 from tests.servers.postgres import Server, a_server
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import Child, a_child, message
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 

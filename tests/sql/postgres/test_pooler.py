@@ -22,10 +22,10 @@ from links.testing import CHECKS, Check
 from settlement import Ack, Delivery
 from settlement.sql import Finish, PutBack
 from tests.servers.pgbouncer import pgbouncer
+from tests.support.postgres_fixtures import a_database
 from tests.support.postgres_harness import SHAPES
-from tests.support.postgres_kit import a_database
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, broker_of, open_link, order, say, until
+from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -14,7 +14,7 @@ from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Delivery
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import broker_of, open_link, say, until
+from tests.support.sqlite_fixtures import broker_of, open_link, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -11,10 +11,10 @@ import trio
 
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import Table
-from settlement import Letter
+from settlement import OutgoingMessage
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, open_link, until
+from tests.support.sqlite_fixtures import bodies, open_link, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -94,7 +94,7 @@ async def test_a_delay_that_the_table_cannot_hold_is_not_accepted(roles: dict[st
             with pytest.raises(PublishNotAccepted, match="cannot hold a delay"):
                 await publisher.publish(b"x", **when)
         with pytest.raises(PublishNotAccepted, match=r"letter 2 of 2: .*cannot hold a delay"):
-            await publisher.publish_many([b"x", Letter(b"y", deliver_after=1.0)])
+            await publisher.publish_many([b"x", OutgoingMessage(b"y", deliver_after=1.0)])
     assert tables.rows() == []
 
 
@@ -105,9 +105,10 @@ async def test_many_letters_are_few_statements(database: str) -> None:
     """20,000 in their order, each as one alone would be written; letters of other columns begin another statement."""
     tables = PostgresTables(database, grouped=True).create()
     count_statements(tables)
-    letters: list[Letter | bytes] = [b"%d" % number for number in range(19_990)]
+    letters: list[OutgoingMessage | bytes] = [b"%d" % number for number in range(19_990)]
     letters += [
-        Letter(b"%d" % number, {"n": b"\xff%d" % number}, f"k{number}", 100.0) for number in range(19_990, 20_000)
+        OutgoingMessage(b"%d" % number, {"n": b"\xff%d" % number}, f"k{number}", 100.0)
+        for number in range(19_990, 20_000)
     ]
     broker = tables.broker()
     async with broker.connect():
@@ -129,7 +130,9 @@ async def test_letters_of_every_shape_in_turn(database: str) -> None:
     """Headers or none, a key or none, a delay or none: each is what it was, in its place."""
     tables = PostgresTables(database).create()
     shapes = [
-        Letter(b"%d" % n, {"n": b"%d" % n} if n & 1 else {}, f"k{n}" if n & 2 else None, 50.0 if n & 4 else None)
+        OutgoingMessage(
+            b"%d" % n, {"n": b"%d" % n} if n & 1 else {}, f"k{n}" if n & 2 else None, 50.0 if n & 4 else None
+        )
         for n in [*range(8), *range(8), 7, 7, 0, 0]
     ]
     broker = tables.broker()
@@ -238,7 +241,7 @@ async def test_two_of_many_that_are_the_same(database: str) -> None:
     """A unique index over the key: the second of them is named."""
     tables = PostgresTables(database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    letters = [Letter(b"x", key=f"k{number % 30}") for number in range(40)]
+    letters = [OutgoingMessage(b"x", key=f"k{number % 30}") for number in range(40)]
     broker = tables.broker()
     async with broker.connect():
         with pytest.raises(PublishNotAccepted, match=r"letter 31 of 40: .*duplicate key"):
@@ -254,7 +257,7 @@ async def test_what_the_commit_refuses_is_no_one_letters(database: str) -> None:
     async with broker.connect():
         publisher = broker.publisher(tables.table())
         with pytest.raises(PublishNotAccepted, match="duplicate key") as caught:
-            await publisher.publish_many([Letter(b"x", key="k")] * 3)
+            await publisher.publish_many([OutgoingMessage(b"x", key="k")] * 3)
         assert "letter" not in str(caught.value)
         await publisher.publish(b"y")
     assert [row["payload"] for row in tables.rows()] == [b"y"]
@@ -300,7 +303,9 @@ async def test_many_into_a_table_with_odd_names(database: str) -> None:
     )  # fmt: skip
     broker = tables.broker()
     async with broker.connect():
-        await broker.publisher(table, group="g").publish_many([Letter(b"%d" % n, {"%s": b":v0"}) for n in range(3)])
+        await broker.publisher(table, group="g").publish_many(
+            [OutgoingMessage(b"%d" % n, {"%s": b":v0"}) for n in range(3)]
+        )
     with psycopg.connect(database) as connection:
         rows = connection.execute(b'SELECT * FROM "select"."or%s""der:x" ORDER BY 1').fetchall()
     assert rows == [(n + 1, b"%d" % n, "g", None, {"%s": ":v0"}) for n in range(3)]
@@ -383,7 +388,7 @@ async def test_many_are_all_there_or_none(ended: str, database: str) -> None:
     """While they wait for a lock in their midst: a cancellation leaves all of them, an end of the connection none."""
     tables = PostgresTables(database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    letters = [Letter(b"x", key=f"k{number}") for number in range(3000)]
+    letters = [OutgoingMessage(b"x", key=f"k{number}") for number in range(3000)]
     broker = tables.broker()
     errors: list[LinkBroken] = []
 

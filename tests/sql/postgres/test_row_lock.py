@@ -16,10 +16,10 @@ from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, SettlementUnknown
 from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue, Table, slot, transaction
 from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
-from settlement.ledger import Line
+from settlement.ledger import FinalStatus
 from settlement.policy import DeadLetter, Ending
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, broker_of, order, until
+from tests.support.sqlite_fixtures import bodies, broker_of, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -30,9 +30,9 @@ OURS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND dat
 class Losses:
     """What a link has told as lost."""
 
-    told: list[tuple[bytes, Line]] = attrs.Factory(list[tuple[bytes, Line]])
+    told: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
 
-    def __call__(self, received: Received[Any], line: Line) -> None:
+    def __call__(self, received: Received[Any], line: FinalStatus) -> None:
         self.told.append((received.delivery.body, line))
 
 
@@ -46,9 +46,9 @@ def queue_of(tables: PostgresTables, group: str | None = None) -> SqlQueue[bytes
 
 @asynccontextmanager
 async def linked(
-    queue: SqlQueue[Any], losses: Losses | None = None, *, limit: int = 4, goodbye: float = 5.0
+    queue: SqlQueue[Any], losses: Losses | None = None, *, limit: int = 4, close_timeout: float = 5.0
 ) -> AsyncGenerator[Link[Any], None]:
-    async with queue.broker.connect(), queue.attach("test", losses or Losses(), goodbye, limit=limit) as link:
+    async with queue.broker.connect(), queue.attach("test", losses or Losses(), close_timeout, limit=limit) as link:
         yield link
 
 
@@ -143,7 +143,7 @@ async def test_a_crash_spends_no_attempt(database: str) -> None:
         assert tables.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED") == []
         tables.run(f"SELECT pg_terminate_backend(pid) {OURS} AND state = 'idle in transaction'")
         await until(lambda: losses.told)
-        assert losses.told == [(b"a", Line.UNSETTLED)]
+        assert losses.told == [(b"a", FinalStatus.UNSETTLED)]
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, LeaseLost)
         (again,) = await some(link, 1)
@@ -236,7 +236,7 @@ async def test_a_table_can_be_mended_while_a_row_is_tried_again(database: str, a
         calls += 1
 
     async with open_runtime(Subscription(queue_of(tables), handler, name="jobs")) as runtime:
-        await until(lambda: runtime.ledger("jobs").in_hand == 1 and calls == 1)
+        await until(lambda: runtime.ledger("jobs").in_flight == 1 and calls == 1)
         with trio.fail_after(20):
             await trio.to_thread.run_sync(tables.run, "DROP TRIGGER say ON jobs")
         await until(lambda: runtime.ledger("jobs").acked == 1, 20)  # the tries are further apart each time
@@ -309,7 +309,7 @@ async def test_a_settlement_that_does_not_end_is_unknown(database: str) -> None:
     tables.run("CREATE TABLE notes (job bigint REFERENCES jobs)")
     tables.add(b"a")
     queue = queue_of(tables)
-    async with linked(queue, goodbye=0.5) as link:
+    async with linked(queue, close_timeout=0.5) as link:
         (received,) = await some(link, 1)
         with psycopg.connect(database) as other:
             other.execute(b"INSERT INTO notes SELECT id FROM jobs")

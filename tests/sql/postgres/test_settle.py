@@ -21,7 +21,7 @@ from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, 
 from settlement.policy import Ending
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import attached, bodies, finish, now, open_link, order, say, until
+from tests.support.sqlite_fixtures import attached, bodies, finish, now, open_link, order, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

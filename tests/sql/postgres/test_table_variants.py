@@ -17,7 +17,7 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimForm
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -11,11 +11,11 @@ import pytest
 import trio
 
 from actors import Runtime, Subscription, open_runtime
-from links.errors import TransactionHeld
+from links.errors import TransactionUsageError
 from links.sql import transaction
 from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import until
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -37,7 +37,7 @@ async def handled(tables: PostgresTables, handler: Handler, policy: Policy = Pol
     source = tables.broker().queue(tables.table())
     async with open_runtime(Subscription(source, handler, policy=policy, **how), grace=0.3) as runtime:
         with trio.fail_after(15):
-            while (ledger := runtime.ledger("jobs")).received - ledger.in_hand < 1:  # noqa: ASYNC110
+            while (ledger := runtime.ledger("jobs")).received - ledger.in_flight < 1:  # noqa: ASYNC110
                 await trio.sleep(0.01)
     return runtime.ledger("jobs")
 
@@ -241,14 +241,14 @@ async def test_it_is_lent_and_no_more(tables: PostgresTables) -> None:
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             for forbidden in (connection.commit, connection.rollback, connection.close):
-                with pytest.raises(TransactionHeld):
+                with pytest.raises(TransactionUsageError):
                     await forbidden()
-            with pytest.raises(TransactionHeld, match="is lent already"):
+            with pytest.raises(TransactionUsageError, match="is lent already"):
                 async with transaction(delivery):
                     pass
             kept.extend([connection, connection.cursor(), delivery])
         for useless in kept[:2]:
-            with pytest.raises(TransactionHeld):
+            with pytest.raises(TransactionUsageError):
                 await useless.execute("SELECT 1")
         async with transaction(delivery) as second:
             await second.execute(NOTE, [b"second"])
@@ -257,9 +257,9 @@ async def test_it_is_lent_and_no_more(tables: PostgresTables) -> None:
     assert notes(tables) == [b"second"]
     connection, cursor, delivery = kept
     for useless in (connection, cursor):
-        with pytest.raises((TransactionHeld, psycopg.OperationalError)):  # the link has closed it by now
+        with pytest.raises((TransactionUsageError, psycopg.OperationalError)):  # the link has closed it by now
             await useless.execute("SELECT 1")
-    with pytest.raises(TransactionHeld, match="in hand no more"):
+    with pytest.raises(TransactionUsageError, match="in hand no more"):
         async with transaction(delivery):
             pass
 
@@ -308,7 +308,7 @@ async def test_an_older_claim_of_the_same_row_is_another_one(tables: PostgresTab
         if not first:
             first.append(delivery)
             return Retry()
-        with pytest.raises(TransactionHeld, match="in hand no more"):
+        with pytest.raises(TransactionUsageError, match="in hand no more"):
             async with transaction(first[0]):
                 pass
         async with transaction(delivery) as connection:

@@ -14,11 +14,11 @@ from links.errors import LeaseLost, NotApplied, PublishNotAccepted
 from links.sql import Lease, Table
 from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_kit import bodies, broker_of, finish, open_link, say, until
+from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, say, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -338,10 +338,10 @@ async def test_a_row_that_somebody_deletes_while_it_is_locked_is_lost(database: 
 LETTERS: dict[str, Any] = {
     "no UTF-8 in a text": b"\xff",
     "a NUL in a text": b"a\x00b",
-    "a NUL in a header": Letter(b"x", {"a": b"\x00"}),
-    "a NUL in a header's name": Letter(b"x", {"a\x00": b"b"}),
-    "a NUL in a key": Letter(b"x", key="a\x00"),
-    "a lone surrogate in a key": Letter(b"x", key="\ud800"),
+    "a NUL in a header": OutgoingMessage(b"x", {"a": b"\x00"}),
+    "a NUL in a header's name": OutgoingMessage(b"x", {"a\x00": b"b"}),
+    "a NUL in a key": OutgoingMessage(b"x", key="a\x00"),
+    "a lone surrogate in a key": OutgoingMessage(b"x", key="\ud800"),
     "a CHECK": b"bad",
 }
 
@@ -372,7 +372,7 @@ async def test_a_delay_beyond_all_time_is_cut(database: str) -> None:
     tables = PostgresTables(database).create()
     broker = tables.broker()
     async with broker.connect():
-        await broker.publisher(tables.table()).send(Letter(b"x", deliver_after=1e15))
+        await broker.publisher(tables.table()).send(OutgoingMessage(b"x", deliver_after=1e15))
     ((years,),) = tables.run("SELECT extract(year FROM retry_after)::int - extract(year FROM now())::int FROM jobs")
     assert 3000 < years < 3500
 

@@ -24,7 +24,7 @@ from links.sql import AdvisoryLock, SqlBroker, SqlQueue, Table
 from links.sql.sqlite.keys import Ring
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.policy import DeadLetter, Ending
-from tests.support.sqlite_kit import KEY, Gate, Unleased, bodies, nothing_lost, order, until
+from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order, until
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

@@ -15,9 +15,20 @@ from links.abc import Link
 from links.errors import LinkRefused, NotApplied, PublishNotAccepted
 from links.sql import SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from settlement.delivery import Letter
+from settlement.delivery import OutgoingMessage
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
-from tests.support.sqlite_kit import Database, attached, broker_of, finish, now, open_link, order, say, since, until
+from tests.support.sqlite_fixtures import (
+    Database,
+    attached,
+    broker_of,
+    finish,
+    now,
+    open_link,
+    order,
+    say,
+    since,
+    until,
+)
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -213,7 +224,7 @@ async def test_a_publisher_hears_of_another_type(tmp_path: Path) -> None:
             await publisher.publish(b"nowhere")
         database.run(f"CREATE TABLE jobs {CREATE.replace('due REAL', 'due INTEGER')}")
         before = now()
-        await publisher.send(Letter(b"later", deliver_after=50.0))
+        await publisher.send(OutgoingMessage(b"later", deliver_after=50.0))
         (row,) = database.rows()
         assert isinstance(row["due"], int)
         assert since(before, row["due"] / 1e6 - 50)

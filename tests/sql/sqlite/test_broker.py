@@ -15,7 +15,7 @@ from links.errors import ConnectionBroken, LinkRefused, NotConnected
 from links.sql import SqlBroker, Table
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
-from tests.support.sqlite_kit import (
+from tests.support.sqlite_fixtures import (
     Database,
     Foreigner,
     attached,

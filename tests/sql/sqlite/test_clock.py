@@ -10,7 +10,7 @@ from links.errors import LeaseLost
 from links.sql import Lease
 from links.sql.sqlite import times
 from settlement.sql import Delay, PutBack
-from tests.support.sqlite_kit import Database, bodies, finish, open_link, say
+from tests.support.sqlite_fixtures import Database, bodies, finish, open_link, say
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite

@@ -13,7 +13,7 @@ from links.errors import NotApplied
 from links.sql import SqlBroker, Table
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import MoveToTable
-from tests.support.sqlite_kit import Database, open_link, say, until
+from tests.support.sqlite_fixtures import Database, open_link, say, until
 
 pytestmark = pytest.mark.sqlite
 

@@ -13,7 +13,7 @@ from links.errors import LinkRefused, NotConnected
 from links.sql import SqlBroker
 from links.sql.sqlite.dialect import SqliteDialect
 from settlement import Ack, Delivery, Policy
-from tests.support.sqlite_kit import Database, attached
+from tests.support.sqlite_fixtures import Database, attached
 
 pytestmark = pytest.mark.sqlite
 

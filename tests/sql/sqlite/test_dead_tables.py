@@ -7,7 +7,7 @@ import pytest
 from links.errors import LinkRefused
 from links.sql import Table
 from settlement import Policy
-from tests.support.sqlite_kit import Database, attached
+from tests.support.sqlite_fixtures import Database, attached
 
 pytestmark = pytest.mark.sqlite
 

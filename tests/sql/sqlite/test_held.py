@@ -8,7 +8,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from settlement import Ack, Delivery
-from tests.support.sqlite_kit import Database, Gate, until
+from tests.support.sqlite_fixtures import Database, Gate, until
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite

@@ -12,11 +12,11 @@ import pytest
 import trio
 import trio.testing
 
-from links.errors import CallBroken, LeaseLost, NotApplied, SettlementUnknown
+from links.errors import LeaseLost, NotApplied, OperationFailed, SettlementUnknown
 from links.sql import Lease, SqlQueue
 from links.sql.sqlite import times
 from settlement.sql import Delay
-from tests.support.sqlite_kit import (
+from tests.support.sqlite_fixtures import (
     TIMES,
     Database,
     Foreigner,
@@ -299,10 +299,10 @@ async def test_a_goodbye_that_fails_is_one_warning(
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()
-    async with broker.connect(goodbye=1.0):
+    async with broker.connect(close_timeout=1.0):
         queue = broker.queue(database.table(), claim=Lease(2.0))
         with trio.fail_after(5):
-            async with attached(queue, goodbye=0.2) as link:
+            async with attached(queue, close_timeout=0.2) as link:
                 await link.receive(2)
                 foreigner = Foreigner(database)
                 foreigner.__enter__()
@@ -335,7 +335,7 @@ async def test_a_statement_that_does_not_end_is_interrupted_by_the_goodbye(tmp_p
         (verdict,) = await link.settle(finish(received))
         assert isinstance(verdict, SettlementUnknown)
 
-    async with broker.connect(goodbye=0.05), attached(broker.queue(database.table()), goodbye=0.05) as link:
+    async with broker.connect(close_timeout=0.05), attached(broker.queue(database.table()), close_timeout=0.05) as link:
         received = await link.receive(1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(settle)
@@ -352,7 +352,7 @@ async def test_a_settlement_without_answer_is_unknown(virtual_clock: VirtualCloc
     database.add(b"a", b"b")
     broker = database.broker()
     queue = broker.queue(database.table(), claim=Lease(1.0))
-    async with broker.connect(), attached(queue, goodbye=0.2) as link:
+    async with broker.connect(), attached(queue, close_timeout=0.2) as link:
         received = await link.receive(1)
         virtual_clock.stuck = gate.holds
         gate.shut()
@@ -422,17 +422,19 @@ async def test_a_file_that_another_process_locks_is_waited_for(
 async def test_a_file_that_stays_locked_breaks_the_call_not_the_link(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After its patience: `CallBroken` for a claim and an extension, `NotApplied` for a settlement; all goes on."""
+    """After its patience: `OperationFailed` for a claim and an extension, `NotApplied` for a settlement; all goes
+    on.
+    """
     for module in ("lease_link", "patience"):
         monkeypatch.setattr(f"links.sql.{module}.PATIENCE", 0.3)
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()
-    async with broker.connect(), attached(broker.queue(database.table()), goodbye=1.0) as link:
+    async with broker.connect(), attached(broker.queue(database.table()), close_timeout=1.0) as link:
         received = await link.receive(1)
         with Foreigner(database):
             for call in (link.receive(1), link.extend(received)):
-                with pytest.raises(CallBroken, match="another process has held the lock") as caught:
+                with pytest.raises(OperationFailed, match="another process has held the lock") as caught:
                     await call
                 assert "database is locked" not in repr(caught.getrepr())
             (verdict,) = await link.settle(finish(received))

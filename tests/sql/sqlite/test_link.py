@@ -11,7 +11,7 @@ from links.errors import NotApplied
 from links.sql import Lease, Table
 from settlement.attempts import RETRY_HEADER
 from settlement.sql import Delay, PutBack
-from tests.support.sqlite_kit import (
+from tests.support.sqlite_fixtures import (
     TIMES,
     Database,
     Gate,

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 import trio
 
-from links.errors import CallBroken, LeaseLost, NotApplied, PublishNotAccepted
+from links.errors import LeaseLost, NotApplied, OperationFailed, PublishNotAccepted
 from links.sql import Lease
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
-from tests.support.sqlite_kit import Database, attached, bodies, finish, open_link, say, until
+from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, say, until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -138,7 +138,7 @@ async def test_one_row_that_cannot_be_extended_harms_no_other(raises: str, tmp_p
         assert (one.token, one.expires) == before[0]
         assert other.token != before[1][0]
         assert "row 1" in (told[-1][1] or "")
-        with pytest.raises(CallBroken):
+        with pytest.raises(OperationFailed):
             await link.extend([one])
         database.run("DROP TRIGGER deaf")
         assert await link.extend([one, other]) == []
@@ -156,7 +156,7 @@ async def test_one_row_that_cannot_be_given_back_harms_no_other(
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         received = await link.receive(3)
         ignore(database, "UPDATE", when="OLD.id = 1")
-        with pytest.raises(CallBroken, match="row 1: the lease was not let go"):
+        with pytest.raises(OperationFailed, match="row 1: the lease was not let go"):
             await link.give_back(received[:2])
         await until(lambda: database.rows()[1]["locked_until"] is None)
     assert [row["locked_until"] is None for row in database.rows()] == [False, True, True]
@@ -246,7 +246,7 @@ async def test_a_verb_that_fails_halfway_keeps_the_lease(verb: Any, tmp_path: Pa
         database.run(FAIL.format("UPDATE"))
         (verdict,) = await link.settle([say(one, verb)])
         assert isinstance(verdict, NotApplied)
-        with pytest.raises(CallBroken, match="no"):
+        with pytest.raises(OperationFailed, match="no"):
             await link.extend([one])
         assert database.rows() == before
         database.run("DROP TRIGGER no")

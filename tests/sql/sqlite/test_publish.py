@@ -11,9 +11,9 @@ import trio.testing
 from links.errors import ConnectionBroken, LinkBroken, NotConnected, PublishNotAccepted
 from links.sql import SqlPublisher, Table
 from links.sql.jobs import Insert
-from settlement import DeadLetter, Letter, Policy
+from settlement import DeadLetter, OutgoingMessage, Policy
 from settlement.sql import MoveToTable
-from tests.support.sqlite_kit import (
+from tests.support.sqlite_fixtures import (
     TIMES,
     Database,
     Foreigner,
@@ -107,9 +107,9 @@ async def test_a_letter_may_be_due_later(times: str, tmp_path: Path) -> None:
     broker = database.broker()
     before = now()
     async with broker.connect():
-        await broker.publisher(database.table()).send(Letter(b"x", deliver_after=50.0))
+        await broker.publisher(database.table()).send(OutgoingMessage(b"x", deliver_after=50.0))
         with pytest.raises(PublishNotAccepted, match="cannot hold a delay: it has no retry_after column"):
-            await broker.publisher(database.table(retry_after=None)).send(Letter(b"x", deliver_after=50.0))
+            await broker.publisher(database.table(retry_after=None)).send(OutgoingMessage(b"x", deliver_after=50.0))
     assert since(before, seconds(database.row()["retry_after"]) - 50)
 
 
@@ -165,16 +165,16 @@ async def test_what_the_table_cannot_hold_is_not_accepted(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("letter", "reason"),
     [
-        (Letter("text"), "a body is bytes, not str"),  # type: ignore[arg-type]
-        (Letter(b"x", {"a": "b"}), "a header is a str and bytes, not str and str"),  # type: ignore[dict-item]
-        (Letter(b"x", {("a",): b"b"}), "a header is a str and bytes, not tuple and bytes"),  # type: ignore[dict-item]
-        (Letter(b"x", [b"a"]), "headers are a mapping of str to bytes, not list"),  # type: ignore[arg-type]
-        (Letter(b"x", key=("k",)), "a key is a str or None, not tuple"),  # type: ignore[arg-type]
-        (Letter(b"x", deliver_after=float("nan")), "deliver_after must be a finite number"),
-        (Letter(b"x", key="\ud800"), "surrogates not allowed"),
+        (OutgoingMessage("text"), "a body is bytes, not str"),  # type: ignore[arg-type]
+        (OutgoingMessage(b"x", {"a": "b"}), "a header is a str and bytes, not str and str"),  # type: ignore[dict-item]
+        (OutgoingMessage(b"x", {("a",): b"b"}), "a header is a str and bytes, not tuple and bytes"),  # type: ignore[dict-item]
+        (OutgoingMessage(b"x", [b"a"]), "headers are a mapping of str to bytes, not list"),  # type: ignore[arg-type]
+        (OutgoingMessage(b"x", key=("k",)), "a key is a str or None, not tuple"),  # type: ignore[arg-type]
+        (OutgoingMessage(b"x", deliver_after=float("nan")), "deliver_after must be a finite number"),
+        (OutgoingMessage(b"x", key="\ud800"), "surrogates not allowed"),
     ],
 )
-async def test_a_letter_that_is_none_harms_nobody(letter: Letter, reason: str, tmp_path: Path) -> None:
+async def test_a_letter_that_is_none_harms_nobody(letter: OutgoingMessage, reason: str, tmp_path: Path) -> None:
     """S-11.3: a mistake in one publish is `PublishNotAccepted` out of that publish, nothing written; all goes on."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
@@ -206,7 +206,7 @@ async def test_an_error_of_one_job_is_its_own(monkeypatch: pytest.MonkeyPatch, t
             nursery.start_soon(publisher.publish, b"first")
             await until(lambda: gate.entered)
             nursery.start_soon(publisher.publish, b"second")
-            letters = [(None, Letter(b"half")), (None, Letter(b"", Bug(a=b"")))]
+            letters = [(None, OutgoingMessage(b"half")), (None, OutgoingMessage(b"", Bug(a=b"")))]
             bad = Insert(database.table(), None, letters, 5.0)
             nursery.start_soon(broker.life.publishing.carry_out, bad)
             nursery.start_soon(publisher.publish, b"third")
@@ -236,9 +236,9 @@ async def test_publishing_many_is_all_or_nothing(tmp_path: Path) -> None:
     broker = database.broker()
     async with broker.connect():
         publisher = broker.publisher(database.table())
-        await publisher.publish_many([b"a", Letter(b"b", key="k"), b"c"])
+        await publisher.publish_many([b"a", OutgoingMessage(b"b", key="k"), b"c"])
         with pytest.raises(PublishNotAccepted, match="UNIQUE"):
-            await publisher.publish_many([b"d", Letter(b"e", key="k"), b"f"])
+            await publisher.publish_many([b"d", OutgoingMessage(b"e", key="k"), b"f"])
         await publisher.publish_many([])
     assert [row["payload"] for row in database.rows()] == [b"a", b"b", b"c"]
 

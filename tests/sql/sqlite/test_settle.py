@@ -15,7 +15,7 @@ from settlement import Ack, DeadLetter, Drop, Policy, Retry, RetryAfter
 from settlement.attempts import RETRY_HEADER
 from settlement.policy import Ending
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
-from tests.support.sqlite_kit import (
+from tests.support.sqlite_fixtures import (
     TIMES,
     Database,
     attached,

@@ -15,7 +15,7 @@ from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease, SqlBroker
 from links.sql.sqlite.connection import SqliteConnection
-from tests.support.sqlite_kit import Database, Foreigner, Gate, attached, finish, open_link, until
+from tests.support.sqlite_fixtures import Database, Foreigner, Gate, attached, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
@@ -48,7 +48,7 @@ async def test_a_locked_file_is_waited_out_while_the_lease_lasts(virtual_clock: 
     database.add(b"a")
     broker = database.broker()
     verdicts: list[Verdict] = []
-    async with broker.connect(), attached(broker.queue(database.table()), goodbye=0.2) as link:
+    async with broker.connect(), attached(broker.queue(database.table()), close_timeout=0.2) as link:
         received = [*await link.receive(1)]
         async with trio.open_nursery() as nursery:
             with Foreigner(database):
@@ -66,7 +66,7 @@ async def test_a_locked_file_is_not_waited_for_beyond_the_lease(virtual_clock: V
     broker = database.broker()
     queue = broker.queue(database.table(), claim=Lease(3.0))
     # a quarter of the goodbye is for the try under way, which takes 0.05 s at least: too little is *unknown*
-    async with broker.connect(), attached(queue, goodbye=2.0) as link:
+    async with broker.connect(), attached(queue, close_timeout=2.0) as link:
         received = await link.receive(1)
         with Foreigner(database):
             started = trio.current_time()
@@ -87,7 +87,7 @@ async def test_a_cancelled_settlement_waits_one_goodbye(virtual_clock: VirtualCl
     database.add(b"a")
     broker = database.broker()
     verdicts: list[Verdict] = []
-    async with broker.connect(), attached(broker.queue(database.table()), goodbye=1.2) as link:
+    async with broker.connect(), attached(broker.queue(database.table()), close_timeout=1.2) as link:
         received = [*await link.receive(1)]
         with Foreigner(database), trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
@@ -110,7 +110,7 @@ async def test_a_row_whose_extension_was_still_under_way_is_kept(
     database.add(b"a", b"b", b"c")
     broker = database.broker()
     queue = broker.queue(database.table(), claim=Lease(1.5))
-    async with broker.connect(), attached(queue, goodbye=0.2) as link:
+    async with broker.connect(), attached(queue, close_timeout=0.2) as link:
         one, other, third = await link.receive(3)
         virtual_clock.stuck = gate.holds
         gate.shut()
@@ -135,7 +135,10 @@ async def test_small_goodbyes_are_kept(virtual_clock: VirtualClock, tmp_path: Pa
     started = 0.0
     with Foreigner(database) as foreigner, trio.CancelScope() as scope:
         foreigner.connection.execute("ROLLBACK")
-        async with broker.connect(goodbye=0.1), attached(broker.queue(database.table()), goodbye=0.1) as link:
+        async with (
+            broker.connect(close_timeout=0.1),
+            attached(broker.queue(database.table()), close_timeout=0.1) as link,
+        ):
             received = [*await link.receive(2)]
             foreigner.connection.execute("BEGIN IMMEDIATE")
             async with trio.open_nursery() as nursery:
@@ -183,7 +186,10 @@ class Hang:
 async def abandon(database: Database, hang: Hang) -> None:
     broker = database.broker(0.02)
     with trio.CancelScope() as scope:
-        async with broker.connect(goodbye=0.05), attached(broker.queue(database.table()), goodbye=0.05) as link:
+        async with (
+            broker.connect(close_timeout=0.05),
+            attached(broker.queue(database.table()), close_timeout=0.05) as link,
+        ):
             hang.shut()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.receive, 1)
@@ -226,7 +232,7 @@ async def test_a_file_that_hangs_at_open_is_left_alone(monkeypatch: pytest.Monke
     hang.shut()
 
     async def connect() -> None:
-        async with database.broker().connect(goodbye=0.05):
+        async with database.broker().connect(close_timeout=0.05):
             raise AssertionError("connected")
 
     async with trio.open_nursery() as nursery:

@@ -20,7 +20,7 @@ from links.sql.sqlite.defaults import evaluate
 from links.sql.sqlite.inspect import odd_times
 from links.sql.sqlite.schema import read_schema
 from links.sql.sqlite.times import DEFAULTS, ENCODERS, is_default
-from tests.support.sqlite_kit import TIMES, Database, attached, bodies, open_link, stored, until
+from tests.support.sqlite_fixtures import TIMES, Database, attached, bodies, open_link, stored, until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

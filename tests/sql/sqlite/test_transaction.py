@@ -12,13 +12,13 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.errors import CallBroken, LeaseLost, PublishNotAccepted, TransactionHeld
+from links.errors import LeaseLost, OperationFailed, PublishNotAccepted, TransactionUsageError
 from links.sql import Lease, transaction
 from links.sql.sqlite.connection import SqliteConnection
 from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimForm
 from tests.faults.schedule import sized
-from tests.support.sqlite_kit import KEY, Database, Foreigner, Gate, Unleased, broker_of, finish, open_link, until
+from tests.support.sqlite_fixtures import KEY, Database, Foreigner, Gate, Unleased, broker_of, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
@@ -67,7 +67,7 @@ async def handled(database: Database, handler: Handler, policy: Policy = Policy(
     """Run until the row has had one outcome; the ledger."""
     async with open_runtime(Subscription(database.queue(), handler, policy=policy, **how), grace=0.3) as runtime:
         with trio.fail_after(15):
-            while (ledger := runtime.ledger("jobs")).received - ledger.in_hand < 1:  # noqa: ASYNC110
+            while (ledger := runtime.ledger("jobs")).received - ledger.in_flight < 1:  # noqa: ASYNC110
                 await trio.sleep(0.01)
     return runtime.ledger("jobs")
 
@@ -177,11 +177,11 @@ async def test_a_handler_cannot_end_it(database: Database) -> None:
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             for statement in ("COMMIT", "ROLLBACK", "/* so */ END", "BEGIN"):
-                with pytest.raises(TransactionHeld):
+                with pytest.raises(TransactionUsageError):
                     await connection.execute(statement)
             with pytest.raises(sqlite3.OperationalError):
                 await connection.execute("no SQL")
-            with pytest.raises(TransactionHeld, match="is lent already"):
+            with pytest.raises(TransactionUsageError, match="is lent already"):
                 async with transaction(delivery):
                     pass
             await connection.execute("SAVEPOINT mine")
@@ -189,14 +189,14 @@ async def test_a_handler_cannot_end_it(database: Database) -> None:
             await connection.execute("ROLLBACK TO mine")
             await connection.execute(NOTE, [delivery.body])
             kept.extend([connection, delivery])
-        with pytest.raises(TransactionHeld):
+        with pytest.raises(TransactionUsageError):
             await connection.execute("SELECT 1")
 
     assert (await handled(database, handler)).acked == 1
     connection, delivery = kept
-    with pytest.raises(TransactionHeld):
+    with pytest.raises(TransactionUsageError):
         await connection.execute("SELECT 1")
-    with pytest.raises(TransactionHeld, match="in hand no more"):
+    with pytest.raises(TransactionUsageError, match="in hand no more"):
         await write(delivery)
     assert notes(database) == [b"a"]
 
@@ -387,7 +387,7 @@ async def test_a_file_that_others_keep_locked_is_told(
         with (
             Foreigner(database),
             trio.fail_after(5),
-            pytest.raises(CallBroken, match="others have kept the file locked"),
+            pytest.raises(OperationFailed, match="others have kept the file locked"),
         ):
             await write(received.delivery)
         await write(received.delivery)
@@ -421,7 +421,7 @@ async def test_one_that_is_let_go_while_it_begins_keeps_nothing_locked(
         really(connection)
 
     async def refused(delivery: Delivery[Any]) -> None:
-        with pytest.raises((TransactionHeld, CallBroken)):
+        with pytest.raises((TransactionUsageError, OperationFailed)):
             await write(delivery)
         await trio.to_thread.run_sync(database.run, "UPDATE jobs SET lane = 'free'")
 
@@ -495,7 +495,7 @@ async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(datab
     for _ in range(rounds):
         queue = database.queue(short(database))
         with trio.CancelScope() as scope:
-            async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), goodbye=10.0):
+            async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), close_timeout=10.0):
                 scope.relative_deadline = dice.uniform(0, 0.04)  # cancelled amid anything
                 await trio.sleep_forever()
         cancelled += scope.cancelled_caught

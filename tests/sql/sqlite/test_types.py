@@ -15,7 +15,18 @@ from links.errors import LinkRefused, NotApplied, PublishNotAccepted
 from links.sql import Table
 from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
-from tests.support.sqlite_kit import Database, attached, bodies, broker_of, finish, now, open_link, order, say, until
+from tests.support.sqlite_fixtures import (
+    Database,
+    attached,
+    bodies,
+    broker_of,
+    finish,
+    now,
+    open_link,
+    order,
+    say,
+    until,
+)
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

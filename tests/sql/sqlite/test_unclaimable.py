@@ -14,7 +14,7 @@ from links.sql.jobs import Claim, Passing
 from links.sql.passed_over import PassedOver
 from links.sql.sqlite.lease import SqliteLease
 from settlement import Ack, Delivery
-from tests.support.sqlite_kit import Database, Gate, bodies, finish, open_link, until
+from tests.support.sqlite_fixtures import Database, Gate, bodies, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 import trio
 
-from links.errors import CallBroken, ConnectionBroken, LinkBroken, NotApplied, PublishNotAccepted
+from links.errors import ConnectionBroken, LinkBroken, NotApplied, OperationFailed, PublishNotAccepted
 from links.sql import SqlBroker
 from links.sql.sqlite import watch as files
 from links.sql.sqlite.connection import SqliteConnection
 from links.sql.sqlite.schema import SqliteSession
 from links.sql.sqlite.watch import SqliteWatch
 from settlement.sql import MoveToTable
-from tests.support.sqlite_kit import Database, attached, bodies, finish, open_link, say
+from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, say
 
 pytestmark = pytest.mark.sqlite
 
@@ -279,14 +279,14 @@ async def test_a_commit_that_fails_confirms_nothing(tmp_path: Path, monkeypatch:
     broker = database.broker()
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         monkeypatch.setattr(Commit, "fails", 9)
-        with pytest.raises(CallBroken, match="full"):
+        with pytest.raises(OperationFailed, match="full"):
             await link.receive(1)
         Commit.fails = 0
         received = await link.receive(1)
         token = received[0].token
         Commit.fails = 99
         for call in (link.extend(received), link.receive(1)):
-            with pytest.raises(CallBroken, match="full"):
+            with pytest.raises(OperationFailed, match="full"):
                 await call
         (verdict,) = await link.settle(finish(received))
         assert isinstance(verdict, NotApplied)

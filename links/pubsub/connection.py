@@ -1,0 +1,180 @@
+"""One life of a broker's connection: a channel, the calls over it, and who still needs it.
+
+Owns the channel. A channel connects again by itself, so weather ends calls and streams, and no life of a connection.
+Its goodbye waits for links that say theirs, and for messages that are being published.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any, Final
+from urllib.parse import quote
+
+import grpc
+import trio
+
+from links.errors import ConnectionBroken
+from links.pubsub.ack_results import NOT_SENT, Failure
+from links.pubsub.asyncio_bridge import AsyncioBridge
+from links.pubsub.wire import Method, failure_of
+
+__all__ = ["CallFailed", "ConnectionLife", "connect", "routing", "until_ready"]
+
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.max_send_message_length", -1),
+    ("grpc.max_metadata_size", 4 * 2**20),
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.initial_reconnect_backoff_ms", 200),
+    ("grpc.min_reconnect_backoff_ms", 10_000),
+    ("grpc.max_reconnect_backoff_ms", 5_000),
+    ("grpc.use_local_subchannel_pool", 1),  # else another broker's backoff holds up this one
+)
+"""The service's own limits judge sizes; a server that starts again is found within seconds. What gRPC calls the
+shortest backoff is how long one attempt may take, with its TLS handshake.
+
+The metadata of an answer names each id that failed, under exactly-once delivery: thousands, of 200 bytes each.
+"""
+
+_READY: Final = grpc.ChannelConnectivity.READY
+
+_CONNECT: Final = 20.0
+"""Seconds for a connection to be made."""
+
+
+class CallFailed(Exception):
+    """The service, or the way to it, says no; never seen by a user."""
+
+    def __init__(self, failure: Failure) -> None:
+        super().__init__(str(failure))
+        self.failure = failure
+
+
+class ConnectionLife:
+    """One channel. `name`: the broker's, for errors."""
+
+    def __init__(self, bridge: AsyncioBridge, channel: Any, name: str) -> None:
+        self.bridge = bridge
+        self.name = name
+        self.channel = channel
+        self._stubs: dict[Method, Any] = {}
+        self._guests = 0
+        self._left = trio.Event()
+        self.over = trio.Event()
+        """Nothing can be asked any more."""
+
+    async def call(self, method: Method, request: Any, *, within: float = 30.0, patience: float = 5.0) -> Any:
+        """Ask the service, and give its answer.
+
+        `within`: seconds for the answer; `patience`: seconds to wait for a connection, before anything is sent.
+
+        Raises `CallFailed`, and `ConnectionBroken` where this life is over. Cancellation: it was carried out or not.
+        """
+        if self.over.is_set():
+            raise ConnectionBroken(f"{self.name}: the connection was closed")
+        try:
+            return await self.bridge.run(self._call(method, request, within, patience))
+        except grpc.aio.AioRpcError as error:
+            raise CallFailed(failure_of(error)) from error
+        except TimeoutError as error:
+            raise CallFailed(Failure(NOT_SENT, f"no connection within {patience:g} s")) from error
+        except asyncio.CancelledError as error:  # the channel was closed under it
+            raise CallFailed(Failure("CANCELLED", "the connection was closed")) from error  # noqa: ASYNC104 -- not trio's
+
+    async def _call(self, method: Method, request: Any, within: float, patience: float) -> Any:
+        """Make the call. Runs on the asyncio loop, as every use of the channel must."""
+        if (stub := self._stubs.get(method)) is None:
+            stub = self._stubs[method] = self.channel.unary_unary(
+                method.path,
+                request_serializer=method.request.SerializeToString,
+                response_deserializer=method.response.FromString,
+            )
+        if self.channel.get_state() is not _READY:
+            async with asyncio.timeout(None if patience == math.inf else patience):
+                await until_ready(self.channel)
+        metadata = routing(method, method.of(request))
+        # `wait_for_ready` covers a connection that is lost between the check above and the request
+        return await stub(request, metadata=metadata, timeout=within, wait_for_ready=patience == math.inf)
+
+    def stream(self, method: Method, resource: str) -> Any:
+        """A stream of requests and responses, of asyncio's."""
+        stub = self.channel.stream_stream(
+            method.path,
+            request_serializer=method.request.SerializeToString,
+            response_deserializer=method.response.FromString,
+        )
+        return stub(metadata=routing(method, resource))
+
+    @contextmanager
+    def guest(self) -> Generator[None, None, None]:
+        """Somebody needs this life for the block, also beyond a cancellation: its goodbye waits."""
+        self._guests += 1
+        try:
+            yield
+        finally:
+            self._guests -= 1
+            if not self._guests:
+                left, self._left = self._left, trio.Event()
+                left.set()
+
+    async def close(self, close_timeout: float) -> None:
+        """Wait for the guests, shielded and at most `close_timeout` seconds, and close the channel.
+
+        Cancellation: as without, in its shield.
+        """
+        with trio.move_on_after(close_timeout, shield=True):
+            while self._guests:
+                await self._left.wait()
+        self.over.set()
+        with trio.move_on_after(close_timeout, shield=True), suppress(ConnectionBroken):
+            await self.bridge.run(self.channel.close())
+
+
+def routing(method: Method, resource: str) -> tuple[tuple[str, str], ...]:
+    """What a call says of where it goes: the service refuses some without."""
+    return (("x-goog-request-params", f"{method.resource}={quote(resource, safe='')}"),)
+
+
+async def until_ready(channel: Any) -> None:
+    """Wait for a connection; the channel itself tries again. Of asyncio."""
+    while (state := channel.get_state(try_to_connect=True)) is not _READY:
+        await channel.wait_for_state_change(state)
+
+
+@asynccontextmanager
+async def connect(
+    bridge: AsyncioBridge, target: str, credentials: Any, name: str, close_timeout: float
+) -> AsyncGenerator[ConnectionLife, None]:
+    """Connect for the block. `credentials`: of a channel; None: in plain text.
+
+    Raises `ConnectionBroken` where there is nobody. Cancellation: as `ConnectionLife.close`.
+    """
+    life = ConnectionLife(bridge, await bridge.run(_channel(target, credentials)), name)
+    try:
+        if not await bridge.run(_ready(life.channel)):
+            raise ConnectionBroken(f"{name}: cannot connect to {target}")
+        yield life
+    finally:
+        await life.close(close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline
+
+
+async def _channel(target: str, credentials: Any) -> Any:
+    if credentials is None:
+        return grpc.aio.insecure_channel(target, options=_OPTIONS)
+    return grpc.aio.secure_channel(target, credentials, options=_OPTIONS)
+
+
+async def _ready(channel: Any) -> bool:
+    """Until it is connected, or for the first time is not."""
+    try:
+        async with asyncio.timeout(_CONNECT):
+            while (state := channel.get_state(try_to_connect=True)) is not _READY:
+                if state in {grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN}:
+                    return False
+                await channel.wait_for_state_change(state)
+            return True
+    except TimeoutError:
+        return False

@@ -1,0 +1,104 @@
+"""Keep released keyword, attribute and field names working after a rename. docs/compatibility.md lists them."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from settlement.callables import signature_of
+
+__all__ = ["AttributeAlias", "InheritsKeywordAliases", "keyword_aliases", "renamed_field"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+C = TypeVar("C", bound=type[Any])
+
+
+def keyword_aliases(**pairs: str) -> Callable[[F], F]:
+    """Make a function accept both keywords of each `current="released"` pair, whichever of the two it declares."""
+
+    def decorate(function: F) -> F:
+        declared = signature_of(function).parameters
+        targets = {
+            alias: name
+            for pair in pairs.items()
+            for name, alias in (pair, pair[::-1])
+            if name in declared and alias not in declared
+        }
+        if not targets:
+            return function
+
+        def translate(keywords: dict[str, Any]) -> dict[str, Any]:
+            for alias in targets.keys() & keywords.keys():
+                if (name := targets[alias]) in keywords:
+                    raise TypeError(f"{function.__qualname__}() got both {name}= and its alias {alias}=; pass only one")
+                keywords[name] = keywords.pop(alias)
+            return keywords
+
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            return function(*arguments, **translate(keywords))
+
+        async def call_async(*arguments: Any, **keywords: Any) -> Any:
+            return await (function(*arguments, **translate(keywords)) if keywords else function(*arguments))
+
+        wrapper = wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
+        vars(wrapper)["__keyword_aliases__"] = pairs
+        return cast("F", wrapper)
+
+    return decorate
+
+
+class InheritsKeywordAliases:
+    """A base class that applies the `keyword_aliases` of each method to its overrides."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        for name, override in list(vars(cls).items()):
+            if inspect.isfunction(override):
+                for base in cls.__mro__[1:]:
+                    if pairs := getattr(vars(base).get(name), "__keyword_aliases__", None):
+                        setattr(cls, name, keyword_aliases(**pairs)(override))
+                        break
+
+
+class AttributeAlias:
+    """A class attribute that reads and writes the instance attribute `target`."""
+
+    def __init__(self, target: str) -> None:
+        self.target = target
+        self.__doc__ = f"An alias of `{target}`."
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else getattr(instance, self.target)
+
+    def __set__(self, instance: object, value: Any) -> None:
+        setattr(instance, self.target, value)
+
+
+def renamed_field(released: str, current: str) -> Callable[[C], C]:
+    """Finish the rename of an attrs field that is declared as `released = attrs.field(alias=current)`.
+
+    The field keeps its released name, because programs read the keys of `attrs.asdict`. This decorator restores the
+    released constructor keyword and shows the current name in `repr`. The class defines the `current` property itself.
+    """
+
+    def decorate(cls: C) -> C:
+        members = vars(cls)
+        initialize, represent = members["__init__"], members["__repr__"]
+
+        @wraps(initialize)
+        def with_either_keyword(*arguments: Any, **keywords: Any) -> None:
+            if released in keywords:  # takes precedence, because `attrs.evolve` adds the unchanged value as `current`
+                keywords[current] = keywords.pop(released)
+            initialize(*arguments, **keywords)
+
+        def with_current_name(self: object) -> str:
+            return f" {current}=".join(represent(self).rsplit(f" {released}=", 1))
+
+        vars(with_either_keyword)["__keyword_aliases__"] = {current: released}
+        for name, method in (("__init__", with_either_keyword), ("__repr__", with_current_name)):
+            setattr(cls, name, method)
+        return cls
+
+    return decorate

@@ -1,0 +1,108 @@
+"""What the tests of `Stored` stand on: an embedded broker that can be cut off, and a file with a table for what waits.
+
+A database answers in real time, so nothing here runs in virtual time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from actors import Runtime, Subscription, open_runtime, stored_delay_relay
+from links.amqp import AmqpBroker, EmbeddedBroker
+from links.sql import SqlQueue
+from settlement import Delivery, Policy, RetryAfter, Stored
+from tests.support.amqp_fixtures import Handler, until
+from tests.support.sqlite_fixtures import Database
+
+__all__ = ["World", "check_shared_table", "quick_retries", "serving", "world"]
+
+
+class World:
+    """`down`: is the broker out of reach?"""
+
+    def __init__(self, path: Path) -> None:
+        self.server = EmbeddedBroker()
+        self.database = Database(path / "delays.db").create()
+        self.down = False
+        self._streams: list[trio.abc.Stream] = []
+
+    def amqp(self) -> AmqpBroker:
+        return AmqpBroker("amqp://localhost", connect=self._connect)
+
+    async def _connect(self) -> trio.abc.Stream:
+        if self.down:
+            raise OSError("nobody is there")
+        self._streams.append(await self.server.connect())
+        return self._streams[-1]
+
+    async def cut(self) -> None:
+        """Break each connection."""
+        streams, self._streams = self._streams, []
+        for stream in streams:
+            await trio.aclose_forcefully(stream)
+
+    def store(self) -> SqlQueue[Any]:
+        return self.database.queue()
+
+    def put(self, payload: bytes, headers: str, due: float = 0.0) -> None:
+        """A row as a copy has it."""
+        self.database.run("INSERT INTO jobs (payload, headers, retry_after) VALUES (?, ?, ?)", payload, headers, due)
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncGenerator[World, None]:
+    world = World(tmp_path)
+    async with world.server.running():
+        yield world
+
+
+@asynccontextmanager
+async def serving(
+    world: World, handler: Handler, *, concurrency: int = 1, grace: float = 15.0, **policy: Any
+) -> AsyncGenerator[tuple[AmqpBroker, Runtime], None]:
+    """A subscription on the queue `orders` whose delays are stored."""
+    broker = world.amqp()
+    source = broker.queue("orders", delays=Stored(world.store()))
+    orders = Subscription(source, handler, policy=Policy(**policy), concurrency=concurrency)
+    async with open_runtime(orders, grace=grace, close_timeout=2.0) as runtime:
+        yield broker, runtime
+
+
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the backoff of rows that cannot be published, in every module that imports this fixture."""
+    monkeypatch.setattr(stored_delay_relay, "LEAST", 0.02)
+    monkeypatch.setattr(stored_delay_relay, "MOST", 0.2)
+
+
+async def check_shared_table(store: Callable[[], SqlQueue[Any]]) -> None:
+    """Check that rows reach their own broker although another broker's service claims them first and keeps running."""
+    bodies = [b"1", b"2", b"3"]
+    owner, other = Handler(), Handler()
+    async with EmbeddedBroker().serve() as owner_url, EmbeddedBroker().serve() as other_url:
+
+        def service(url: str, handler: Any) -> Subscription[bytes]:
+            return Subscription(AmqpBroker(url).queue("orders", delays=Stored(store())), handler, concurrency=3)
+
+        async def delay_during_drain(delivery: Delivery[bytes]) -> RetryAfter:
+            owner.note(delivery)
+            await until(lambda: writer.draining)  # a draining runtime publishes no rows
+            return RetryAfter(0.01)
+
+        first = service(owner_url, delay_during_drain)
+        async with open_runtime(first) as writer:
+            for body in bodies:
+                await first.source.broker.publisher("orders").publish(body)
+            await owner.has(*bodies)
+        async with open_runtime(service(other_url, other)) as runtime:
+            await until(lambda: bool(other.bodies) or runtime.ledger(f"{store().name} (stored)").delayed >= 3)
+            assert other.bodies == []
+            async with open_runtime(service(owner_url, owner)):
+                await owner.has(*bodies * 2)
+    assert (sorted(owner.bodies), other.bodies) == (sorted(bodies * 2), [])
