@@ -5,7 +5,6 @@ The ledger is a fold over `Recorded` alone, so an observer that keeps its own le
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from typing import Any, NoReturn, TypeAlias
@@ -14,6 +13,7 @@ import attrs
 import trio
 
 from actors.errors import ObserverFailed
+from links.abc import log
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.ledger import Entry, FinalStatus
@@ -39,8 +39,6 @@ __all__ = [
     "Recovered",
     "log",
 ]
-
-log = logging.getLogger("trio_settlement")
 
 
 @attrs.frozen

@@ -18,6 +18,7 @@ import trio
 
 from links.background import in_background
 from links.errors import NotConnected, SettlementError
+from links.logs import log, log_fields
 from settlement.aliases import InheritsKeywordAliases, keyword_aliases
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
@@ -41,6 +42,8 @@ __all__ = [
     "Verdict",
     "beside",
     "in_background",
+    "log",
+    "log_fields",
 ]
 
 R = TypeVar("R")

@@ -13,6 +13,7 @@ from settlement.ledger import FinalStatus as FinalStatus
 from settlement.ledger import Ledger as Ledger
 from settlement.outcomes import Ack as Ack
 from settlement.outcomes import Drop as Drop
+from settlement.outcomes import Duration as Duration
 from settlement.outcomes import Outcome as Outcome
 from settlement.outcomes import Retry as Retry
 from settlement.outcomes import RetryAfter as RetryAfter

@@ -8,20 +8,24 @@ cancelled, the process died), so no handler can return it.
 from __future__ import annotations
 
 import math
+from datetime import timedelta
 from typing import TypeAlias, TypeGuard
 
 import attrs
 
-__all__ = ["Ack", "Drop", "Outcome", "Retry", "RetryAfter", "is_outcome", "no_outcome", "seconds"]
+__all__ = ["Ack", "Drop", "Duration", "Outcome", "Retry", "RetryAfter", "is_outcome", "no_outcome", "seconds"]
+
+Duration: TypeAlias = float | timedelta
+"""A length of time: seconds, or a `datetime.timedelta`."""
 
 
 def seconds(name: str, value: object, *, zero: bool = True) -> float:
     """Return `value` as a float of seconds, or raise `ValueError` that names the argument and its range."""
     legal = "a finite number of seconds, 0 or more" if zero else "a finite number of seconds above 0"
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    if isinstance(value, bool) or not isinstance(value, int | float | timedelta):
         raise ValueError(f"{name} must be {legal}, not {value!r}")
     try:
-        number = float(value)
+        number = value.total_seconds() if isinstance(value, timedelta) else float(value)
     except OverflowError:  # an int beyond every float, such as 2**attempt of a message that never ends
         number = math.inf
     if not math.isfinite(number) or number < 0 or (number == 0 and not zero):
@@ -43,7 +47,7 @@ class Retry:
     # C-1.4
 
 
-def _delay(delay: float) -> float:
+def _delay(delay: Duration) -> float:
     return seconds("RetryAfter(delay)", delay)
 
 

@@ -16,7 +16,8 @@ SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ROOMS: dict[str, set[str]] = {
     "settlement": {"attrs"},
     "actors": SHARED,
-    "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background"},
+    "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background", "links.logs"},
+    "links.logs": {"settlement"},
     "links.background": {"trio", "settlement"},
     "links.errors": {"attrs", "settlement"},
     "links.extras": set(),

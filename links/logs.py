@@ -1,0 +1,41 @@
+"""The library's logger, and the fields that its records carry."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from settlement.delivery import Delivery
+
+__all__ = ["log", "log_fields"]
+
+_FIELDS = ("subscription", "delivery_id", "attempt")
+_CARRIER = "_trio_settlement_fields"
+
+
+def log_fields(subscription: str | None, delivery: Delivery[Any] | None = None) -> dict[str, object]:
+    """Build the `extra` argument for a call of the `trio_settlement` logger.
+
+    Every record of that logger has the attributes `subscription`, `delivery_id` and `attempt`. Each is None where it
+    does not apply.
+
+    Args:
+        subscription: The name of the subscription that the record is about, if any.
+        delivery: The delivery that the record is about, if there is exactly one.
+
+    Returns:
+        A mapping to pass as `extra`.
+    """
+    # `logging` raises KeyError if `extra` repeats an attribute that the application's record factory has set.
+    return {_CARRIER: (subscription, None, None) if delivery is None else (subscription, delivery.id, delivery.attempt)}
+
+
+def _set_fields(record: logging.LogRecord) -> bool:
+    attributes = vars(record)
+    for name, value in zip(_FIELDS, attributes.pop(_CARRIER, (None, None, None)), strict=True):
+        attributes.setdefault(name, value)
+    return True
+
+
+log = logging.getLogger("trio_settlement")
+log.addFilter(_set_fields)
