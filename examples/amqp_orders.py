@@ -1,13 +1,15 @@
-"""The order service on AMQP 1.0: the handlers of `orders.py`, on an embedded broker, or with `--url` on a RabbitMQ 4.
+"""Run the order service from `orders.py` on AMQP 1.0.
 
-What it shows: the file of orders is published, confirmed one by one; eight handlers at once answer with every outcome,
-and each becomes the disposition that AMQP has for it; a delayed order is held unsettled (`Hold`), so that nothing waits
-in this process alone; what fails three times goes to a dead-letter queue, which a second subscription reads. In the
-middle the service is cancelled: the broker has what was in hand back, and the second start goes on. At the end counts
-of different origin are compared: lines in the file, what the broker has left, the ledgers.
+The example publishes a file of orders as durable messages and handles eight at a time. `Hold` keeps a delayed order
+unsettled at the broker, so a crash cannot lose it. An order that fails three times goes to a dead-letter queue, which a
+second subscription consumes.
 
-What it does not do: keep anything. The embedded broker forgets at the end, it is for first steps and tests. On a real
-broker the two queues, `example.orders` and `example.orders.dead`, are declared as quorum queues if need be, and stay.
+Halfway through, the service is cancelled and restarted, and the broker redelivers the orders that were in flight. At
+the end, the ledgers are checked against the input file and the number of messages left at the broker.
+
+By default it uses the embedded broker, which keeps messages in memory and is meant for experiments and tests. With
+`--url` it uses RabbitMQ 4, declares the quorum queues `example.orders` and `example.orders.dead`, and leaves them in
+place afterwards.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ from settlement import FailFast, Hold, Ledger, Policy
 
 QUEUE, DEAD = "example.orders", "example.orders.dead"
 MOVES_WITHIN = 5.0
-"""Seconds; nothing takes as long here."""
+"""Seconds without progress after which the example stops waiting."""
 
 
 @asynccontextmanager
 async def a_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Callable[[], Awaitable[int]]], None]:
-    """A connected broker with the two queues, and how to ask it what is left in them."""
+    """Yield a connected broker and a function that counts the messages left in the two queues."""
     if url is None:
         embedded = EmbeddedBroker()
         async with embedded.serve() as served:
@@ -51,13 +53,13 @@ async def a_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Callable
             await manage.declare(name, kind="quorum")
 
         async def left_there() -> int:
-            return await manage.count(QUEUE) + await manage.count(DEAD)  # what is ready; in hand is what we know
+            return await manage.count(QUEUE) + await manage.count(DEAD)  # excludes unsettled messages
 
         yield broker, left_there
 
 
 def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription[bytes]]:
-    """The service."""
+    """Subscribe to the orders and to their dead-letter queue."""
     orders = Subscription(
         broker.queue(QUEUE, delays=Hold(50)),
         fulfil,
@@ -71,9 +73,9 @@ def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription
 async def serve(
     broker: AmqpBroker, left: Callable[[], Awaitable[int]], cancel_at: int, say: Callable[[str], None]
 ) -> tuple[Ledger, Ledger]:
-    """Run the service until so many orders are acked, and cancel it then; or drain it when nothing is left.
+    """Run the service and return the ledgers of the order queue and the dead-letter queue.
 
-    Where nothing moves for a while it is drained as well; the counts tell then what is missing.
+    Cancel it once `cancel_at` orders are acknowledged. Drain it if the queues become empty or progress stalls first.
     """
     runtime = Runtime(*subscriptions(broker), grace=5.0)
     said = 0
@@ -99,7 +101,7 @@ async def serve(
 
 
 async def run(url: str | None, path: Path, say: Callable[[str], None]) -> int:
-    """The whole job; the exit code."""
+    """Publish and handle the orders, check the ledgers, and return the exit status."""
     lines = path.read_bytes().splitlines()
     async with a_broker(url) as (broker, left):
         if before := await left():
@@ -130,7 +132,7 @@ async def run(url: str | None, path: Path, say: Callable[[str], None]) -> int:
             ),
             slack=unknown,
         ),
-        Equation(  # a dead letter that was published as the cancellation came is published again with its order
+        Equation(  # an order cancelled between its dead-letter publish and its settlement is dead-lettered again
             (sum(ledger.acked for ledger in dead), "dead orders acked"),
             ((buried, "dead-lettered"),),
             slack=unknown + starts[0][0].unsettled,
@@ -149,13 +151,13 @@ async def run(url: str | None, path: Path, say: Callable[[str], None]) -> int:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Read the arguments; return the exit code."""
+    """Run the example and return the exit status."""
     here = Path(__file__).parent
     parser = argparse.ArgumentParser(prog="examples/run amqp_orders", description="The order service on AMQP 1.0.")
     parser.add_argument("--url", help="a RabbitMQ 4, as amqp://guest:guest@localhost; default: an embedded broker")
     parser.add_argument("--orders", type=Path, default=here / "orders.jsonl", help="the file of orders")
     options = parser.parse_args(arguments)
-    logging.basicConfig(level=logging.CRITICAL)  # what the handlers raise is the policy's to answer here
+    logging.basicConfig(level=logging.CRITICAL)  # hide the tracebacks of the deliberately invalid orders
     return trio.run(run, options.url, options.orders, print)
 
 

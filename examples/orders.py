@@ -1,16 +1,16 @@
-"""The main job: a small order service on a SQLite queue, cancelled in the middle, started again, and its books.
+"""Run an order service on a SQLite queue table, with every outcome, a retry limit and a dead-letter table.
 
-What it shows: a file of orders (`orders.jsonl`, some lines malformed, some orders poisonous) is published into a queue
-table; the order's id is the row's key, so publishing again makes no second order. A service with eight handlers at
-once answers with every outcome: `Ack`, `Retry`, `RetryAfter`, `Drop`, and an exception that the policy retries until
-the cap moves the order to a dead-letter table, which a second subscription reads. In the middle the service is
-cancelled: what it had in hand is unsettled and comes back to the second start. At the end counts of different origin
-are compared: lines in the file, rows by SELECT, the ledger. Kill it at any time (`kill -9`), start it again: it
-resumes.
+The example publishes `orders.jsonl`, in which some orders are deliberately invalid. The order id is the primary key, so
+publishing the file again creates no duplicates. Eight concurrent handlers return `Ack`, `Retry`, `RetryAfter` or
+`Drop`, or raise an exception. An order that cannot be decoded or reaches the retry limit moves to a dead-letter table,
+which a second subscription consumes.
 
-What it does not do: talk to a server (see README for the other transports), keep orders apart by customer, or ask a
-real bank; the work is a short sleep. What the handlers raise is in `orders.log` beside the queue. `--fresh` throws the
-old queue away, `--folder` puts it elsewhere.
+Halfway through, the service is cancelled and restarted, and the orders that were in flight are redelivered. At the end,
+the ledgers are checked against the input file and the rows in the database. You can also kill the process with `kill
+-9` at any point: the next run resumes the work.
+
+The database and `orders.log`, which has the handlers' exceptions, are written to `--folder`. Use `--fresh` to start
+over.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ CONCURRENCY = 8
 ATTEMPTS = 3
 
 
-# --- the service ------------------------------------------------------------------------------------------------------
+# --- The service ---
 
 
 @attrs.frozen
 class Order:
-    """What we need of an order."""
+    """The fields of an order that the service uses."""
 
     id: str
     quantity: int
@@ -72,7 +72,7 @@ class Order:
 
 
 def decode(body: bytes) -> Order:
-    """An order, or the exception that says why it is none."""
+    """Parse an order. If this raises, the message is dead-lettered without calling the handler."""
     fields = json.loads(body)
     order = Order(fields["id"], fields["quantity"], fields["total"], fields["payment"], fields["stock"])
     if not isinstance(order.quantity, int):
@@ -81,25 +81,25 @@ def decode(body: bytes) -> Order:
 
 
 async def fulfil(delivery: Delivery[Order]) -> Outcome:
-    """One order. Cancellation: nothing was shipped, the order is unsettled and comes back."""
+    """Handle one order. If the handler is cancelled, the order stays unsettled and is redelivered."""
     order = delivery.message
-    await trio.sleep(0.03)  # the warehouse
+    await trio.sleep(0.03)  # simulate a call to the warehouse
     if order.payment == "withdrawn":
         return Drop("the customer thought better of it")
     if order.payment == "pending" and delivery.attempt < ATTEMPTS:
         return RetryAfter(0.1 * delivery.attempt)
     if order.stock == "arriving" and delivery.attempt == 1:
         return Retry()
-    _price = order.total / order.quantity  # a quantity of 0 is poison: it fails each time
+    _price = order.total / order.quantity  # a quantity of 0 raises on every attempt
     return Ack()
 
 
 async def report(delivery: Delivery[bytes]) -> None:
-    """A dead order: somebody must look at it."""
+    """Acknowledge a dead letter by returning None. A real service would first store it and alert an operator."""
 
 
 def subscriptions(broker: SqlBroker) -> list[Subscription[Order] | Subscription[bytes]]:
-    """The service."""
+    """Subscribe to the orders and to their dead-letter table."""
     return [
         Subscription(
             broker.queue(ORDERS, claim=Lease(3.0)),
@@ -112,12 +112,12 @@ def subscriptions(broker: SqlBroker) -> list[Subscription[Order] | Subscription[
     ]
 
 
-# --- the counts -------------------------------------------------------------------------------------------------------
+# --- Checking the result ---
 
 
 @attrs.frozen
 class Rows:
-    """What a SELECT says, here and now."""
+    """A snapshot of the row counts of both tables. A row is open until its `processed_at` is set."""
 
     open: int
     in_flight: int
@@ -127,12 +127,12 @@ class Rows:
 
     @property
     def done(self) -> bool:
-        """Is there nothing left to do?"""
+        """Whether every row in both tables has been processed."""
         return self.open == 0 and self.dead_open == 0
 
 
 def select(database: Path) -> Rows:
-    """Count the rows, on a connection of its own."""
+    """Count the rows with plain SQL, independently of the library."""
     with closing(sqlite3.connect(database, timeout=10.0)) as connection:
         row = connection.execute(
             "SELECT count(*) FILTER (WHERE processed_at IS NULL),"
@@ -146,7 +146,10 @@ def select(database: Path) -> Rows:
 
 @attrs.frozen
 class Equation:
-    """`left` against the sum of `right`; `slack`: so many may stand on either side (an answer was cut)."""
+    """A check that the labelled count `left` equals the sum of the counts in `right`.
+
+    The sum may be short by up to `tolerance`, for example if the results of some settlements are unknown.
+    """
 
     left: tuple[int, str]
     right: tuple[tuple[int, str], ...]
@@ -155,7 +158,7 @@ class Equation:
 
     @property
     def difference(self) -> int:
-        """What is missing on the right."""
+        """The left side minus the right side, or 0 if that is within the tolerance."""
         missing = self.left[0] - sum(count for count, _ in self.right)
         return 0 if 0 <= missing <= self.slack else missing
 
@@ -166,7 +169,7 @@ class Equation:
 
 
 def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[str, Ledger]]) -> list[Equation]:
-    """Counts of different origin."""
+    """Build the checks that compare the input file, the tables and the ledgers."""
     orders = [ledger["orders"] for ledger in ledgers]
     dead = [ledger["dead_orders"] for ledger in ledgers]
     return [
@@ -191,11 +194,11 @@ def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[s
     ]
 
 
-# --- the job ----------------------------------------------------------------------------------------------------------
+# --- Running the example ---
 
 
 def prepare(database: Path) -> None:
-    """Make the tables, where they are not there yet. The library makes none itself."""
+    """Create the tables if they do not exist. The library does not create them."""
     with closing(sqlite3.connect(database)) as connection:
         connection.execute(f"CREATE TABLE IF NOT EXISTS orders {COLUMNS}")
         connection.execute(f"CREATE TABLE IF NOT EXISTS dead_orders {COLUMNS}")
@@ -206,15 +209,15 @@ def prepare(database: Path) -> None:
 
 
 def key(line: bytes, number: int) -> str:
-    """The order's id; a line that has none is known by its number."""
+    """Return the order id, or a key made from the line number if the line is invalid."""
     try:
         return decode(line).id
-    except Exception:  # noqa: BLE001 -- any line is published; the service's decoder says what is wrong with it
+    except Exception:  # noqa: BLE001 -- publish invalid lines too, so that the service dead-letters them
         return f"line-{number}"
 
 
 async def publish(broker: SqlBroker, lines: Sequence[bytes], database: Path) -> int:
-    """Publish each line once, whatever an earlier run did; how many are new."""
+    """Publish the lines that no earlier run has published, and return their number."""
     with closing(sqlite3.connect(database)) as connection:
         moved = {moved for (moved,) in connection.execute("SELECT id FROM dead_orders")}
     publisher = broker.publisher(ORDERS)
@@ -228,7 +231,7 @@ async def publish(broker: SqlBroker, lines: Sequence[bytes], database: Path) -> 
 async def serve(
     broker: SqlBroker, database: Path, show: Callable[[Rows], None], until: Callable[[Rows], bool]
 ) -> dict[str, Ledger]:
-    """Run the service until the rows say so, and cancel it then; its ledgers. Nothing left: it is drained instead."""
+    """Run the service and return its ledgers. Drain it when no work is left, or cancel it once `until` is true."""
     runtime = Runtime(*subscriptions(broker), grace=5.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
@@ -245,7 +248,7 @@ async def serve(
 
 
 async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Callable[[int, Rows], None]) -> int:
-    """The whole job; the exit code."""
+    """Publish and handle the orders, check the ledgers, and return the exit status."""
     database = folder / "orders.db"
     lines = orders.read_bytes().splitlines()
     prepare(database)
@@ -289,7 +292,7 @@ async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Call
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Read the arguments, show progress, return the exit code."""
+    """Run the example with a progress display and return the exit status."""
     here = Path(__file__).parent
     parser = argparse.ArgumentParser(
         prog="examples/run",

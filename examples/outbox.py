@@ -1,13 +1,14 @@
-"""An order and its message in one transaction, whatever carries the message: an outbox on SQLite, a queue on AMQP 1.0.
+"""Use a transactional outbox on SQLite to publish to AMQP 1.0, and recover from a crash between commit and send.
 
-What it shows: a shop writes each sale and the record of its message in one transaction of its own, and sends the
-message by AMQP then. It is killed with -9 after the commit of a sale and before its message was sent, and is started
-again: it sends again what no consumer has finished with, and goes on. The warehouse ships what comes. A message that
-comes twice finds its record marked, and is acked without the handler. At the end SQL tells whether every sale has one
-shipment and every record is marked.
+A shop inserts each sale and its outbox record in one transaction, and then sends the message. It is killed with SIGKILL
+after one of the commits, before that message is sent. When it restarts, it republishes every record that no consumer
+has processed yet.
 
-What it does not do: keep anything. The shop's database stands in a folder that is deleted, and the embedded broker
-forgets at the end. The shop is this program once more, with `--sell`.
+A warehouse then creates a shipment for each message. A duplicate message is acknowledged without calling the handler,
+because its record is already marked as processed. At the end, a query checks that every sale has exactly one shipment.
+
+The shop is this same program, run in a child process with `--sell`. The database is temporary and the broker is
+embedded, so nothing is left behind.
 """
 
 from __future__ import annotations
@@ -29,10 +30,11 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import Outbox, OutboxTable, SqlBroker
 from settlement import Ack, Delivery, FailFast, Outcome, Policy
 
-SALES, KILLED_AT = 40, 17
-"""How many sales, and after the commit of which of them the shop is killed."""
+SALES = 40
+KILLED_AT = 17
+"""The shop is killed just after it commits this sale."""
 PATIENCE = 30.0
-"""Seconds; nothing takes as long here."""
+"""Seconds that the warehouse waits for all records to be processed."""
 
 SHOP = """
 CREATE TABLE sales (number INTEGER PRIMARY KEY, article TEXT NOT NULL);
@@ -45,29 +47,30 @@ RECORDS = OutboxTable(
 
 
 def an_outbox(path: Path, amqp: AmqpBroker) -> Outbox:
-    """The same for the shop and for the warehouse."""
-    # min_age 0: this shop is started again at once; in a service it is longer than a handler takes
+    """Create the outbox, which the shop and the warehouse configure identically."""
+    # The shop restarts immediately, so it republishes records of any age. In production, set min_age above the time
+    # that a message normally takes to be delivered and handled.
     outbox = Outbox(RECORDS, SqlBroker(f"sqlite:///{path}"), min_age=0.0)
     outbox.register("orders", amqp.publisher("orders"))
     return outbox
 
 
 def sell(path: Path, outbox: Outbox, number: int) -> int:
-    """The sale and the record of its message, or neither; gives the record's id."""
+    """Insert a sale and its outbox record in one transaction, and return the record's id."""
     with closing(sqlite3.connect(path, timeout=10.0)) as connection, connection:
         connection.execute("INSERT INTO sales VALUES (?, 'hat')", [number])
         return outbox.record(connection, "orders", str(number).encode())
 
 
 def sold(path: Path) -> int:
-    """How many sales there are."""
+    """Return the number of committed sales."""
     with closing(sqlite3.connect(path)) as connection:
         count: int = connection.execute("SELECT count(*) FROM sales").fetchone()[0]
         return count
 
 
 async def shop(path: Path, url: str, killed_at: int) -> None:
-    """Send again what is left of the run before; then sell the rest."""
+    """Republish the unprocessed records of the previous run, then make the remaining sales."""
     amqp = AmqpBroker(url)
     outbox = an_outbox(path, amqp)
     async with connected(amqp), connected(outbox.broker):
@@ -82,7 +85,7 @@ async def shop(path: Path, url: str, killed_at: int) -> None:
 
 
 async def warehouse(path: Path, url: str) -> int:
-    """Ship until every record is marked; how many messages came."""
+    """Ship orders until every record is processed, and return the number of acknowledged messages."""
     amqp = AmqpBroker(url)
     outbox = an_outbox(path, amqp)
 
@@ -100,14 +103,14 @@ async def warehouse(path: Path, url: str) -> int:
     service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse", policy=policy)
     async with connected(outbox.broker), open_runtime(service) as runtime:
         with trio.move_on_after(PATIENCE):
-            while waiting():  # noqa: ASYNC110 -- a table has no event
+            while waiting():  # noqa: ASYNC110 -- the table can only be polled
                 await trio.sleep(0.05)
     print(runtime.ledger("warehouse"))
     return runtime.ledger("warehouse").acked
 
 
 def balanced(path: Path, came: int) -> bool:
-    """Does the shop's own SQL say that every sale has one shipment, and every record is marked?"""
+    """Check that every sale has exactly one shipment and that every record is marked as processed."""
     with closing(sqlite3.connect(path)) as connection:
         counts = connection.execute(
             "SELECT (SELECT count(*) FROM sales), (SELECT count(*) FROM shipments), "
@@ -118,7 +121,7 @@ def balanced(path: Path, came: int) -> bool:
 
 
 async def the_story(folder: Path) -> bool:
-    """The shop, killed and started again; then the warehouse."""
+    """Run the shop until it is killed, restart it, run the warehouse, and check the result."""
     path = folder / "shop.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(SHOP)
@@ -135,7 +138,7 @@ async def the_story(folder: Path) -> bool:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Read the arguments; return the exit code."""
+    """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="examples/run outbox", description="An order and its message in one transaction, and a kill between."
     )

@@ -1,16 +1,16 @@
-"""A queue in a table that is there already: the orders of a shop, with a CHECK, a foreign key and columns of their own.
+"""Turn an existing PostgreSQL table into a queue, and commit a handler's writes together with its `Ack`.
 
-What it shows: the table is the shop's, and was not made for a queue; two columns were added to it, `tries` and
-`done_at`. A sale writes the customer and the order in one transaction of the shop's own (`links.sql.insert`), so
-neither is there without the other. The service claims orders in row mode: the message is the row. Each handler writes
-the shipment in the transaction that holds its order (`links.sql.transaction`), and `Ack` commits both; an order that
-does not go into the van the first time undoes what was written, and is tried again. At the end SQL tells whether
-every order has one shipment, and the ledger whether it says the same.
+A shop's `orders` table has business columns, a CHECK constraint and a foreign key. Two added columns, `tries` and
+`done_at`, make it a queue. It has no payload column, so the handler receives the row as a dict.
 
-Shipments refer to orders, so no order is ever deleted: `done_at` keeps finished ones. To give up on an order after some
-attempts, use a group as the dead letter, not another table (see "Foreign keys" in docs/queue-tables.md).
+The shop inserts a customer and an order in one transaction (`links.sql.insert`). The handler inserts a shipment in the
+transaction that locks the order (`links.sql.transaction`). `Ack` commits the shipment, and `Retry` rolls it back. At
+the end, the tables and the ledger must agree that every order was shipped once.
 
-What it does not do: keep anything. Its tables stand in a schema of their own, `example_shop`, made and dropped here.
+Shipments reference orders, so a finished order is marked in `done_at` instead of being deleted. For the same reason, if
+you add a retry limit, dead-letter to a group in this table, not to another table.
+
+The example creates the schema `example_shop`, replacing any schema of that name, and removes it at the end.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from actors import Subscription, open_runtime
 from links.sql import RowLock, SqlBroker, Table, insert, transaction
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 
-SALES, TOO_MANY = 40, 3
-"""How many sales, and how many pieces do not go into the van at the first time."""
+SALES = 40
+RETRIED_PIECES = 3
+"""Orders for this number of pieces are retried once, to show the rollback."""
 
 SHOP = """
 DROP SCHEMA IF EXISTS example_shop CASCADE;
@@ -44,7 +45,7 @@ CREATE TABLE example_shop.orders (
 );
 CREATE TABLE example_shop.shipments ("order" text NOT NULL REFERENCES example_shop.orders, pieces integer NOT NULL);
 
--- what makes it a queue
+-- Make the table usable as a queue.
 ALTER TABLE example_shop.orders ADD tries integer NOT NULL DEFAULT 1, ADD done_at timestamptz;
 CREATE INDEX orders_due ON example_shop.orders (number) WHERE done_at IS NULL;
 """
@@ -53,19 +54,19 @@ ORDERS = Table("example_shop.orders", id="number", attempt="tries", processed_at
 
 
 def sell(connection: psycopg.Connection[Any], number: int) -> None:
-    """A customer and the order, or neither."""
+    """Insert a customer and their order in one transaction."""
     with connection.transaction():
         name = f"customer {number}"
         customer = connection.execute(
             "INSERT INTO example_shop.customers (name) VALUES (%s) RETURNING id", [name]
         ).fetchone()
-        assert customer is not None  # noqa: S101 -- RETURNING gives one
+        assert customer is not None  # noqa: S101 -- RETURNING yields the inserted row
         order = {"customer": customer[0], "article": "hat", "pieces": number % 5, "sold_at": datetime.now(UTC)}
         insert(connection, ORDERS, order, id=f"R-{number:03}")
 
 
 def sell_all(url: str) -> int:
-    """How many the shop has taken: it refuses an order of no pieces, and its customer with it."""
+    """Create the tables, make the sales, and return how many committed. Orders for 0 pieces violate the CHECK."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(SHOP)
         sold = 0
@@ -79,31 +80,31 @@ def sell_all(url: str) -> int:
 
 
 async def ship(delivery: Delivery[dict[str, Any]]) -> Outcome:
-    """Write the shipment where the order is held; the transaction is the order's."""
+    """Insert the shipment in the transaction that locks the order."""
     order = delivery.message
     async with transaction(delivery) as connection:
         await connection.execute(
             'INSERT INTO example_shop.shipments ("order", pieces) VALUES (%s, %s)', [order["number"], order["pieces"]]
         )
-    if order["pieces"] == TOO_MANY and delivery.attempt == 1:
-        return Retry()  # the van is full: the shipment is undone
+    if order["pieces"] == RETRIED_PIECES and delivery.attempt == 1:
+        return Retry()  # the van is full, so roll back the shipment
     return Ack()
 
 
 async def serve(url: str, sold: int) -> int:
-    """The service, until every order is shipped; how many it has acked."""
+    """Run the service until every order is shipped, and return the number of acknowledged orders."""
     queue = SqlBroker(url).queue(ORDERS, claim=RowLock())
     service = Subscription(queue, ship, name="shipping", concurrency=4, policy=Policy(on_error=Retry()))
     async with open_runtime(service) as runtime:
         with trio.move_on_after(30):
-            while runtime.ledger("shipping").acked < sold:  # noqa: ASYNC110 -- a ledger has no event
+            while runtime.ledger("shipping").acked < sold:  # noqa: ASYNC110 -- the ledger is a snapshot, so poll it
                 await trio.sleep(0.05)
     print(runtime.ledger("shipping"))
     return runtime.ledger("shipping").acked
 
 
 def balanced(url: str, sold: int, acked: int) -> bool:
-    """Does the shop's own SQL say the same as the ledger?"""
+    """Check that the tables agree with the ledger, and remove the schema."""
     with psycopg.connect(url, autocommit=True) as connection:
         counts = connection.execute(
             "SELECT (SELECT count(*) FROM example_shop.customers), (SELECT count(*) FROM example_shop.orders), "
@@ -117,7 +118,7 @@ def balanced(url: str, sold: int, acked: int) -> bool:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Read the arguments; return the exit code."""
+    """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="examples/run own_table", description="A queue in a table that was there before."
     )

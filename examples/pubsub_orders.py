@@ -1,16 +1,20 @@
-"""The order service on Google Pub/Sub: the handlers of `orders.py`, on an embedded service, an emulator or a project.
+"""Run the order service from `orders.py` on Google Pub/Sub.
 
-What it shows: topics and subscriptions are created where they are missing, with a dead-letter policy; the file of
-orders is published, many messages by few requests; eight handlers at once answer with every outcome, and each becomes
-what Pub/Sub means by it; an order that is to come later is held under its lease, then nacked; what fails five times the
-service itself moves to the dead-letter topic, which a second subscription reads. In the middle all of it is cancelled:
-what was in hand is nacked, and the second start goes on. At the end the books are compared with the file, and with what
-the embedded service has left.
+The example creates its topics and subscriptions with a dead-letter policy, publishes a file of orders in batches, and
+handles eight at a time. A delayed order stays leased until its delay ends, and is then nacked. After five failed
+attempts, Pub/Sub moves an order to the dead-letter topic, which a second subscription consumes.
 
-What it does not do: keep anything. The embedded service forgets at the end, it is for first steps and tests. In a
-project the topics `example-orders` and `example-orders-dead` stay, with a subscription of the same name each; there
-Pub/Sub's service agent needs the roles to publish to the one and to acknowledge on the other. Google's emulator loses
-what it should move from a subscription with message ordering, so there a failure is a dead letter of ours, at once.
+Halfway through, the service is cancelled and restarted, and the orders that were in flight are redelivered. At the end,
+the ledgers are checked against the input file.
+
+By default it uses the embedded server, which keeps messages in memory and is meant for experiments and tests.
+
+With `--project`, the topics `example-orders` and `example-orders-dead` and their subscriptions of the same names remain
+afterwards. The Pub/Sub service agent needs permission to publish to the dead-letter topic and to acknowledge messages
+on the `example-orders` subscription.
+
+With `--emulator`, the library dead-letters an order on its first exception, because Google's emulator loses the
+messages that it should move from a subscription with message ordering.
 """
 
 from __future__ import annotations
@@ -31,18 +35,18 @@ from settlement import DeadLetter, Delivery, Ledger, Policy, Retry
 
 ORDERS, DEAD = "example-orders", "example-orders-dead"
 ATTEMPTS = 5
-"""The fewest that the service takes."""
+"""The lowest retry limit that Pub/Sub accepts."""
 STUCK = 30.0
-"""Seconds without a move; nothing takes as long here."""
+"""Seconds without progress after which the example stops waiting."""
 QUIET = 5.0
-"""Seconds, where no more are missing than may have been acknowledged while the service was cancelled."""
+"""The timeout used instead if acknowledgements with an unknown result could account for all missing orders."""
 
 
 @asynccontextmanager
 async def a_broker(
     project: str, emulator: str | None, embedded: EmbeddedPubSub | None
 ) -> AsyncGenerator[PubSubBroker, None]:
-    """A connected broker."""
+    """Start the embedded server, if one is given, and yield a connected broker."""
     async with AsyncExitStack() as stack:
         if embedded is not None:
             emulator = await stack.enter_async_context(embedded.serve())
@@ -52,29 +56,32 @@ async def a_broker(
 
 
 class Letters:
-    """The messages of the dead-letter topic that were seen.
+    """A handler for the dead-letter topic that counts duplicates.
 
-    A dead letter that was published as the cancellation came is published again with its order, as another message.
+    An order cancelled between its dead-letter publish and its settlement is dead-lettered again, with a new message id.
     """
 
     def __init__(self) -> None:
         self._seen: set[tuple[str, bytes]] = set()
 
     async def report(self, delivery: Delivery[bytes]) -> None:
-        """The handler of the other examples."""
+        """Record a dead letter and acknowledge it."""
         self._seen.add((delivery.id, delivery.body))
         await report(delivery)
 
     @property
     def again(self) -> int:
-        """How many are of an order that has another one."""
+        """The number of dead letters that repeat an earlier order."""
         return len(self._seen) - len({body for _, body in self._seen})
 
 
 def subscriptions(
     broker: PubSubBroker, letters: Letters, *, moves: bool
 ) -> tuple[Subscription[Order], Subscription[bytes]]:
-    """The service; `moves`: what Pub/Sub should move to the dead-letter topic arrives there."""
+    """Subscribe to the orders and to their dead-letter topic.
+
+    If `server_dead_letters` is false, the library dead-letters failing orders instead of leaving that to Pub/Sub.
+    """
     orders = Subscription(
         broker.subscription(ORDERS, create_with_topic=ORDERS),
         fulfil,
@@ -86,7 +93,7 @@ def subscriptions(
 
 
 def done(starts: Sequence[tuple[Ledger, Ledger]]) -> int:
-    """How many orders need nobody any more."""
+    """Count the orders that were acknowledged, dropped or consumed from the dead-letter topic."""
     return sum(orders.acked + orders.dropped + dead.acked for orders, dead in starts)
 
 
@@ -99,14 +106,15 @@ async def serve(
     cancel_at: int,
     moves: bool,
 ) -> tuple[Ledger, Ledger]:
-    """Publish these lines and run the service until so many are done, then cancel it; or drain it when all are.
+    """Publish `lines`, run the service until `stop_at` orders are finished, and return its two ledgers.
 
-    Where nothing moves for a while it is drained as well; the counts tell then what is missing.
+    `earlier` holds the ledgers of earlier starts. The first start ends by cancellation and a later one by draining. The
+    service is also drained if progress stalls.
     """
     runtime = Runtime(*subscriptions(broker, letters, moves=moves), grace=5.0)
     unknown = sum(ledger.unknown for books in before for ledger in books)
     async with trio.open_nursery() as nursery:
-        await nursery.start(runtime.run)  # the topics are there now
+        await nursery.start(runtime.run)  # creates the topics and subscriptions
         publisher = broker.publisher(ORDERS)
         for line in lines:
             nursery.start_soon(publisher.publish, line)
@@ -127,7 +135,7 @@ async def serve(
 async def run(
     project: str, emulator: str | None, embedded: EmbeddedPubSub | None, path: Path, say: Callable[[str], None]
 ) -> int:
-    """The whole job; the exit code."""
+    """Publish and handle the orders, check the ledgers, and return the exit status."""
     lines, letters = path.read_bytes().splitlines(), Letters()
     async with a_broker(project, emulator, embedded) as broker:
         say(f"publishing {len(lines)} lines to {ORDERS} on {broker.name}")
@@ -152,7 +160,7 @@ async def run(
     )
     say(f"  {equation}")
     left = 0
-    if embedded is not None:  # Pub/Sub itself tells nobody how many a subscription keeps, but its monitoring
+    if embedded is not None:  # real Pub/Sub reports its backlog only through Cloud Monitoring
         left = sum(embedded.size(f"projects/{project}/subscriptions/{name}") for name in (ORDERS, DEAD))
         say(f"{left} left at the service")
     if equation.difference or left or not all(ledger.balanced for books in starts for ledger in books):
@@ -163,7 +171,7 @@ async def run(
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Read the arguments; return the exit code."""
+    """Run the example and return the exit status."""
     here = Path(__file__).parent
     parser = argparse.ArgumentParser(prog="examples/run pubsub_orders", description="The order service on Pub/Sub.")
     where = parser.add_mutually_exclusive_group()
@@ -171,7 +179,7 @@ def main(arguments: Sequence[str]) -> int:
     where.add_argument("--project", help="a Google Cloud project, by the Application Default Credentials")
     parser.add_argument("--orders", type=Path, default=here / "orders.jsonl", help="the file of orders")
     options = parser.parse_args(arguments)
-    logging.basicConfig(level=logging.CRITICAL)  # what the handlers raise is the policy's to answer here
+    logging.basicConfig(level=logging.CRITICAL)  # hide the tracebacks of the deliberately invalid orders
     embedded = EmbeddedPubSub() if options.emulator is None and options.project is None else None
     return trio.run(run, options.project or "example", options.emulator, embedded, options.orders, print)
 

@@ -1,13 +1,13 @@
-"""A graceful stop under an orchestrator: SIGTERM drains, a second one drops.
+"""Shut down gracefully on SIGTERM, and immediately on a second signal.
 
-What it shows: the library installs no signal handler, so the program says what a signal means. The first SIGTERM (or
-Ctrl-C) drains: nothing more is claimed, what is in hand is finished within `grace`; 15 s of it and twice 5 s of
-goodbye fit into the 30 s that Kubernetes and systemd give by default. The second one cancels: what is in hand is
-unsettled, its lease is released at once, and another instance goes on with it.
+The library installs no signal handlers, so the program decides what a signal does. The first SIGTERM (or Ctrl-C) drains
+the runtime: it claims no more jobs and lets running handlers finish. A grace period of 15 s plus two close timeouts of
+5 s fit within the 30 s that Kubernetes allows by default.
 
-What it does not do: make its own work; it fills a queue table of its own with a few hundred rows, so that there is
-something in hand when the signal comes. `examples/run sigterm` starts it; then send it a signal: `kill -TERM <the pid
-that it prints>`.
+A second signal cancels the handlers. Their jobs stay unsettled and their leases are released, so another instance can
+claim them immediately.
+
+The example fills a SQLite queue table with 300 jobs and prints its process id. Stop it with `kill -TERM <pid>`.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ JOBS = Table("jobs", id="id", payload="body", locked_until="locked_until", gener
 
 
 async def work(_delivery: Delivery[bytes]) -> Outcome:
-    """Half a second of it. Cancellation: the job is unsettled."""
+    """Simulate half a second of work. If the handler is cancelled, the job stays unsettled."""
     await trio.sleep(0.5)
     return Ack()
 
 
 async def listen(runtime: Runtime, everything: trio.CancelScope) -> None:
-    """What a signal means here. Cancellation: the handlers are Python's own again."""
+    """Drain on the first signal and cancel on the second. The previous signal handlers are restored on exit."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        print(f"serving, pid {os.getpid()}", flush=True)  # from here on a signal means this
+        print(f"serving, pid {os.getpid()}", flush=True)  # printed only once signals are being handled
         async for number in signals:
             if runtime.draining:
                 print(f"{signal.Signals(number).name} again: dropping what is in hand", flush=True)
@@ -50,7 +50,7 @@ async def listen(runtime: Runtime, everything: trio.CancelScope) -> None:
 
 
 async def run(folder: Path) -> int:
-    """Serve until a signal comes."""
+    """Fill the queue, handle jobs until a signal arrives, and return the exit status."""
     folder.mkdir(parents=True, exist_ok=True)
     database = folder / "jobs.db"
     with closing(sqlite3.connect(database)) as connection:
@@ -73,7 +73,7 @@ async def run(folder: Path) -> int:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Read the arguments; return the exit code."""
+    """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="examples/run sigterm", description="A graceful stop: SIGTERM or Ctrl-C drains, a second one drops."
     )

@@ -1,8 +1,8 @@
 # Sourced by examples/run and tests/run, which set -euo pipefail.
 #
-# make_venv NAME makes .venv/NAME out of locks/NAME.txt, every download checked against its hash, and puts this clone
-# on its path (a .pth file, so nothing is built). Done once for each lock, Python and place of the clone: a stamp says so.
-# --no-deps: a lock names every package, and pip would look for newer ones of those that are asked for with an extra.
+# make_venv NAME creates .venv/NAME from locks/NAME.txt, verifying hashes, and adds this checkout to its import path with
+# a .pth file. A stamp file skips the work until the lock, the Python version or the checkout's location changes.
+# pip gets --no-deps because the lock is complete, and it would otherwise look for newer versions of packages with extras.
 
 make_venv() {
     local name=$1 root venv lock stamp
@@ -21,13 +21,13 @@ PYTHON
     venv_is_current || (
         mkdir -p "$root/.venv"
         exec 9>"$root/.venv/$name.lock"
-        if command -v flock >/dev/null; then flock 9; fi # two at once: the second waits, and finds it done
+        if command -v flock >/dev/null; then flock 9; fi # wait for a concurrent build, then check again
         venv_is_current || venv_build
     ) || exit 2
 }
 
-# venv_extra NAME EXTRA adds locks/EXTRA.txt to .venv/NAME, where that can be built; else it says why in one line, and is
-# false. A compiler that is missing is installed, as root on Debian.
+# venv_extra NAME EXTRA installs locks/EXTRA.txt into .venv/NAME. On failure it prints the reason and returns 1.
+# When run as root on Debian, it installs a C compiler if there is none.
 
 venv_extra() {
     local name=$1 extra=$2 root venv lock stamp
@@ -49,8 +49,8 @@ venv_extra() {
     echo "$stamp" >"$venv/stamp.$extra"
 }
 
-# venv_beside NAME OTHER has locks/OTHER.txt in .venv/NAME/OTHER, a folder that is on nobody's path: other versions of what
-# is in the environment. False where it cannot be installed.
+# venv_beside NAME OTHER installs locks/OTHER.txt into .venv/NAME/OTHER, which is not on the import path. Use it for
+# alternative versions of packages in the environment. It returns 1 on failure.
 
 venv_beside() {
     local name=$1 other=$2 root venv stamp
@@ -81,7 +81,7 @@ venv_can_compile() {
         python3 -I -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null
 }
 
-# These three see make_venv's variables.
+# venv_is_current and venv_build read make_venv's local variables.
 
 venv_is_current() {
     [ -x "$venv/bin/python" ] && [ "$(cat "$venv/stamp" 2>/dev/null)" = "$stamp" ]
@@ -98,7 +98,7 @@ venv_build() {
     echo "$stamp" >"$venv/stamp"
 }
 
-venv_install_module() { # Debian keeps the module venv in a package of its own
+venv_install_module() { # Debian ships the venv module as a separate package
     if [ "$(id -u)" = 0 ] && [ -f /etc/debian_version ] && command -v apt-get >/dev/null; then
         venv_three_times venv_apt python3-venv || true
         python3 -I -c 'import ensurepip, venv' 2>/dev/null && return

@@ -52,7 +52,7 @@ def pytest_collection():
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The longest first, in the random order that they have: else one worker has them at the end, the others none."""
+    """Run the slow tests first, keeping their random order, so that all workers finish at about the same time."""
     items.sort(key=lambda item: "faults" not in item.path.parts and item.get_closest_marker("slow") is None)
 
 
@@ -64,7 +64,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def tell(record_property: Callable[[str, object], None]) -> Callable[[str], None]:
-    """Say a line at the end of the run: a figure that the test has measured."""
+    """Return a function that adds a measurement to the summary at the end of the run."""
 
     def say(line: str) -> None:
         record_property("told", line)

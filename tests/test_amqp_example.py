@@ -1,4 +1,4 @@
-"""`examples/amqp_orders.py` does what its first paragraphs say, on the embedded broker and on RabbitMQ."""
+"""Run `examples/amqp_orders.py` on the embedded broker and on RabbitMQ."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def run(*command: str | Path) -> tuple[int, str]:
     return done.returncode, done.stdout.decode()
 
 
-async def test_the_books_balance_on_the_embedded_broker() -> None:
+async def test_the_ledger_balances_on_the_embedded_broker() -> None:
     code, said = await run(EXAMPLE)
     assert code == 0, said
     assert "cancelled in the middle; starting again" in said
@@ -48,15 +48,15 @@ async def test_the_books_balance_on_the_embedded_broker() -> None:
 
 
 @shapes(version="4.3", kind="quorum")
-async def test_the_books_balance_on_rabbitmq(rabbit: Rabbit) -> None:
+async def test_the_ledger_balances_on_rabbitmq(rabbit: Rabbit) -> None:
     code, said = await run(EXAMPLE, "--url", rabbit.url)
     assert code == 0, said
     assert "0 left at the broker" in said
     assert said.splitlines()[-1] == "books balance"
 
 
-async def test_a_link_that_swallows_dispositions_is_found_out() -> None:
-    """Each seventh disposition is not said: the broker has those messages still, and the service is never done."""
+async def test_unsent_dispositions_are_detected() -> None:
+    """Every seventh disposition is skipped, so those messages stay at the broker."""
     code, said = await run("-c", SABOTAGE.format(root=str(ROOT)))
     assert code == 1
     assert said.splitlines()[-1] == "books do not balance"

@@ -1,4 +1,4 @@
-"""Who may import whom: the table that import-linter cannot say in full (pyproject.toml has the rest)."""
+"""Import rules that go beyond the import-linter contracts in pyproject.toml."""
 
 import ast
 import sys
@@ -28,17 +28,17 @@ ROOMS: dict[str, set[str]] = {
     "links.testing": SHARED | {"actors", "pytest"},
     "links": set(),  # links/__init__.py itself: importing one transport must not bring in another
 }
-"""Each room and what it may import besides itself and the standard library without asyncio."""
+"""The imports allowed in each package, besides the package itself and the standard library except asyncio."""
 
 IMPURE = {"random", "secrets", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time"}
-"""What a module without a clock, dice and IO has no use for."""
+"""Modules for time, randomness and I/O, which `settlement` must not import."""
 
 FOLDERS: dict[str, set[str]] = {
     "links.amqp.wire": set(),
     "links.amqp.engine": {"links.amqp.wire"},
     "links.amqp.embedded": {"links.amqp.engine", "links.amqp.wire"},
 }
-"""Folders of a room, and which others of this room each may import; what stands at the room's top may import all."""
+"""The sibling subpackages that each subpackage may import. Modules in the parent package may import all of them."""
 
 NAMES = {name_of(path) for path in PATHS}
 STANDARD = (sys.stdlib_module_names | {"annotationlib"}) - {"asyncio"}  # annotationlib is new in 3.14
@@ -57,7 +57,7 @@ def folder_of(module: str) -> str | None:
 
 
 def imports(path: Path) -> Iterator[str]:
-    """All that the file imports, anywhere in it, a name behind its module: `from links import abc` is links.abc."""
+    """Yield the qualified name of every import in the file. `from links import abc` yields `links.abc`."""
     package = name_of(path).split(".") if path.stem == "__init__" else name_of(path).split(".")[:-1]
     for node in imports_and_docstrings(path):
         if isinstance(node, ast.Import):
@@ -69,8 +69,7 @@ def imports(path: Path) -> Iterator[str]:
 
 
 @for_each(PATHS)
-def test_a_module_imports_only_what_its_room_may(path: Path) -> None:
-    """Every import of a module is its own room, the standard library without asyncio, or in its room's row."""
+def test_a_module_has_only_the_imports_allowed_for_its_package(path: Path) -> None:
     room = room_of(name_of(path))
     assert room, f"{name_of(path)} is in no room"
     standard = STANDARD - (IMPURE if room == "settlement" else set())
@@ -85,8 +84,7 @@ def test_a_module_imports_only_what_its_room_may(path: Path) -> None:
 
 
 @for_each([path for path in PATHS if folder_of(name_of(path))])
-def test_a_folder_imports_only_the_folders_below_it(path: Path) -> None:
-    """Within a room imports go one way: from its top to the folder that knows least."""
+def test_a_subpackage_imports_only_lower_layers(path: Path) -> None:
     folder = folder_of(name_of(path))
     assert folder is not None
     room = room_of(folder) or ""
@@ -94,8 +92,8 @@ def test_a_folder_imports_only_the_folders_below_it(path: Path) -> None:
     assert not {module for module in inside if not any(within(module, below) for below in FOLDERS[folder])}
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
-    """Every import of ours counts, also one inside a function, or for a type checker alone."""
+def test_there_are_no_import_cycles() -> None:
+    """Imports inside functions and under `TYPE_CHECKING` count too."""
     graph = {
         name_of(path): {
             module
@@ -119,7 +117,7 @@ def test_settlement_never_awaits(path: Path) -> None:
 
 
 def imported(path: Path) -> set[str]:
-    """The modules of this project that the file imports, also for the eyes of a type checker alone."""
+    """Return the project's modules that the file imports, including those under `TYPE_CHECKING`."""
     found: set[str] = set()
     for node in imports_and_docstrings(path):
         if isinstance(node, ast.Import):
@@ -130,8 +128,8 @@ def imported(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("room", ["links.sql"])
-def test_no_import_goes_in_a_circle(room: str) -> None:
-    """Within the room every module can be read before those that import it: also what only a type checker imports."""
+def test_a_package_has_no_import_cycles(room: str) -> None:
+    """Here `from package import module` also counts as an import of the package."""
     waiting = {name_of(path): imported(path) for path in PATHS if within(name_of(path), room)}
     waiting = {module: {each for each in others if each in waiting} for module, others in waiting.items()}
     while ready := {module for module, others in waiting.items() if not others & waiting.keys()}:
@@ -140,8 +138,8 @@ def test_no_import_goes_in_a_circle(room: str) -> None:
 
 
 @for_each([path for path in PATHS if within(name_of(path), "links.sql")])
-def test_a_dialect_stands_behind_its_door(path: Path) -> None:
-    """Only the folder of a dialect knows its driver and its modules; `Table.ddl` alone asks for its text."""
+def test_only_the_sqlite_dialect_imports_its_driver_and_modules(path: Path) -> None:
+    """The one exception is `Table.ddl`, which imports the dialect's DDL module."""
     inside = within(name_of(path), "links.sql.sqlite")
     driver = [module for module in imports(path) if module.split(".")[0] == "sqlite3"]
     modules = {module for module in imported(path) if within(module, "links.sql.sqlite")} - {"links.sql.sqlite.ddl"}

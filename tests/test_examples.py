@@ -1,4 +1,4 @@
-"""The examples do what their first paragraphs say, killed, cut short and tampered with."""
+"""Test `examples/run` and the examples that need no server, including kills, signals and injected bugs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent
 ORDERS = ROOT / "examples" / "orders.jsonl"
 
 CONCURRENCY = 4
-"""Of `examples/sigterm.py`."""
+"""The concurrency of `examples/sigterm.py`."""
 
 pytestmark = [pytest.mark.servers, pytest.mark.sqlite]
 
@@ -60,7 +60,7 @@ async def work(delivery):
 sigterm.work = work
 sys.exit(sigterm.main(sys.argv[1:]))
 """
-"""`examples/sigterm.py`, which has something in hand until its grace is over."""
+"""`examples/sigterm.py` with a handler that never returns."""
 
 
 def start(*arguments: str | Path, program: Path = ROOT / "examples" / "orders.py") -> subprocess.Popen[str]:
@@ -75,7 +75,7 @@ def run(folder: Path) -> tuple[int, str]:
 
 @pytest.fixture
 def running() -> Iterator[Callable[..., subprocess.Popen[str]]]:
-    """Start processes; those that a failing test leaves are ended."""
+    """Yield a function that starts an example. Kill the processes that are still running at teardown."""
     started: list[subprocess.Popen[str]] = []
 
     def begin(*arguments: str | Path, program: Path = ROOT / "examples" / "orders.py") -> subprocess.Popen[str]:
@@ -95,14 +95,14 @@ def rows(folder: Path, query: str) -> list[tuple[Any, ...]]:
 
 
 def wait_until(folder: Path, query: str, process: subprocess.Popen[str]) -> None:
-    """Until the query's first value is true; fails after 60 s, or where the process has ended."""
+    """Wait until the query returns a true value. Fail after 60 s, or if the process exits."""
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         assert process.poll() is None, "the example ended too early"
         try:
             if rows(folder, query)[0][0]:
                 return
-        except sqlite3.OperationalError:  # not there yet
+        except sqlite3.OperationalError:  # the table does not exist yet
             pass
         time.sleep(0.02)
     pytest.fail(f"{query} was not true within 60 s")
@@ -115,7 +115,7 @@ IN_HAND = (
 
 
 def kill_with_rows_in_hand(folder: Path, process: subprocess.Popen[str]) -> None:
-    """It is stopped before one looks: what it has in hand it might have finished until the signal comes."""
+    """Suspend the process before checking its rows, so that it cannot finish them between the check and the kill."""
     wait_until(folder, IN_HAND, process)
     while True:
         process.send_signal(signal.SIGSTOP)
@@ -128,8 +128,7 @@ def kill_with_rows_in_hand(folder: Path, process: subprocess.Popen[str]) -> None
     process.wait()
 
 
-def test_the_main_job_balances_and_balances_again(tmp_path: Path) -> None:
-    """Run twice: the second finds everything done, and no order twice."""
+def test_orders_balances_and_a_second_run_publishes_nothing(tmp_path: Path) -> None:
     first, said = run(tmp_path)
     second, again = run(tmp_path)
 
@@ -141,10 +140,9 @@ def test_the_main_job_balances_and_balances_again(tmp_path: Path) -> None:
     assert "published 0 of 360 lines as new orders" in again
 
 
-def test_killed_in_the_middle_it_resumes_and_no_order_is_acked_twice(
+def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
     tmp_path: Path, running: Callable[..., subprocess.Popen[str]]
 ) -> None:
-    """`kill -9` with rows in hand: every order is accounted for, and what was finished is not touched again."""
     process = running("--folder", tmp_path)
     kill_with_rows_in_hand(tmp_path, process)
     finished = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
@@ -164,8 +162,7 @@ def test_killed_in_the_middle_it_resumes_and_no_order_is_acked_twice(
     assert len(everything) == len(set(everything)) == len(ORDERS.read_bytes().splitlines())
 
 
-def test_a_row_that_somebody_removes_is_missed(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> None:
-    """The books are no formality: one row less is exit 1, with the difference."""
+def test_orders_detects_a_deleted_row(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> None:
     process = running("--folder", tmp_path)
     wait_until(tmp_path, IN_HAND, process)
     with closing(sqlite3.connect(tmp_path / "orders.db", timeout=10, isolation_level=None)) as connection:
@@ -180,8 +177,8 @@ def test_a_row_that_somebody_removes_is_missed(tmp_path: Path, running: Callable
     assert "books do not balance: +1 lines in the file" in out
 
 
-def test_a_settler_that_skips_is_found_out(tmp_path: Path) -> None:
-    """A link that says it has settled each seventh order, and has not, is exit 1."""
+def test_orders_detects_skipped_settlements(tmp_path: Path) -> None:
+    """The link reports every seventh settlement as applied without executing it."""
     program = SABOTAGE.format(root=str(ROOT), orders=str(ROOT / "examples/orders.py"), folder=str(tmp_path))
 
     ran = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=120)
@@ -191,8 +188,9 @@ def test_a_settler_that_skips_is_found_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_drains(tmp_path: Path, running: Callable[..., subprocess.Popen[str]], number: signal.Signals) -> None:
-    """SIGTERM finishes what was begun, gives back what was not, and exits 0 with nothing left in hand."""
+def test_a_signal_drains_and_releases_unstarted_jobs(
+    tmp_path: Path, running: Callable[..., subprocess.Popen[str]], number: signal.Signals
+) -> None:
     process = running(tmp_path, program=ROOT / "examples" / "sigterm.py")
     assert process.stdout is not None
     assert process.stdout.readline().startswith("serving")
@@ -206,20 +204,21 @@ def test_a_signal_drains(tmp_path: Path, running: Callable[..., subprocess.Popen
         int(re.findall(rf"(\d+) {line}", out)[0]) for line in ("received", "acked", "unsettled")
     )
     assert received == acked + unsettled, out
-    assert unsettled <= CONCURRENCY, out  # claimed, and no handler had begun
+    assert unsettled <= CONCURRENCY, out  # claimed, but not yet passed to a handler
     assert "0 unknown + 0 in hand" in out
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
         assert connection.execute("SELECT count(*) FROM jobs WHERE locked_until IS NOT NULL").fetchone() == (0,)
 
 
-def test_a_second_signal_drops(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> None:
-    """The second SIGTERM leaves what is in hand unsettled, and its leases are released at once."""
+def test_a_second_signal_cancels_handlers_and_releases_their_leases(
+    tmp_path: Path, running: Callable[..., subprocess.Popen[str]]
+) -> None:
     program = tmp_path / "endless.py"
     program.write_text(ENDLESS.format(root=str(ROOT)))
     process = running(tmp_path, program=program)
     assert process.stdout is not None
     assert process.stdout.readline().startswith("serving")
-    while not (tmp_path / "working").exists():  # what is claimed and not begun a drain gives back, and that is its end
+    while not (tmp_path / "working").exists():  # without a running handler, the drain would finish immediately
         assert process.poll() is None
         time.sleep(0.005)
     process.send_signal(signal.SIGTERM)
@@ -245,10 +244,9 @@ def test_a_second_signal_drops(tmp_path: Path, running: Callable[..., subprocess
         ("outbox", "--sell"),
     ],
 )
-def test_an_example_helps(
+def test_help_prints_usage_and_exits(
     name: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`examples/run NAME --help` says what it does and what it takes, and does nothing else."""
     if name.startswith("amqp") or name == "outbox":
         pytest.importorskip("proton", reason="python-qpid-proton is not installed")
     monkeypatch.setattr(sys, "argv", [name, "--help"])
@@ -262,8 +260,7 @@ def test_an_example_helps(
     assert said in out
 
 
-def test_a_name_that_no_example_has_is_answered_by_those_that_there_are() -> None:
-    """A typing error is said at once, before anything is installed or run."""
+def test_an_unknown_name_lists_the_examples() -> None:
     ran = subprocess.run(
         [ROOT / "examples" / "run", "sigtrem"], check=False, capture_output=True, text=True, timeout=30
     )
@@ -274,6 +271,5 @@ def test_a_name_that_no_example_has_is_answered_by_those_that_there_are() -> Non
     assert ran.stderr.split()[-6:] == [f"examples/{name}.py" for name in names]
 
 
-def test_the_commands_can_be_called() -> None:
-    """What README tells to type is executable."""
+def test_the_run_scripts_are_executable() -> None:
     assert all(os.access(ROOT / command, os.X_OK) for command in ("examples/run", "tests/run", "benchmarks/run"))

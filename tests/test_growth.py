@@ -1,4 +1,4 @@
-"""A long run does not grow: what the runtime keeps is bounded by places, not by what has passed."""
+"""The runtime's memory use is bounded by the deliveries in flight, however many messages it has handled."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def allocated() -> int:
 
 
 @pytest.mark.parametrize("lease", [None, 30.0], ids=["no lease", "lease"])
-def test_memory_does_not_grow_with_the_messages_that_have_passed(
+def test_memory_does_not_grow_with_the_number_of_handled_messages(
     lease: float | None, tell: Callable[[str], None]
 ) -> None:
     """Keeping even one object for every second message would fail this test."""

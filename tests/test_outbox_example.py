@@ -1,4 +1,4 @@
-"""`examples/outbox.py` does what its first paragraph says."""
+"""Run `examples/outbox.py`, with and without injected bugs."""
 
 from __future__ import annotations
 
@@ -50,8 +50,7 @@ async def run(*command: str | Path) -> tuple[int, str, str]:
     return done.returncode, done.stdout.decode(), done.stderr.decode()
 
 
-async def test_the_books_balance() -> None:
-    """The sale whose message was not sent is shipped; the sixteen that came twice are shipped once."""
+async def test_every_sale_is_shipped_once_despite_the_crash() -> None:
     code, said, errors = await run(EXAMPLE)
     assert code == 0, said + errors
     assert "the shop was killed: sale 17 is committed, and its message was not sent" in said
@@ -64,10 +63,7 @@ async def test_the_books_balance() -> None:
     ("mistake", "counts"), [(FORGETS, (40, 39, 39, 39)), (DOUBLES, (40, 56, 40, 0))], ids=["forgets", "doubles"]
 )
 @pytest.mark.slow
-async def test_an_outbox_that_does_not_keep_its_promise_is_found_out(
-    mistake: str, counts: tuple[int, ...], tmp_path: Path
-) -> None:
-    """One that sends nothing again loses a sale; one that does not look ships twice. Each is exit 1."""
+async def test_lost_and_duplicate_shipments_are_detected(mistake: str, counts: tuple[int, ...], tmp_path: Path) -> None:
     program = tmp_path / "sabotage.py"
     program.write_text(SABOTAGE.format(root=str(ROOT), mistake=mistake, messages=counts[1]))
     code, said, errors = await run(program)

@@ -1,4 +1,4 @@
-"""`examples/own_table.py` does what its first paragraph says, on a real PostgreSQL."""
+"""Run `examples/own_table.py` on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ async def run(*command: str | Path) -> tuple[int, str, str]:
     return done.returncode, done.stdout.decode(), done.stderr.decode()
 
 
-async def test_the_books_balance(database: str) -> None:
-    """Every order that the shop took is shipped once; what it refused left no customer behind; nothing is kept."""
+async def test_every_committed_order_is_shipped_once_and_the_schema_is_removed(database: str) -> None:
     code, said, errors = await run(EXAMPLE, "--url", database)
     assert code == 0, said + errors
     assert len(re.findall(r"^sale \d+ is refused: no pieces$", said, re.MULTILINE)) == 8
@@ -48,15 +47,14 @@ async def test_the_books_balance(database: str) -> None:
     assert PostgresTables(database).run(schemas) == [(0,)]
 
 
-async def test_a_link_that_forgets_the_handlers_writes_is_found_out(database: str) -> None:
-    """The orders are done, and nothing was shipped."""
+async def test_lost_handler_writes_are_detected(database: str) -> None:
+    """The link marks each order as done but rolls back its shipment."""
     code, said, errors = await run("-c", SABOTAGE.format(root=str(ROOT)), "--url", database)
     assert code == 1, said + errors
     assert said.splitlines()[-1] == "books do not balance"
 
 
-async def test_without_a_database_it_says_how_to_get_one() -> None:
-    """Exit 2, before anything is tried."""
+async def test_a_missing_url_explains_how_to_start_a_database() -> None:
     code, said, errors = await run(EXAMPLE)
     assert (code, said) == (2, "")
     assert "examples/run own_table --url postgresql://" in errors

@@ -1,4 +1,4 @@
-"""`examples/pubsub_orders.py` does what its first paragraphs say, on the embedded service and on Google's emulator."""
+"""Run `examples/pubsub_orders.py` on the embedded server and on Google's emulator."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def run(*command: str | Path) -> tuple[int, str]:
     return done.returncode, done.stdout.decode()
 
 
-async def test_the_books_balance_on_the_embedded_service() -> None:
+async def test_the_ledger_balances_on_the_embedded_server() -> None:
     code, said = await run(EXAMPLE)
     assert code == 0, said
     assert "cancelled in the middle; starting again" in said
@@ -49,14 +49,14 @@ async def test_the_books_balance_on_the_embedded_service() -> None:
     assert said.splitlines()[-1] == "books balance"
 
 
-async def test_a_link_that_swallows_acknowledgements_is_found_out() -> None:
-    """Each seventh call is not made: the service has those messages still."""
+async def test_unsent_acknowledgements_are_detected() -> None:
+    """Every seventh acknowledge call is skipped, so those messages stay on the server."""
     code, said = await run("-c", SABOTAGE.format(root=str(ROOT)))
     assert code == 1, said
     assert said.splitlines()[-1] == "books do not balance"
 
 
-async def test_the_books_balance_on_the_emulator(emulator: str) -> None:
+async def test_the_ledger_balances_on_the_emulator(emulator: str) -> None:
     code, said = await run(EXAMPLE, "--emulator", emulator)
     assert code == 0, said
     assert said.splitlines()[-1] == "books balance"

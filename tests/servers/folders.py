@@ -1,4 +1,4 @@
-"""The folders of the tests' servers: each goes with its server, what a killed run has left with the next one."""
+"""Temporary folders for the test servers."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ _NAME: Final = "trio-settlement"
 
 
 def new_folder(what: str, within: Path | None = None) -> Path:
-    """A new folder, named after its server and this process; `within`: another one than the system's temporary one."""
+    """Create a folder named after the server and this process, in `within` or the system's temporary directory.
+
+    First remove this server's folders that belong to processes which no longer exist.
+    """
     parent = within or Path(tempfile.gettempdir())
     for left in parent.glob(f"{_NAME}-{what}-*-*"):
         if not _lives(left.name.split("-")[-2]):
-            shutil.rmtree(left, ignore_errors=True)  # it may be somebody else's, or be swept by two
+            shutil.rmtree(left, ignore_errors=True)  # another user may own it, or another run may be removing it
     return Path(tempfile.mkdtemp(prefix=f"{_NAME}-{what}-{os.getpid()}-", dir=parent))
 
 
 @contextmanager
 def a_folder(what: str) -> Generator[Path, None, None]:
-    """As `new_folder`; it is gone behind the block."""
+    """Yield a `new_folder`, and remove it when the block exits."""
     folder = new_folder(what)
     try:
         yield folder

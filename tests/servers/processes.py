@@ -34,7 +34,7 @@ def free_port():
 
 
 def run_as(death_signal="INT"):
-    """Return a command prefix that drops root, and signals the command when the thread that started it ends."""
+    """Return a command prefix that gives up root, and signals the command when the thread that started it ends."""
     user = [f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"] if os.getuid() == 0 else []
     return [shutil.which("setpriv") or "setpriv", f"--pdeathsig={death_signal}", *user]
 

@@ -1,4 +1,4 @@
-"""The folders of the tests' servers."""
+"""Removal of the test servers' temporary folders."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ from pathlib import Path
 from tests.servers.folders import a_folder, new_folder
 
 
-def test_a_folder_goes_with_its_block() -> None:
-    """With all that is in it."""
+def test_a_folder_and_its_contents_are_removed_on_exit() -> None:
     with a_folder("test") as folder:
         (folder / "data").mkdir()
         (folder / "data" / "file").write_text("some")
     assert not folder.exists()
 
 
-def test_what_a_killed_process_left_is_swept(tmp_path: Path) -> None:
-    """By the next one; what is another process's that lives, or somebody's own, stays."""
+def test_only_the_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
     script = "import pathlib, sys\nfrom tests.servers.folders import new_folder\n"
     script += "print(new_folder('test', pathlib.Path(sys.argv[1])))"
     command = [sys.executable, "-c", script, str(tmp_path)]

@@ -1,4 +1,4 @@
-"""What a missing server means: a skip that names it, or a failure under `tests/run --require`."""
+"""Skip the tests of a missing server, or fail them under `tests/run --require`."""
 
 import os
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ import pytest
 from tests.servers.packages import Unavailable
 
 OPTIONAL = "optional server: "
-"""The start of a skip reason that `--require` accepts: the server is a further version of one that is required."""
+"""The prefix of a skip reason that `--require` accepts, used for additional versions of a required server."""
 
 
 @contextmanager

@@ -3,7 +3,7 @@
     async with faulty_network("127.0.0.1", 5672) as network:
         broker = AmqpBroker(network.url("amqp://guest:guest@127.0.0.1:5672"))
 
-What a test does to it are plain calls that hold at once: when `freeze` returns, no byte passes any more.
+Faults are injected by synchronous calls and take effect immediately: once `freeze` returns, no byte is forwarded.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from links.abc import in_background
 
 @attrs.define(eq=False)
 class Way:
-    """One direction, of every connection."""
+    """The state of one direction of traffic, shared by all connections."""
 
     moved: int = 0
-    """Bytes that were passed on."""
+    """The number of bytes forwarded."""
     frozen: bool = False
     _thawed: trio.Event = attrs.field(factory=trio.Event)
 
@@ -40,7 +40,7 @@ class Way:
     async def passable(self) -> None:
         while self.frozen:
             await self._thawed.wait()
-        await trio.lowlevel.checkpoint_if_cancelled()  # who cancels has closed the sockets
+        await trio.lowlevel.checkpoint_if_cancelled()  # after a cancellation the sockets are already closed
 
 
 @attrs.define(eq=False)
@@ -56,7 +56,7 @@ class ProxiedConnection:
         reset(self.server)
 
     async def carry(self, way: Way, source: socket.socket, target: socket.socket) -> None:
-        """Pass on what comes, and at last its end. Nothing is read while the way is frozen."""
+        """Forward data and then EOF. Nothing is read while the direction is frozen."""
         while True:
             await way.passable()
             await trio.lowlevel.wait_readable(source)
@@ -76,49 +76,49 @@ class ProxiedConnection:
 
 
 class FaultyNetwork:
-    """Between any number of clients and one server."""
+    """A TCP proxy between any number of clients and one server."""
 
     def __init__(self, host: str, port: int) -> None:
         self.server = (host, port)
         self.port = 0
         self.connections = 0
-        """How many were accepted so far, without those that were refused."""
+        """The number of connections accepted so far, excluding refused ones."""
         self.refused = 0
         self.open: set[ProxiedConnection] = set()
-        """Those that are there now."""
+        """The connections that are currently open."""
         self.to_server, self.to_client = Way(), Way()
         self._refusing = False
 
     def url(self, url: str) -> str:
-        """The server's URL, led through this network."""
+        """Return `url` with the proxy's host and port."""
         user, at, _ = urlsplit(url).netloc.rpartition("@")
         return urlsplit(url)._replace(netloc=f"{user}{at}127.0.0.1:{self.port}").geturl()
 
     def cut(self) -> None:
-        """Reset every connection at both ends; what was on its way is lost. New ones are welcome."""
+        """Reset both ends of every connection, discarding data in transit. New connections are still accepted."""
         while self.open:
             self.open.pop().cut()
 
     def freeze(self) -> None:
-        """Move neither bytes nor ends nor resets, of connections that are accepted meanwhile, too."""
+        """Stop forwarding data, EOFs and resets, on both existing and new connections."""
         self.to_server.freeze()
         self.to_client.freeze()
 
     def freeze_to_server(self) -> None:
-        """Move nothing that clients send; the server does not see a new client."""
+        """Stop forwarding to the server. It does not see new connections either."""
         self.to_server.freeze()
 
     def freeze_to_client(self) -> None:
-        """Move nothing that the server sends."""
+        """Stop forwarding to the clients."""
         self.to_client.freeze()
 
     def thaw(self) -> None:
-        """Move everything again, also what came meanwhile."""
+        """Resume forwarding, starting with the data that arrived while frozen."""
         self.to_server.thaw()
         self.to_client.thaw()
 
     def half_close(self) -> None:
-        """Clients hear an end and then nothing more; what they send is passed on."""
+        """Send EOF to every client, but keep forwarding their data to the server."""
         for connection in self.open:
             connection.half_closed = True
             with suppress(OSError):  # the client is gone
@@ -129,11 +129,11 @@ class FaultyNetwork:
         self._refusing = True
 
     def admit(self) -> None:
-        """Refuse no longer."""
+        """Accept new connections again."""
         self._refusing = False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled; then everything is reset."""
+        """Run until cancelled, then reset all connections."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             listener.setblocking(False)
             self.port = listener.getsockname()[1]
@@ -159,7 +159,7 @@ class FaultyNetwork:
                     each.setblocking(False)
                     each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await self.to_server.passable()
-                with suppress(BlockingIOError):  # both ways wait until it is connected, or hear that it is not
+                with suppress(BlockingIOError):  # the forwarding tasks wait for the connection or get its error
                     server.connect(self.server)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(connection.carry, self.to_server, client, server)
@@ -167,14 +167,14 @@ class FaultyNetwork:
                 client.close()
                 server.close()
         except* OSError:
-            pass  # one end is gone: so is the other
+            pass  # one end failed, so reset the other
         finally:
             self.open.discard(connection)
             connection.cut()
 
 
 def reset(sock: socket.socket) -> None:
-    """Close a socket so that its peer hears of a reset, not of an end."""
+    """Close a socket so that its peer receives a reset instead of EOF."""
     if sock.fileno() != -1:  # not closed
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         trio.lowlevel.notify_closing(sock)
@@ -183,7 +183,7 @@ def reset(sock: socket.socket) -> None:
 
 @asynccontextmanager
 async def faulty_network(host: str, port: int) -> AsyncGenerator[FaultyNetwork, None]:
-    """A network in front of a server, for the block. An exception of the block leaves bare."""
+    """Run a proxy until the block exits. An exception from the block is not wrapped in an exception group."""
     network = FaultyNetwork(host, port)
     async with in_background(network.run):
         yield network

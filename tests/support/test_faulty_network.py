@@ -1,4 +1,4 @@
-"""The network that the tests of weather pull and freeze: it fails as it was told to, and at once."""
+"""Test the TCP proxy that other tests use to inject network faults."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.support.faulty_network import FaultyNetwork, faulty_network
 
 @attrs.define
 class Echo:
-    """A server that gives everything back, and keeps what became of each client."""
+    """An echo server that records the data it receives and how each connection ends."""
 
     came: int = 0
     heard: bytes = b""
     ended: list[str] = attrs.field(factory=list[str])
-    """`end` where the client ended its side, `reset` where the connection was reset; oldest first."""
+    """`end` for an EOF from the client or `reset` for a reset, oldest first."""
 
     async def serve(self, stream: trio.SocketStream) -> None:
         self.came += 1
@@ -68,7 +68,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def answered(stream: trio.SocketStream, data: bytes) -> bytes:
-    """Say it, and take as many bytes."""
+    """Send `data` and receive the same number of bytes."""
     await stream.send_all(data)
     return await taken(stream, len(data))
 
@@ -92,14 +92,14 @@ async def how_it_ends(stream: trio.SocketStream) -> str:
 
 
 async def is_turned_away(at: Scene) -> bool:
-    """Is a new client's connect reset, or what it reads first? Which of the two is a race that the kernel decides."""
+    """Return whether a new client is reset. Depending on timing, either its connect or its first read fails."""
     try:
         return await how_it_ends(await at.client()) == "reset"
     except OSError:
         return True
 
 
-async def test_bytes_and_ends_pass() -> None:
+async def test_data_and_eof_are_forwarded() -> None:
     async with scene() as at:
         one, other = await at.client(), await at.client()
         assert await answered(one, b"one") == b"one"
@@ -112,7 +112,7 @@ async def test_bytes_and_ends_pass() -> None:
         assert await answered(other, b"still") == b"still"
 
 
-async def test_more_than_a_socket_holds_passes_in_order() -> None:
+async def test_data_larger_than_the_socket_buffer_arrives_in_order() -> None:
     data = b"".join(b"%07d\n" % number for number in range(2**17))  # 1 MiB
     async with scene() as at, trio.open_nursery() as nursery:
         client = await at.client()
@@ -121,7 +121,7 @@ async def test_more_than_a_socket_holds_passes_in_order() -> None:
         assert (at.network.to_server.moved, at.network.to_client.moved) == (2**20, 2**20)
 
 
-async def test_a_cut_resets_both_ends_and_new_connections_pass() -> None:
+async def test_cut_resets_both_ends_and_allows_new_connections() -> None:
     async with scene() as at:
         clients = [await at.client() for _ in range(3)]
         for client in clients:
@@ -135,7 +135,7 @@ async def test_a_cut_resets_both_ends_and_new_connections_pass() -> None:
 
 
 @pytest.mark.parametrize("freeze", ["freeze", "freeze_to_server"])
-async def test_frozen_before_the_server_nothing_arrives_until_it_thaws(freeze: str) -> None:
+async def test_freeze_withholds_data_from_the_server_until_thaw(freeze: str) -> None:
     async with scene() as at:
         client = await at.client()
         assert await answered(client, b"warm") == b"warm"
@@ -147,7 +147,7 @@ async def test_frozen_before_the_server_nothing_arrives_until_it_thaws(freeze: s
         assert await taken(client, 4) == b"cold"
 
 
-async def test_frozen_before_the_client_the_server_still_hears() -> None:
+async def test_freeze_to_client_still_forwards_to_the_server() -> None:
     async with scene() as at:
         client = await at.client()
         assert await answered(client, b"warm") == b"warm"
@@ -160,13 +160,12 @@ async def test_frozen_before_the_client_the_server_still_hears() -> None:
         assert await taken(client, 4) == b"cold"
 
 
-async def test_a_freeze_holds_what_waits_for_room() -> None:
-    """A mover that waits until a full socket has room passes nothing on when there is some, if it froze meanwhile."""
+async def test_freeze_stops_a_send_that_was_waiting_for_buffer_space() -> None:
     async with scene() as at:
         client = await at.client()
         with trio.move_on_after(10) as sending:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(client.send_all, bytes(32 * 2**20))  # nobody takes the echo: every socket fills
+                nursery.start_soon(client.send_all, bytes(32 * 2**20))  # the echo is not read, so all buffers fill
                 moved = -1
                 while moved != at.network.to_client.moved:
                     moved = at.network.to_client.moved
@@ -180,7 +179,7 @@ async def test_a_freeze_holds_what_waits_for_room() -> None:
                 sending.cancel()
 
 
-async def test_frozen_and_then_cut_what_was_on_its_way_is_lost() -> None:
+async def test_cut_discards_frozen_data() -> None:
     async with scene() as at:
         client = await at.client()
         assert await answered(client, b"warm") == b"warm"
@@ -194,7 +193,7 @@ async def test_frozen_and_then_cut_what_was_on_its_way_is_lost() -> None:
         assert at.echo.heard == b"warmnew"
 
 
-async def test_thawed_and_cut_at_once_is_cut() -> None:
+async def test_cut_immediately_after_thaw_resets_connections() -> None:
     async with scene() as at:
         clients = [await at.client() for _ in range(3)]
         for client in clients:
@@ -208,7 +207,7 @@ async def test_thawed_and_cut_at_once_is_cut() -> None:
         assert [await how_it_ends(client) for client in clients] == ["reset", "reset", "reset"]
 
 
-async def test_a_client_that_comes_while_all_is_frozen_waits() -> None:
+async def test_a_connection_opened_while_frozen_waits_for_thaw() -> None:
     async with scene() as at:
         at.network.freeze()
         client = await at.client()
@@ -220,7 +219,7 @@ async def test_a_client_that_comes_while_all_is_frozen_waits() -> None:
         assert await taken(client, 1) == b"x"
 
 
-async def test_frozen_no_end_passes() -> None:
+async def test_freeze_withholds_eof_and_reset() -> None:
     async with scene() as at:
         polite, rude = await at.client(), await at.client()
         for client in (polite, rude):
@@ -235,7 +234,7 @@ async def test_frozen_no_end_passes() -> None:
         await until(lambda: sorted(at.echo.ended) == ["end", "reset"] and not at.network.open)
 
 
-async def test_half_closed_the_client_hears_an_end_and_is_still_heard() -> None:
+async def test_half_close_sends_eof_to_the_client_and_still_forwards_its_data() -> None:
     async with scene() as at:
         client = await at.client()
         assert await answered(client, b"x") == b"x"
@@ -265,7 +264,7 @@ async def test_refused_connections_are_reset_and_open_ones_stay() -> None:
 async def test_without_a_server_the_client_is_reset() -> None:
     async with scene() as at:
         with socket.socket() as bound:
-            bound.bind(("127.0.0.1", 0))  # and not listening: nobody else gets the port
+            bound.bind(("127.0.0.1", 0))  # reserve the port without listening on it
             async with faulty_network(*bound.getsockname()) as network:
                 assert await how_it_ends(await at.client(network)) == "reset"
                 await until(lambda: not network.open)
@@ -277,7 +276,7 @@ async def fail_inside(at: Scene) -> None:
         raise KeyError("mine")
 
 
-async def test_the_end_of_the_block_resets_and_an_exception_of_the_block_leaves_bare() -> None:
+async def test_an_exception_in_the_block_resets_connections_and_propagates_unwrapped() -> None:
     async with scene() as at:
         with pytest.raises(KeyError, match="mine"):
             await fail_inside(at)
@@ -285,7 +284,7 @@ async def test_the_end_of_the_block_resets_and_an_exception_of_the_block_leaves_
         await until(lambda: at.echo.ended == ["reset"])
 
 
-async def test_a_url_is_led_through_it() -> None:
+async def test_url_points_at_the_proxy() -> None:
     async with scene() as at:
         port = at.network.port
         assert at.network.url("amqp://guest:a%40b@localhost:5672/%2f?x=1") == (
