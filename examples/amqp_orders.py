@@ -105,7 +105,7 @@ async def run(url: str | None, path: Path, say: Callable[[str], None]) -> int:
     lines = path.read_bytes().splitlines()
     async with a_broker(url) as (broker, left):
         if before := await left():
-            say(f"{before} orders of an earlier run are in the queues")
+            say(f"{before} orders from an earlier run are still queued")
         publisher = broker.publisher(QUEUE)
         async with trio.open_nursery() as nursery:
             for line in lines:
@@ -144,9 +144,9 @@ async def run(url: str | None, path: Path, say: Callable[[str], None]) -> int:
     if any(equation.difference for equation in equations) or not all(
         ledger.balanced for books in starts for ledger in books
     ):
-        say("books do not balance")
+        say("ledger does not balance")
         return 1
-    say("books balance")
+    say("ledger balances")
     return 0
 
 
@@ -154,8 +154,12 @@ def main(arguments: Sequence[str]) -> int:
     """Run the example and return the exit status."""
     here = Path(__file__).parent
     parser = argparse.ArgumentParser(prog="examples/run amqp_orders", description="The order service on AMQP 1.0.")
-    parser.add_argument("--url", help="a RabbitMQ 4, as amqp://guest:guest@localhost; default: an embedded broker")
-    parser.add_argument("--orders", type=Path, default=here / "orders.jsonl", help="the file of orders")
+    parser.add_argument(
+        "--url", help="a RabbitMQ 4 URL, such as amqp://guest:guest@localhost (default: an embedded broker)"
+    )
+    parser.add_argument(
+        "--orders", type=Path, default=here / "orders.jsonl", help="input file with one JSON order per line"
+    )
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.CRITICAL)  # hide the tracebacks of the deliberately invalid orders
     return trio.run(run, options.url, options.orders, print)

@@ -85,7 +85,7 @@ async def fulfil(delivery: Delivery[Order]) -> Outcome:
     order = delivery.message
     await trio.sleep(0.03)  # simulate a call to the warehouse
     if order.payment == "withdrawn":
-        return Drop("the customer thought better of it")
+        return Drop("cancelled by the customer")
     if order.payment == "pending" and delivery.attempt < ATTEMPTS:
         return RetryAfter(0.1 * delivery.attempt)
     if order.stock == "arriving" and delivery.attempt == 1:
@@ -178,7 +178,7 @@ def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[s
             ((after.finished, "rows finished"), (after.dead, "rows dead"), (after.open, "rows open")),
         ),
         Equation(
-            (after.finished + after.dead - before.finished - before.dead, "rows finished or dead since this start"),
+            (after.finished + after.dead - before.finished - before.dead, "rows finished or dead in this run"),
             (
                 (sum(ledger.acked for ledger in orders), "acked"),
                 (sum(ledger.dropped for ledger in orders), "dropped"),
@@ -187,7 +187,7 @@ def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[s
             slack=sum(ledger.unknown for ledger in orders),
         ),
         Equation(
-            (before.dead_open + after.dead - before.dead, "dead rows read since this start"),
+            (before.dead_open + after.dead - before.dead, "dead rows to process in this run"),
             ((sum(ledger.acked for ledger in dead), "acked"), (after.dead_open, "rows open")),
             slack=sum(ledger.unknown for ledger in dead),
         ),
@@ -254,7 +254,7 @@ async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Call
     prepare(database)
     before = select(database)
     if before.open:
-        say(f"resuming: {before.open} orders of an earlier run are open, {before.in_flight} of them were in hand")
+        say(f"resuming: {before.open} orders from an earlier run are open, of which {before.in_flight} were in flight")
     broker = SqlBroker(f"sqlite:///{database}")
     async with broker.connect():
         new = await publish(broker, lines, database)
@@ -262,9 +262,9 @@ async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Call
     half = before.finished + (len(lines) - before.finished - before.dead) // 2
     ledgers: list[dict[str, Ledger]] = []
     if select(database).done:
-        say("nothing is left to do")
+        say("all orders are already processed; use --fresh to start over")
     else:
-        say(f"serving, {CONCURRENCY} handlers at once, to be cancelled in the middle")
+        say(f"running {CONCURRENCY} concurrent handlers; the service will be cancelled halfway")
     ledgers.append(
         await serve(broker, database, lambda rows: show(len(lines), rows), lambda rows: rows.finished > half)
     )
@@ -282,12 +282,12 @@ async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Call
     wrong = [equation for equation in found if equation.difference]
     crooked = [book for ledger in ledgers for book in ledger.values() if not book.balanced]
     if not wrong and not crooked:
-        say("books balance")
+        say("ledger balances")
         return 0
     for equation in wrong:
-        say(f"books do not balance: {equation.difference:+d} {equation.left[1]}")
+        say(f"ledger does not balance: {equation.difference:+d} {equation.left[1]}")
     for book in crooked:
-        say(f"books do not balance: {book.deliveries}")
+        say(f"ledger does not balance: {book.deliveries}")
     return 1
 
 
@@ -297,11 +297,15 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="examples/run",
         description="A small order service on a SQLite queue.",
-        epilog="The other examples: examples/run sigterm, examples/run amqp_orders; each has a --help of its own.",
+        epilog="Run another example with: examples/run NAME. They are listed in examples/README.md.",
     )
-    parser.add_argument("--folder", type=Path, default=here.parent / ".run", help="where the queue is kept")
-    parser.add_argument("--orders", type=Path, default=here / "orders.jsonl", help="the file of orders")
-    parser.add_argument("--fresh", action="store_true", help="throw the queue of earlier runs away first")
+    parser.add_argument(
+        "--folder", type=Path, default=here.parent / ".run", help="folder for the database and the log (default: .run)"
+    )
+    parser.add_argument(
+        "--orders", type=Path, default=here / "orders.jsonl", help="input file with one JSON order per line"
+    )
+    parser.add_argument("--fresh", action="store_true", help="delete the database of earlier runs first")
     options = parser.parse_args(arguments)
     if options.fresh:
         for path in options.folder.glob("orders.db*"):

@@ -74,9 +74,8 @@ async def shop(path: Path, url: str, killed_at: int) -> None:
     amqp = AmqpBroker(url)
     outbox = an_outbox(path, amqp)
     async with connected(amqp), connected(outbox.broker):
-        print(
-            f"the shop opens after {sold(path)} sales, and sends {await outbox.republish()} messages again", flush=True
-        )
+        republished = await outbox.republish()
+        print(f"the shop started with {sold(path)} sales and republished {republished} messages", flush=True)
         for number in range(sold(path) + 1, SALES + 1):
             record = sell(path, outbox, number)
             if number == killed_at:
@@ -116,7 +115,7 @@ def balanced(path: Path, came: int) -> bool:
             "SELECT (SELECT count(*) FROM sales), (SELECT count(*) FROM shipments), "
             "(SELECT count(DISTINCT sale) FROM shipments), (SELECT count(*) FROM outbox WHERE processed_at IS NOT NULL)"
         ).fetchone()
-    print(f"sales, shipments, sales shipped, records marked: {counts}; {came - SALES} messages came twice")
+    print(f"sales, shipments, sales shipped, records marked: {counts}; {came - SALES} duplicate messages")
     return bool(counts == (SALES,) * 4)
 
 
@@ -131,7 +130,7 @@ async def the_story(folder: Path) -> bool:
         for killed_at in (KILLED_AT, 0):
             ended = await trio.run_process([*command, "--killed-at", str(killed_at)], check=False)
             if ended.returncode == -signal.SIGKILL:
-                print(f"the shop was killed: sale {sold(path)} is committed, and its message was not sent")
+                print(f"the shop was killed after committing sale {sold(path)}, before sending its message")
             elif ended.returncode:
                 return False
         return balanced(path, await warehouse(path, url))
@@ -140,11 +139,20 @@ async def the_story(folder: Path) -> bool:
 def main(arguments: Sequence[str]) -> int:
     """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(
-        prog="examples/run outbox", description="An order and its message in one transaction, and a kill between."
+        prog="examples/run outbox",
+        description="A transactional outbox that recovers from a crash between commit and send.",
     )
-    parser.add_argument("--sell", metavar="URL", help="be the shop, on this AMQP broker, and on --database")
+    parser.add_argument(
+        "--sell", metavar="URL", help="run only the shop, publishing to this AMQP broker; needs --database"
+    )
     parser.add_argument("--database", metavar="FILE", type=Path, help="the shop's database")
-    parser.add_argument("--killed-at", metavar="NUMBER", type=int, default=0, help="die after the commit of this sale")
+    parser.add_argument(
+        "--killed-at",
+        metavar="NUMBER",
+        type=int,
+        default=0,
+        help="with --sell, kill the shop after it commits this sale",
+    )
     given = parser.parse_args(arguments)
     if given.sell is not None:
         if given.database is None:
@@ -153,7 +161,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     with tempfile.TemporaryDirectory() as folder:
         balance = trio.run(the_story, Path(folder))
-    print("books balance" if balance else "books do not balance")
+    print("ledger balances" if balance else "ledger does not balance")
     return 0 if balance else 1
 
 

@@ -75,7 +75,7 @@ def sell_all(url: str) -> int:
                 sell(connection, number)
                 sold += 1
             except psycopg.errors.CheckViolation:
-                print(f"sale {number} is refused: no pieces")
+                print(f"sale {number} was rolled back: an order needs at least one piece")
         return sold
 
 
@@ -120,19 +120,21 @@ def balanced(url: str, sold: int, acked: int) -> bool:
 def main(arguments: Sequence[str]) -> int:
     """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(
-        prog="examples/run own_table", description="A queue in a table that was there before."
+        prog="examples/run own_table", description="Use an existing PostgreSQL table as a queue."
     )
-    parser.add_argument("--url", help="postgresql://user:password@host:5432/database, where a schema may be made")
+    parser.add_argument(
+        "--url", help="postgresql://user:password@host:5432/database; the schema example_shop is replaced, then removed"
+    )
     url: str | None = parser.parse_args(arguments).url
     if url is None:
-        print("--url names no database; any PostgreSQL 12 or newer does, such as one in a container:", file=sys.stderr)
+        print("--url is required. Any PostgreSQL 12 or newer works, for example in a container:", file=sys.stderr)
         print("  docker run --rm -d -p 5432:5432 -e POSTGRES_PASSWORD=try postgres", file=sys.stderr)
         print("  examples/run own_table --url postgresql://postgres:try@127.0.0.1:5432/postgres", file=sys.stderr)
         return 2
     sold = sell_all(url)
     acked = trio.run(serve, url, sold)
     balance = balanced(url, sold, acked)
-    print("books balance" if balance else "books do not balance")
+    print("ledger balances" if balance else "ledger does not balance")
     return 0 if balance else 1
 
 

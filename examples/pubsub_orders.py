@@ -152,7 +152,7 @@ async def run(
         (sum(ledger.dropped for ledger in orders), "dropped"),
         (sum(ledger.acked for ledger in dead), "dead orders acked"),
     )
-    again = f" + {letters.again} published again as a dead letter" if letters.again else ""
+    again = f", including {letters.again} duplicate dead letters" if letters.again else ""
     equation = Equation(
         (len(lines) + letters.again, f"lines published{again}"),
         right,
@@ -162,11 +162,11 @@ async def run(
     left = 0
     if embedded is not None:  # real Pub/Sub reports its backlog only through Cloud Monitoring
         left = sum(embedded.size(f"projects/{project}/subscriptions/{name}") for name in (ORDERS, DEAD))
-        say(f"{left} left at the service")
+        say(f"{left} left on the server")
     if equation.difference or left or not all(ledger.balanced for books in starts for ledger in books):
-        say("books do not balance")
+        say("ledger does not balance")
         return 1
-    say("books balance")
+    say("ledger balances")
     return 0
 
 
@@ -175,9 +175,11 @@ def main(arguments: Sequence[str]) -> int:
     here = Path(__file__).parent
     parser = argparse.ArgumentParser(prog="examples/run pubsub_orders", description="The order service on Pub/Sub.")
     where = parser.add_mutually_exclusive_group()
-    where.add_argument("--emulator", metavar="HOST:PORT", help="an emulator; default: an embedded service")
-    where.add_argument("--project", help="a Google Cloud project, by the Application Default Credentials")
-    parser.add_argument("--orders", type=Path, default=here / "orders.jsonl", help="the file of orders")
+    where.add_argument("--emulator", metavar="HOST:PORT", help="use a Pub/Sub emulator (default: an embedded server)")
+    where.add_argument("--project", help="use this Google Cloud project, with Application Default Credentials")
+    parser.add_argument(
+        "--orders", type=Path, default=here / "orders.jsonl", help="input file with one JSON order per line"
+    )
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.CRITICAL)  # hide the tracebacks of the deliberately invalid orders
     embedded = EmbeddedPubSub() if options.emulator is None and options.project is None else None

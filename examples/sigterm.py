@@ -42,7 +42,7 @@ async def listen(runtime: Runtime, everything: trio.CancelScope) -> None:
         print(f"serving, pid {os.getpid()}", flush=True)  # printed only once signals are being handled
         async for number in signals:
             if runtime.draining:
-                print(f"{signal.Signals(number).name} again: dropping what is in hand", flush=True)
+                print(f"{signal.Signals(number).name} again: cancelling the running handlers", flush=True)
                 everything.cancel()
             else:
                 print(f"{signal.Signals(number).name}: draining", flush=True)
@@ -75,10 +75,11 @@ async def run(folder: Path) -> int:
 def main(arguments: Sequence[str]) -> int:
     """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(
-        prog="examples/run sigterm", description="A graceful stop: SIGTERM or Ctrl-C drains, a second one drops."
+        prog="examples/run sigterm",
+        description="Graceful shutdown: SIGTERM or Ctrl-C drains, and a second signal cancels.",
     )
     default = Path(__file__).parent.parent / ".run"
-    parser.add_argument("folder", nargs="?", type=Path, default=default, help="where its queue table is kept")
+    parser.add_argument("folder", nargs="?", type=Path, default=default, help="folder for the database (default: .run)")
     return trio.run(run, parser.parse_args(arguments).folder)
 
 

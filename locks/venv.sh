@@ -58,7 +58,7 @@ venv_beside() {
     venv=$root/.venv/$name
     stamp="$(cat "$venv/stamp") $(sha256sum <"$root/locks/$other.txt")"
     [ "$(cat "$venv/stamp.$other" 2>/dev/null)" = "$stamp" ] && return
-    echo "adding $other beside .venv/$name (once) ..." >&2
+    echo "installing $other into .venv/$name/$other (once) ..." >&2
     rm -rf "${venv:?}/$other"
     if ! venv_three_times "$venv/bin/python" -m pip install -qq --disable-pip-version-check --no-input \
         --require-hashes --no-deps --requirement "$root/locks/$other.txt" --target "$venv/$other"; then
@@ -103,7 +103,7 @@ venv_install_module() { # Debian ships the venv module as a separate package
         venv_three_times venv_apt python3-venv || true
         python3 -I -c 'import ensurepip, venv' 2>/dev/null && return
     fi
-    venv_fail "this python3 has no venv; on Debian and Ubuntu: apt-get install python3-venv"
+    venv_fail "this python3 has no venv module; on Debian and Ubuntu: apt-get install python3-venv"
 }
 
 venv_apt() ( # one at a time: apt-get update does not wait for its lock
@@ -119,7 +119,7 @@ venv_three_times() {
     for try in 1 2 3; do
         "$@" && return
         if [ "$try" != 3 ]; then
-            echo "try $try of 3 failed, trying again" >&2
+            echo "attempt $try of 3 failed; retrying" >&2
             sleep $((try * 5))
         fi
     done

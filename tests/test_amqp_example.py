@@ -44,7 +44,7 @@ async def test_the_ledger_balances_on_the_embedded_broker() -> None:
     assert code == 0, said
     assert "cancelled in the middle; starting again" in said
     assert "0 left at the broker" in said
-    assert said.splitlines()[-1] == "books balance"
+    assert said.splitlines()[-1] == "ledger balances"
 
 
 @shapes(version="4.3", kind="quorum")
@@ -52,11 +52,11 @@ async def test_the_ledger_balances_on_rabbitmq(rabbit: Rabbit) -> None:
     code, said = await run(EXAMPLE, "--url", rabbit.url)
     assert code == 0, said
     assert "0 left at the broker" in said
-    assert said.splitlines()[-1] == "books balance"
+    assert said.splitlines()[-1] == "ledger balances"
 
 
 async def test_unsent_dispositions_are_detected() -> None:
     """Every seventh disposition is skipped, so those messages stay at the broker."""
     code, said = await run("-c", SABOTAGE.format(root=str(ROOT)))
     assert code == 1
-    assert said.splitlines()[-1] == "books do not balance"
+    assert said.splitlines()[-1] == "ledger does not balance"

@@ -71,7 +71,7 @@ def imports(path: Path) -> Iterator[str]:
 @for_each(PATHS)
 def test_a_module_has_only_the_imports_allowed_for_its_package(path: Path) -> None:
     room = room_of(name_of(path))
-    assert room, f"{name_of(path)} is in no room"
+    assert room, f"{name_of(path)} belongs to no package in ALLOWED_IMPORTS"
     standard = STANDARD - (IMPURE if room == "settlement" else set())
     strangers = {
         module

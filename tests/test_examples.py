@@ -133,10 +133,10 @@ def test_orders_balances_and_a_second_run_publishes_nothing(tmp_path: Path) -> N
     second, again = run(tmp_path)
 
     assert (first, second) == (0, 0)
-    assert said.rstrip().endswith("books balance")
+    assert said.rstrip().endswith("ledger balances")
     assert "360 lines in the file = 350 rows finished + 10 rows dead + 0 rows open" in said
     assert "cancelled with" in said
-    assert again.rstrip().endswith("books balance")
+    assert again.rstrip().endswith("ledger balances")
     assert "published 0 of 360 lines as new orders" in again
 
 
@@ -155,7 +155,7 @@ def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
     assert in_flight[0][0] != 0
     assert code == 0, said
     assert "resuming: " in said
-    assert said.rstrip().endswith("books balance")
+    assert said.rstrip().endswith("ledger balances")
     after = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
     assert {order: after[order] for order in finished} == finished
     everything = rows(tmp_path, "SELECT id FROM orders UNION ALL SELECT id FROM dead_orders")
@@ -174,7 +174,7 @@ def test_orders_detects_a_deleted_row(tmp_path: Path, running: Callable[..., sub
 
     assert gone == 1
     assert process.returncode == 1, out
-    assert "books do not balance: +1 lines in the file" in out
+    assert "ledger does not balance: +1 lines in the file" in out
 
 
 def test_orders_detects_skipped_settlements(tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ def test_orders_detects_skipped_settlements(tmp_path: Path) -> None:
     ran = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=120)
 
     assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "books do not balance: " in ran.stdout
+    assert "ledger does not balance: " in ran.stdout
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -228,7 +228,7 @@ def test_a_second_signal_cancels_handlers_and_releases_their_leases(
     out, _ = process.communicate(timeout=30)
 
     assert process.returncode == 0, out
-    assert "SIGTERM again: dropping what is in hand" in out
+    assert "SIGTERM again: cancelling the running handlers" in out
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
         assert connection.execute("SELECT count(*) FROM jobs WHERE locked_until IS NOT NULL").fetchone() == (0,)
 
@@ -266,9 +266,9 @@ def test_an_unknown_name_lists_the_examples() -> None:
     )
 
     assert ran.returncode == 2
-    assert ran.stderr.startswith("no example is named sigtrem; there are: ")
+    assert ran.stderr.startswith("unknown example 'sigtrem'; choose from: ")
     names = ["amqp_orders", "orders", "outbox", "own_table", "pubsub_orders", "sigterm"]
-    assert ran.stderr.split()[-6:] == [f"examples/{name}.py" for name in names]
+    assert ran.stderr.partition("choose from: ")[2].split() == names
 
 
 def test_the_run_scripts_are_executable() -> None:

@@ -53,10 +53,10 @@ async def run(*command: str | Path) -> tuple[int, str, str]:
 async def test_every_sale_is_shipped_once_despite_the_crash() -> None:
     code, said, errors = await run(EXAMPLE)
     assert code == 0, said + errors
-    assert "the shop was killed: sale 17 is committed, and its message was not sent" in said
-    assert "the shop opens after 17 sales, and sends 17 messages again" in said
-    assert "sales, shipments, sales shipped, records marked: (40, 40, 40, 40); 16 messages came twice" in said
-    assert said.splitlines()[-1] == "books balance"
+    assert "the shop was killed after committing sale 17, before sending its message" in said
+    assert "the shop started with 17 sales and republished 17 messages" in said
+    assert "sales, shipments, sales shipped, records marked: (40, 40, 40, 40); 16 duplicate messages" in said
+    assert said.splitlines()[-1] == "ledger balances"
 
 
 @pytest.mark.parametrize(
@@ -69,4 +69,4 @@ async def test_lost_and_duplicate_shipments_are_detected(mistake: str, counts: t
     code, said, errors = await run(program)
     assert code == 1, said + errors
     assert f"sales, shipments, sales shipped, records marked: {counts}" in said
-    assert said.splitlines()[-1] == "books do not balance"
+    assert said.splitlines()[-1] == "ledger does not balance"

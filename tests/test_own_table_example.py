@@ -40,9 +40,9 @@ async def run(*command: str | Path) -> tuple[int, str, str]:
 async def test_every_committed_order_is_shipped_once_and_the_schema_is_removed(database: str) -> None:
     code, said, errors = await run(EXAMPLE, "--url", database)
     assert code == 0, said + errors
-    assert len(re.findall(r"^sale \d+ is refused: no pieces$", said, re.MULTILINE)) == 8
+    assert len(re.findall(r"^sale \d+ was rolled back: an order needs at least one piece$", said, re.MULTILINE)) == 8
     assert "32 sold; customers, orders, done, shipments, orders shipped: (32, 32, 32, 32, 32); 32 acked" in said
-    assert said.splitlines()[-1] == "books balance"
+    assert said.splitlines()[-1] == "ledger balances"
     schemas = "SELECT count(*) FROM information_schema.schemata WHERE schema_name = 'example_shop'"
     assert PostgresTables(database).run(schemas) == [(0,)]
 
@@ -51,7 +51,7 @@ async def test_lost_handler_writes_are_detected(database: str) -> None:
     """The link marks each order as done but rolls back its shipment."""
     code, said, errors = await run("-c", SABOTAGE.format(root=str(ROOT)), "--url", database)
     assert code == 1, said + errors
-    assert said.splitlines()[-1] == "books do not balance"
+    assert said.splitlines()[-1] == "ledger does not balance"
 
 
 async def test_a_missing_url_explains_how_to_start_a_database() -> None:

@@ -45,18 +45,18 @@ async def test_the_ledger_balances_on_the_embedded_server() -> None:
     code, said = await run(EXAMPLE)
     assert code == 0, said
     assert "cancelled in the middle; starting again" in said
-    assert "0 left at the service" in said
-    assert said.splitlines()[-1] == "books balance"
+    assert "0 left on the server" in said
+    assert said.splitlines()[-1] == "ledger balances"
 
 
 async def test_unsent_acknowledgements_are_detected() -> None:
     """Every seventh acknowledge call is skipped, so those messages stay on the server."""
     code, said = await run("-c", SABOTAGE.format(root=str(ROOT)))
     assert code == 1, said
-    assert said.splitlines()[-1] == "books do not balance"
+    assert said.splitlines()[-1] == "ledger does not balance"
 
 
 async def test_the_ledger_balances_on_the_emulator(emulator: str) -> None:
     code, said = await run(EXAMPLE, "--emulator", emulator)
     assert code == 0, said
-    assert said.splitlines()[-1] == "books balance"
+    assert said.splitlines()[-1] == "ledger balances"

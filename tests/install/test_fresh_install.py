@@ -73,7 +73,7 @@ class Environment:
 
     def check_example(self, name, *arguments):
         self.add("rich")
-        assert self.run(self.python, "-m", f"examples.{name}", *arguments).strip().splitlines()[-1] == "books balance"
+        assert self.run(self.python, "-m", f"examples.{name}", *arguments).strip().splitlines()[-1] == "ledger balances"
 
 
 @pytest.fixture(params=["newest", *(pytest.param(each, marks=pytest.mark.long) for each in LONG_VARIANTS)])
