@@ -24,38 +24,38 @@ from pathlib import Path
 import trio
 
 from actors import Runtime, Subscription, connected
-from examples.orders import ATTEMPTS, CONCURRENCY, Equation, Order, decode, fulfil, report
+from examples.orders import CONCURRENCY, MAX_ATTEMPTS, Equation, Order, decode, fulfil, handle_dead_letter
 from links.amqp import AmqpBroker, EmbeddedBroker
 from settlement import FailFast, Hold, Ledger, Policy
 
 QUEUE, DEAD = "example.orders", "example.orders.dead"
-MOVES_WITHIN = 5.0
+STALL_TIMEOUT = 5.0
 """Seconds without progress after which the example stops waiting."""
 
 
 @asynccontextmanager
-async def a_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Callable[[], Awaitable[int]]], None]:
+async def open_broker(url: str | None) -> AsyncGenerator[tuple[AmqpBroker, Callable[[], Awaitable[int]]], None]:
     """Yield a connected broker and a function that counts the messages left in the two queues."""
     if url is None:
         embedded = EmbeddedBroker()
-        async with embedded.serve() as served:
-            broker = AmqpBroker(served, durable=True)
+        async with embedded.serve() as embedded_url:
+            broker = AmqpBroker(embedded_url, durable=True)
 
-            async def left_here() -> int:
+            async def count_embedded() -> int:
                 return sum(len(embedded.ready(name)) + embedded.unsettled(name) for name in (QUEUE, DEAD))
 
             async with connected(broker):
-                yield broker, left_here
+                yield broker, count_embedded
         return
     broker = AmqpBroker(url, durable=True)
-    async with connected(broker), broker.management() as manage:
+    async with connected(broker), broker.management() as management:
         for name in (QUEUE, DEAD):
-            await manage.declare(name, kind="quorum")
+            await management.declare(name, kind="quorum")
 
-        async def left_there() -> int:
-            return await manage.count(QUEUE) + await manage.count(DEAD)  # excludes unsettled messages
+        async def count_rabbitmq() -> int:
+            return await management.count(QUEUE) + await management.count(DEAD)  # excludes unsettled messages
 
-        yield broker, left_there
+        yield broker, count_rabbitmq
 
 
 def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription[bytes]]:
@@ -64,35 +64,35 @@ def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription
         broker.queue(QUEUE, delays=Hold(50)),
         fulfil,
         decode=decode,
-        policy=Policy(max_attempts=ATTEMPTS, dead_letter=DEAD),
+        policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD),
         concurrency=CONCURRENCY,
     )
-    return orders, Subscription(broker.queue(DEAD), report, policy=Policy(on_undecodable=FailFast()))
+    return orders, Subscription(broker.queue(DEAD), handle_dead_letter, policy=Policy(on_undecodable=FailFast()))
 
 
 async def serve(
-    broker: AmqpBroker, left: Callable[[], Awaitable[int]], cancel_at: int, say: Callable[[str], None]
+    broker: AmqpBroker, count_remaining: Callable[[], Awaitable[int]], cancel_at: int
 ) -> tuple[Ledger, Ledger]:
     """Run the service and return the ledgers of the order queue and the dead-letter queue.
 
     Cancel it once `cancel_at` orders are acknowledged. Drain it if the queues become empty or progress stalls first.
     """
     runtime = Runtime(*subscriptions(broker), grace=5.0)
-    said = 0
-    last, moved = (Ledger(), Ledger()), trio.current_time()
+    hundreds_reported = 0
+    previous, last_progress = (Ledger(), Ledger()), trio.current_time()
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
         while True:
-            orders, dead = now = runtime.ledger(QUEUE), runtime.ledger(DEAD)
-            if now != last:
-                last, moved = now, trio.current_time()
-            if orders.acked // 100 != said:
-                said = orders.acked // 100
-                say(f"{orders.acked} orders acked")
+            orders, dead = current = runtime.ledger(QUEUE), runtime.ledger(DEAD)
+            if current != previous:
+                previous, last_progress = current, trio.current_time()
+            if orders.acked // 100 != hundreds_reported:
+                hundreds_reported = orders.acked // 100
+                print(f"{orders.acked} orders acked")
             if orders.acked >= cancel_at:
                 nursery.cancel_scope.cancel()
             elif orders.in_flight == dead.in_flight == 0 and (
-                await left() == 0 or trio.current_time() > moved + MOVES_WITHIN
+                await count_remaining() == 0 or trio.current_time() > last_progress + STALL_TIMEOUT
             ):
                 runtime.drain()
                 break
@@ -100,53 +100,53 @@ async def serve(
     return runtime.ledger(QUEUE), runtime.ledger(DEAD)
 
 
-async def run(url: str | None, path: Path, say: Callable[[str], None]) -> int:
+async def run(url: str | None, path: Path) -> int:
     """Publish and handle the orders, check the ledgers, and return the exit status."""
     lines = path.read_bytes().splitlines()
-    async with a_broker(url) as (broker, left):
-        if before := await left():
-            say(f"{before} orders from an earlier run are still queued")
+    async with open_broker(url) as (broker, count_remaining):
+        if before := await count_remaining():
+            print(f"{before} orders from an earlier run are still queued")
         publisher = broker.publisher(QUEUE)
         async with trio.open_nursery() as nursery:
             for line in lines:
                 nursery.start_soon(publisher.publish, line)
-        say(f"published {len(lines)} lines to {QUEUE} on {broker.name}")
-        starts = [await serve(broker, left, cancel_at=len(lines) // 2, say=say)]
-        say("cancelled in the middle; starting again")
-        starts.append(await serve(broker, left, cancel_at=sys.maxsize, say=say))
-        after = await left()
-    for number, books in enumerate(starts, 1):
-        for name, ledger in zip((QUEUE, DEAD), books, strict=True):
-            say(f"ledger, start {number}, {name}: {ledger.deliveries}")
-    orders, dead = ([books[which] for books in starts] for which in (0, 1))
-    buried = sum(ledger.dead_lettered for ledger in orders)
-    unknown = sum(ledger.unknown for books in starts for ledger in books)
+        print(f"published {len(lines)} lines to {QUEUE} on {broker.name}")
+        starts = [await serve(broker, count_remaining, cancel_at=len(lines) // 2)]
+        print("cancelled in the middle; starting again")
+        starts.append(await serve(broker, count_remaining, cancel_at=sys.maxsize))
+        after = await count_remaining()
+    for number, ledgers in enumerate(starts, 1):
+        for name, ledger in zip((QUEUE, DEAD), ledgers, strict=True):
+            print(f"ledger, start {number}, {name}: {ledger.deliveries}")
+    orders, dead = zip(*starts, strict=True)
+    dead_lettered = sum(ledger.dead_lettered for ledger in orders)
+    unknown = sum(ledger.unknown for ledgers in starts for ledger in ledgers)
     equations = [
         Equation(
             (len(lines) + before, "lines published, or left by an earlier run"),
             (
                 (sum(ledger.acked for ledger in orders), "acked"),
                 (sum(ledger.dropped for ledger in orders), "dropped"),
-                (buried, "dead-lettered"),
+                (dead_lettered, "dead-lettered"),
                 (after, "left at the broker"),
             ),
-            slack=unknown,
+            tolerance=unknown,
         ),
         Equation(  # an order cancelled between its dead-letter publish and its settlement is dead-lettered again
             (sum(ledger.acked for ledger in dead), "dead orders acked"),
-            ((buried, "dead-lettered"),),
-            slack=unknown + starts[0][0].unsettled,
-            why="published twice",
+            ((dead_lettered, "dead-lettered"),),
+            tolerance=unknown + starts[0][0].unsettled,
+            tolerance_label="published twice",
         ),
     ]
     for equation in equations:
-        say(f"  {equation}")
+        print(f"  {equation}")
     if any(equation.difference for equation in equations) or not all(
-        ledger.balanced for books in starts for ledger in books
+        ledger.balanced for ledgers in starts for ledger in ledgers
     ):
-        say("ledger does not balance")
+        print("ledger does not balance")
         return 1
-    say("ledger balances")
+    print("ledger balances")
     return 0
 
 
@@ -162,7 +162,7 @@ def main(arguments: Sequence[str]) -> int:
     )
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.CRITICAL)  # hide the tracebacks of the deliberately invalid orders
-    return trio.run(run, options.url, options.orders, print)
+    return trio.run(run, options.url, options.orders)
 
 
 if __name__ == "__main__":

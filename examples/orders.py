@@ -54,7 +54,7 @@ COLUMNS = """(
 )"""
 
 CONCURRENCY = 8
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 
 
 # --- The service ---
@@ -86,7 +86,7 @@ async def fulfil(delivery: Delivery[Order]) -> Outcome:
     await trio.sleep(0.03)  # simulate a call to the warehouse
     if order.payment == "withdrawn":
         return Drop("cancelled by the customer")
-    if order.payment == "pending" and delivery.attempt < ATTEMPTS:
+    if order.payment == "pending" and delivery.attempt < MAX_ATTEMPTS:
         return RetryAfter(0.1 * delivery.attempt)
     if order.stock == "arriving" and delivery.attempt == 1:
         return Retry()
@@ -94,7 +94,7 @@ async def fulfil(delivery: Delivery[Order]) -> Outcome:
     return Ack()
 
 
-async def report(delivery: Delivery[bytes]) -> None:
+async def handle_dead_letter(delivery: Delivery[bytes]) -> None:
     """Acknowledge a dead letter by returning None. A real service would first store it and alert an operator."""
 
 
@@ -105,10 +105,10 @@ def subscriptions(broker: SqlBroker) -> list[Subscription[Order] | Subscription[
             broker.queue(ORDERS, claim=Lease(3.0)),
             fulfil,
             decode=decode,
-            policy=Policy(max_attempts=ATTEMPTS, dead_letter="dead_orders"),
+            policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter="dead_orders"),
             concurrency=CONCURRENCY,
         ),
-        Subscription(broker.queue(DEAD, claim=Lease(3.0)), report),
+        Subscription(broker.queue(DEAD, claim=Lease(3.0)), handle_dead_letter),
     ]
 
 
@@ -116,7 +116,7 @@ def subscriptions(broker: SqlBroker) -> list[Subscription[Order] | Subscription[
 
 
 @attrs.frozen
-class Rows:
+class RowCounts:
     """A snapshot of the row counts of both tables. A row is open until its `processed_at` is set."""
 
     open: int
@@ -131,7 +131,7 @@ class Rows:
         return self.open == 0 and self.dead_open == 0
 
 
-def select(database: Path) -> Rows:
+def count_rows(database: Path) -> RowCounts:
     """Count the rows with plain SQL, independently of the library."""
     with closing(sqlite3.connect(database, timeout=10.0)) as connection:
         row = connection.execute(
@@ -141,7 +141,7 @@ def select(database: Path) -> Rows:
             " (SELECT count(*) FROM dead_orders),"
             " (SELECT count(*) FROM dead_orders WHERE processed_at IS NULL) FROM orders"
         ).fetchone()
-    return Rows(*row)
+    return RowCounts(*row)
 
 
 @attrs.frozen
@@ -153,25 +153,27 @@ class Equation:
 
     left: tuple[int, str]
     right: tuple[tuple[int, str], ...]
-    slack: int = 0
-    why: str = "unknown"
+    tolerance: int = 0
+    tolerance_label: str = "unknown"
 
     @property
     def difference(self) -> int:
         """The left side minus the right side, or 0 if that is within the tolerance."""
         missing = self.left[0] - sum(count for count, _ in self.right)
-        return 0 if 0 <= missing <= self.slack else missing
+        return 0 if 0 <= missing <= self.tolerance else missing
 
     def __str__(self) -> str:
         right = " + ".join(f"{count} {name}" for count, name in self.right)
-        slack = f" (+ up to {self.slack} {self.why})" if self.slack else ""
-        return f"{self.left[0]} {self.left[1]} = {right}{slack}"
+        tolerance = f" (+ up to {self.tolerance} {self.tolerance_label})" if self.tolerance else ""
+        return f"{self.left[0]} {self.left[1]} = {right}{tolerance}"
 
 
-def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[str, Ledger]]) -> list[Equation]:
+def equations(
+    lines: int, before: RowCounts, after: RowCounts, starts: Sequence[Mapping[str, Ledger]]
+) -> list[Equation]:
     """Build the checks that compare the input file, the tables and the ledgers."""
-    orders = [ledger["orders"] for ledger in ledgers]
-    dead = [ledger["dead_orders"] for ledger in ledgers]
+    orders = [start["orders"] for start in starts]
+    dead = [start["dead_orders"] for start in starts]
     return [
         Equation(
             (lines, "lines in the file"),
@@ -184,12 +186,12 @@ def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[s
                 (sum(ledger.dropped for ledger in orders), "dropped"),
                 (sum(ledger.dead_lettered for ledger in orders), "dead-lettered"),
             ),
-            slack=sum(ledger.unknown for ledger in orders),
+            tolerance=sum(ledger.unknown for ledger in orders),
         ),
         Equation(
             (before.dead_open + after.dead - before.dead, "dead rows to process in this run"),
             ((sum(ledger.acked for ledger in dead), "acked"), (after.dead_open, "rows open")),
-            slack=sum(ledger.unknown for ledger in dead),
+            tolerance=sum(ledger.unknown for ledger in dead),
         ),
     ]
 
@@ -197,7 +199,7 @@ def equations(lines: int, before: Rows, after: Rows, ledgers: Sequence[Mapping[s
 # --- Running the example ---
 
 
-def prepare(database: Path) -> None:
+def create_tables(database: Path) -> None:
     """Create the tables if they do not exist. The library does not create them."""
     with closing(sqlite3.connect(database)) as connection:
         connection.execute(f"CREATE TABLE IF NOT EXISTS orders {COLUMNS}")
@@ -208,7 +210,7 @@ def prepare(database: Path) -> None:
         connection.commit()
 
 
-def key(line: bytes, number: int) -> str:
+def row_key(line: bytes, number: int) -> str:
     """Return the order id, or a key made from the line number if the line is invalid."""
     try:
         return decode(line).id
@@ -219,25 +221,25 @@ def key(line: bytes, number: int) -> str:
 async def publish(broker: SqlBroker, lines: Sequence[bytes], database: Path) -> int:
     """Publish the lines that no earlier run has published, and return their number."""
     with closing(sqlite3.connect(database)) as connection:
-        moved = {moved for (moved,) in connection.execute("SELECT id FROM dead_orders")}
+        dead_ids = {key for (key,) in connection.execute("SELECT id FROM dead_orders")}
     publisher = broker.publisher(ORDERS)
     new = 0
     for number, line in enumerate(lines, 1):
-        if (order := key(line, number)) not in moved:
-            new += await publisher.publish_once(order, line)
+        if (key := row_key(line, number)) not in dead_ids:
+            new += await publisher.publish_once(key, line)
     return new
 
 
 async def serve(
-    broker: SqlBroker, database: Path, show: Callable[[Rows], None], until: Callable[[Rows], bool]
+    broker: SqlBroker, database: Path, show_progress: Callable[[RowCounts], None], until: Callable[[RowCounts], bool]
 ) -> dict[str, Ledger]:
     """Run the service and return its ledgers. Drain it when no work is left, or cancel it once `until` is true."""
     runtime = Runtime(*subscriptions(broker), grace=5.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
         while True:
-            rows = await trio.to_thread.run_sync(select, database)
-            show(rows)
+            rows = await trio.to_thread.run_sync(count_rows, database)
+            show_progress(rows)
             if rows.done:
                 runtime.drain()
                 break
@@ -247,47 +249,51 @@ async def serve(
     return {name: runtime.ledger(name) for name in ("orders", "dead_orders")}
 
 
-async def run(folder: Path, orders: Path, say: Callable[[str], None], show: Callable[[int, Rows], None]) -> int:
+async def run(
+    folder: Path, orders: Path, output: Callable[[str], None], show_progress: Callable[[int, RowCounts], None]
+) -> int:
     """Publish and handle the orders, check the ledgers, and return the exit status."""
     database = folder / "orders.db"
     lines = orders.read_bytes().splitlines()
-    prepare(database)
-    before = select(database)
+    create_tables(database)
+    before = count_rows(database)
     if before.open:
-        say(f"resuming: {before.open} orders from an earlier run are open, of which {before.in_flight} were in flight")
+        output(
+            f"resuming: {before.open} orders from an earlier run are open, of which {before.in_flight} were in flight"
+        )
     broker = SqlBroker(f"sqlite:///{database}")
     async with broker.connect():
         new = await publish(broker, lines, database)
-    say(f"published {new} of {len(lines)} lines as new orders")
+    output(f"published {new} of {len(lines)} lines as new orders")
     half = before.finished + (len(lines) - before.finished - before.dead) // 2
-    ledgers: list[dict[str, Ledger]] = []
-    if select(database).done:
-        say("all orders are already processed; use --fresh to start over")
+    starts: list[dict[str, Ledger]] = []
+    if count_rows(database).done:
+        output("all orders are already processed; use --fresh to start over")
     else:
-        say(f"running {CONCURRENCY} concurrent handlers; the service will be cancelled halfway")
-    ledgers.append(
-        await serve(broker, database, lambda rows: show(len(lines), rows), lambda rows: rows.finished > half)
+        output(f"running {CONCURRENCY} concurrent handlers; the service will be cancelled halfway")
+    starts.append(
+        await serve(broker, database, lambda rows: show_progress(len(lines), rows), lambda rows: rows.finished > half)
     )
-    rows = select(database)
+    rows = count_rows(database)
     if not rows.done:
-        say(f"cancelled with {rows.open} orders open; starting again")
-        ledgers.append(await serve(broker, database, lambda rows: show(len(lines), rows), lambda _: False))
-    after = select(database)
-    for number, ledger in enumerate(ledgers, 1):
-        for name, book in ledger.items():
-            say(f"ledger, start {number}, {name}: {book.deliveries}")
-    found = equations(len(lines), before, after, ledgers)
-    for equation in found:
-        say(f"  {equation}")
-    wrong = [equation for equation in found if equation.difference]
-    crooked = [book for ledger in ledgers for book in ledger.values() if not book.balanced]
-    if not wrong and not crooked:
-        say("ledger balances")
+        output(f"cancelled with {rows.open} orders open; starting again")
+        starts.append(await serve(broker, database, lambda rows: show_progress(len(lines), rows), lambda _: False))
+    after = count_rows(database)
+    for number, start in enumerate(starts, 1):
+        for name, ledger in start.items():
+            output(f"ledger, start {number}, {name}: {ledger.deliveries}")
+    checks = equations(len(lines), before, after, starts)
+    for equation in checks:
+        output(f"  {equation}")
+    failed = [equation for equation in checks if equation.difference]
+    unbalanced = [ledger for start in starts for ledger in start.values() if not ledger.balanced]
+    if not failed and not unbalanced:
+        output("ledger balances")
         return 0
-    for equation in wrong:
-        say(f"ledger does not balance: {equation.difference:+d} {equation.left[1]}")
-    for book in crooked:
-        say(f"ledger does not balance: {book.deliveries}")
+    for equation in failed:
+        output(f"ledger does not balance: {equation.difference:+d} {equation.left[1]}")
+    for ledger in unbalanced:
+        output(f"ledger does not balance: {ledger.deliveries}")
     return 1
 
 
@@ -315,19 +321,19 @@ def main(arguments: Sequence[str]) -> int:
     console = rich.console.Console(highlight=False, soft_wrap=True)
     progress = rich.progress.Progress(console=console, transient=True)
     bar = progress.add_task("orders done", total=None)
-    said = -1
+    last_decile = -1
 
-    def show(lines: int, rows: Rows) -> None:
-        nonlocal said
+    def show_progress(lines: int, rows: RowCounts) -> None:
+        nonlocal last_decile
         done = rows.finished + rows.dead
         if console.is_terminal:
             progress.update(bar, total=lines, completed=done)
-        elif done * 10 // max(lines, 1) != said:
-            said = done * 10 // max(lines, 1)
+        elif done * 10 // max(lines, 1) != last_decile:
+            last_decile = done * 10 // max(lines, 1)
             console.print(f"{done} of {lines} orders done")
 
     with progress:
-        return trio.run(run, options.folder, options.orders, console.print, show)
+        return trio.run(run, options.folder, options.orders, console.print, show_progress)
 
 
 if __name__ == "__main__":

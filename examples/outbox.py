@@ -33,10 +33,10 @@ from settlement import Ack, Delivery, FailFast, Outcome, Policy
 SALES = 40
 KILLED_AT = 17
 """The shop is killed just after it commits this sale."""
-PATIENCE = 30.0
+TIMEOUT = 30.0
 """Seconds that the warehouse waits for all records to be processed."""
 
-SHOP = """
+SCHEMA = """
 CREATE TABLE sales (number INTEGER PRIMARY KEY, article TEXT NOT NULL);
 CREATE TABLE shipments (sale INTEGER NOT NULL REFERENCES sales);
 """
@@ -46,7 +46,7 @@ RECORDS = OutboxTable(
 )
 
 
-def an_outbox(path: Path, amqp: AmqpBroker) -> Outbox:
+def make_outbox(path: Path, amqp: AmqpBroker) -> Outbox:
     """Create the outbox, which the shop and the warehouse configure identically."""
     # The shop restarts immediately, so it republishes records of any age. In production, set min_age above the time
     # that a message normally takes to be delivered and handled.
@@ -62,7 +62,7 @@ def sell(path: Path, outbox: Outbox, number: int) -> int:
         return outbox.record(connection, "orders", str(number).encode())
 
 
-def sold(path: Path) -> int:
+def count_sales(path: Path) -> int:
     """Return the number of committed sales."""
     with closing(sqlite3.connect(path)) as connection:
         count: int = connection.execute("SELECT count(*) FROM sales").fetchone()[0]
@@ -72,11 +72,11 @@ def sold(path: Path) -> int:
 async def shop(path: Path, url: str, killed_at: int) -> None:
     """Republish the unprocessed records of the previous run, then make the remaining sales."""
     amqp = AmqpBroker(url)
-    outbox = an_outbox(path, amqp)
+    outbox = make_outbox(path, amqp)
     async with connected(amqp), connected(outbox.broker):
         republished = await outbox.republish()
-        print(f"the shop started with {sold(path)} sales and republished {republished} messages", flush=True)
-        for number in range(sold(path) + 1, SALES + 1):
+        print(f"the shop started with {count_sales(path)} sales and republished {republished} messages", flush=True)
+        for number in range(count_sales(path) + 1, SALES + 1):
             record = sell(path, outbox, number)
             if number == killed_at:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -86,14 +86,14 @@ async def shop(path: Path, url: str, killed_at: int) -> None:
 async def warehouse(path: Path, url: str) -> int:
     """Ship orders until every record is processed, and return the number of acknowledged messages."""
     amqp = AmqpBroker(url)
-    outbox = an_outbox(path, amqp)
+    outbox = make_outbox(path, amqp)
 
     async def ship(delivery: Delivery[bytes]) -> Outcome:
         with closing(sqlite3.connect(path, timeout=10.0)) as connection, connection:
             connection.execute("INSERT INTO shipments VALUES (?)", [int(delivery.body)])
         return Ack()
 
-    def waiting() -> int:
+    def count_unprocessed() -> int:
         with closing(sqlite3.connect(path)) as connection:
             count: int = connection.execute("SELECT count(*) FROM outbox WHERE processed_at IS NULL").fetchone()[0]
             return count
@@ -101,39 +101,39 @@ async def warehouse(path: Path, url: str) -> int:
     policy = Policy(on_undecodable=FailFast())
     service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse", policy=policy)
     async with connected(outbox.broker), open_runtime(service) as runtime:
-        with trio.move_on_after(PATIENCE):
-            while waiting():  # noqa: ASYNC110 -- the table can only be polled
+        with trio.move_on_after(TIMEOUT):
+            while count_unprocessed():  # noqa: ASYNC110 -- the table can only be polled
                 await trio.sleep(0.05)
     print(runtime.ledger("warehouse"))
     return runtime.ledger("warehouse").acked
 
 
-def balanced(path: Path, came: int) -> bool:
+def check_shipments(path: Path, acked: int) -> bool:
     """Check that every sale has exactly one shipment and that every record is marked as processed."""
     with closing(sqlite3.connect(path)) as connection:
         counts = connection.execute(
             "SELECT (SELECT count(*) FROM sales), (SELECT count(*) FROM shipments), "
             "(SELECT count(DISTINCT sale) FROM shipments), (SELECT count(*) FROM outbox WHERE processed_at IS NOT NULL)"
         ).fetchone()
-    print(f"sales, shipments, sales shipped, records marked: {counts}; {came - SALES} duplicate messages")
+    print(f"sales, shipments, sales shipped, records marked: {counts}; {acked - SALES} duplicate messages")
     return bool(counts == (SALES,) * 4)
 
 
-async def the_story(folder: Path) -> bool:
+async def run(folder: Path) -> bool:
     """Run the shop until it is killed, restart it, run the warehouse, and check the result."""
     path = folder / "shop.db"
     with closing(sqlite3.connect(path)) as connection:
-        connection.executescript(SHOP)
+        connection.executescript(SCHEMA)
         connection.executescript(Outbox(RECORDS, SqlBroker(f"sqlite:///{path}")).ddl())
     async with EmbeddedBroker().serve() as url:
         command = [sys.executable, str(Path(__file__).resolve()), "--sell", url, "--database", str(path)]
         for killed_at in (KILLED_AT, 0):
-            ended = await trio.run_process([*command, "--killed-at", str(killed_at)], check=False)
-            if ended.returncode == -signal.SIGKILL:
-                print(f"the shop was killed after committing sale {sold(path)}, before sending its message")
-            elif ended.returncode:
+            process = await trio.run_process([*command, "--killed-at", str(killed_at)], check=False)
+            if process.returncode == -signal.SIGKILL:
+                print(f"the shop was killed after committing sale {count_sales(path)}, before sending its message")
+            elif process.returncode:
                 return False
-        return balanced(path, await warehouse(path, url))
+        return check_shipments(path, await warehouse(path, url))
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -153,16 +153,16 @@ def main(arguments: Sequence[str]) -> int:
         default=0,
         help="with --sell, kill the shop after it commits this sale",
     )
-    given = parser.parse_args(arguments)
-    if given.sell is not None:
-        if given.database is None:
+    options = parser.parse_args(arguments)
+    if options.sell is not None:
+        if options.database is None:
             parser.error("--sell needs --database")
-        trio.run(shop, given.database, given.sell, given.killed_at)
+        trio.run(shop, options.database, options.sell, options.killed_at)
         return 0
     with tempfile.TemporaryDirectory() as folder:
-        balance = trio.run(the_story, Path(folder))
-    print("ledger balances" if balance else "ledger does not balance")
-    return 0 if balance else 1
+        balanced = trio.run(run, Path(folder))
+    print("ledger balances" if balanced else "ledger does not balance")
+    return 0 if balanced else 1
 
 
 if __name__ == "__main__":

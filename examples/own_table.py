@@ -32,7 +32,7 @@ SALES = 40
 RETRIED_PIECES = 3
 """Orders for this number of pieces are retried once, to show the rollback."""
 
-SHOP = """
+SCHEMA = """
 DROP SCHEMA IF EXISTS example_shop CASCADE;
 CREATE SCHEMA example_shop;
 CREATE TABLE example_shop.customers (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, name text NOT NULL UNIQUE);
@@ -68,7 +68,7 @@ def sell(connection: psycopg.Connection[Any], number: int) -> None:
 def sell_all(url: str) -> int:
     """Create the tables, make the sales, and return how many committed. Orders for 0 pieces violate the CHECK."""
     with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(SHOP)
+        connection.execute(SCHEMA)
         sold = 0
         for number in range(1, SALES + 1):
             try:
@@ -103,7 +103,7 @@ async def serve(url: str, sold: int) -> int:
     return runtime.ledger("shipping").acked
 
 
-def balanced(url: str, sold: int, acked: int) -> bool:
+def check_and_clean_up(url: str, sold: int, acked: int) -> bool:
     """Check that the tables agree with the ledger, and remove the schema."""
     with psycopg.connect(url, autocommit=True) as connection:
         counts = connection.execute(
@@ -133,9 +133,9 @@ def main(arguments: Sequence[str]) -> int:
         return 2
     sold = sell_all(url)
     acked = trio.run(serve, url, sold)
-    balance = balanced(url, sold, acked)
-    print("ledger balances" if balance else "ledger does not balance")
-    return 0 if balance else 1
+    balanced = check_and_clean_up(url, sold, acked)
+    print("ledger balances" if balanced else "ledger does not balance")
+    return 0 if balanced else 1
 
 
 if __name__ == "__main__":

@@ -22,28 +22,28 @@ from __future__ import annotations
 import argparse
 import logging
 import sys
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import trio
 
 from actors import Runtime, Subscription, connected
-from examples.orders import CONCURRENCY, Equation, Order, decode, fulfil, report
+from examples.orders import CONCURRENCY, Equation, Order, decode, fulfil, handle_dead_letter
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement import DeadLetter, Delivery, Ledger, Policy, Retry
 
 ORDERS, DEAD = "example-orders", "example-orders-dead"
-ATTEMPTS = 5
+MAX_ATTEMPTS = 5
 """The lowest retry limit that Pub/Sub accepts."""
-STUCK = 30.0
+STALL_TIMEOUT = 30.0
 """Seconds without progress after which the example stops waiting."""
-QUIET = 5.0
+SHORT_STALL_TIMEOUT = 5.0
 """The timeout used instead if acknowledgements with an unknown result could account for all missing orders."""
 
 
 @asynccontextmanager
-async def a_broker(
+async def open_broker(
     project: str, emulator: str | None, embedded: EmbeddedPubSub | None
 ) -> AsyncGenerator[PubSubBroker, None]:
     """Start the embedded server, if one is given, and yield a connected broker."""
@@ -55,7 +55,7 @@ async def a_broker(
         yield broker
 
 
-class Letters:
+class DeadLetterCounter:
     """A handler for the dead-letter topic that counts duplicates.
 
     An order cancelled between its dead-letter publish and its settlement is dead-lettered again, with a new message id.
@@ -64,35 +64,36 @@ class Letters:
     def __init__(self) -> None:
         self._seen: set[tuple[str, bytes]] = set()
 
-    async def report(self, delivery: Delivery[bytes]) -> None:
+    async def handle_dead_letter(self, delivery: Delivery[bytes]) -> None:
         """Record a dead letter and acknowledge it."""
         self._seen.add((delivery.id, delivery.body))
-        await report(delivery)
+        await handle_dead_letter(delivery)
 
     @property
-    def again(self) -> int:
+    def duplicates(self) -> int:
         """The number of dead letters that repeat an earlier order."""
         return len(self._seen) - len({body for _, body in self._seen})
 
 
 def subscriptions(
-    broker: PubSubBroker, letters: Letters, *, moves: bool
+    broker: PubSubBroker, dead_letters: DeadLetterCounter, *, on_emulator: bool
 ) -> tuple[Subscription[Order], Subscription[bytes]]:
     """Subscribe to the orders and to their dead-letter topic.
 
-    If `server_dead_letters` is false, the library dead-letters failing orders instead of leaving that to Pub/Sub.
+    On the emulator, the library dead-letters failing orders instead of leaving that to Pub/Sub.
     """
+    on_error = DeadLetter() if on_emulator else Retry()
     orders = Subscription(
         broker.subscription(ORDERS, create_with_topic=ORDERS),
         fulfil,
         decode=decode,
-        policy=Policy(max_attempts=ATTEMPTS, dead_letter=DEAD, on_error=Retry() if moves else DeadLetter()),
+        policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD, on_error=on_error),
         concurrency=CONCURRENCY,
     )
-    return orders, Subscription(broker.subscription(DEAD, create_with_topic=DEAD), letters.report)
+    return orders, Subscription(broker.subscription(DEAD, create_with_topic=DEAD), dead_letters.handle_dead_letter)
 
 
-def done(starts: Sequence[tuple[Ledger, Ledger]]) -> int:
+def count_finished(starts: Sequence[tuple[Ledger, Ledger]]) -> int:
     """Count the orders that were acknowledged, dropped or consumed from the dead-letter topic."""
     return sum(orders.acked + orders.dropped + dead.acked for orders, dead in starts)
 
@@ -100,73 +101,73 @@ def done(starts: Sequence[tuple[Ledger, Ledger]]) -> int:
 async def serve(
     broker: PubSubBroker,
     lines: Sequence[bytes],
-    letters: Letters,
-    before: Sequence[tuple[Ledger, Ledger]],
+    dead_letters: DeadLetterCounter,
+    earlier: Sequence[tuple[Ledger, Ledger]],
     *,
-    cancel_at: int,
-    moves: bool,
+    stop_at: int,
+    on_emulator: bool,
 ) -> tuple[Ledger, Ledger]:
     """Publish `lines`, run the service until `stop_at` orders are finished, and return its two ledgers.
 
     `earlier` holds the ledgers of earlier starts. The first start ends by cancellation and a later one by draining. The
     service is also drained if progress stalls.
     """
-    runtime = Runtime(*subscriptions(broker, letters, moves=moves), grace=5.0)
-    unknown = sum(ledger.unknown for books in before for ledger in books)
+    runtime = Runtime(*subscriptions(broker, dead_letters, on_emulator=on_emulator), grace=5.0)
+    unknown = sum(ledger.unknown for ledgers in earlier for ledger in ledgers)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)  # creates the topics and subscriptions
         publisher = broker.publisher(ORDERS)
         for line in lines:
             nursery.start_soon(publisher.publish, line)
-        last, moved = -1, trio.current_time()
+        previous, last_progress = -1, trio.current_time()
         while True:
-            now = done([*before, (runtime.ledger(ORDERS), runtime.ledger(DEAD))]) - letters.again
-            if now != last:
-                last, moved = now, trio.current_time()
-            if now >= cancel_at and not before:
+            current = runtime.ledger(ORDERS), runtime.ledger(DEAD)
+            finished = count_finished([*earlier, current]) - dead_letters.duplicates
+            if finished != previous:
+                previous, last_progress = finished, trio.current_time()
+            timeout = SHORT_STALL_TIMEOUT if finished + unknown >= stop_at else STALL_TIMEOUT
+            if finished >= stop_at and not earlier:
                 nursery.cancel_scope.cancel()
-            elif now >= cancel_at or trio.current_time() > moved + (QUIET if now + unknown >= cancel_at else STUCK):
+            elif finished >= stop_at or trio.current_time() > last_progress + timeout:
                 runtime.drain()
                 break
             await trio.sleep(0.05)
     return runtime.ledger(ORDERS), runtime.ledger(DEAD)
 
 
-async def run(
-    project: str, emulator: str | None, embedded: EmbeddedPubSub | None, path: Path, say: Callable[[str], None]
-) -> int:
+async def run(project: str, emulator: str | None, embedded: EmbeddedPubSub | None, path: Path) -> int:
     """Publish and handle the orders, check the ledgers, and return the exit status."""
-    lines, letters = path.read_bytes().splitlines(), Letters()
-    async with a_broker(project, emulator, embedded) as broker:
-        say(f"publishing {len(lines)} lines to {ORDERS} on {broker.name}")
-        moves = emulator is None
-        starts = [await serve(broker, lines, letters, [], cancel_at=len(lines) // 2, moves=moves)]
-        say("cancelled in the middle; starting again")
-        starts.append(await serve(broker, [], letters, starts, cancel_at=len(lines), moves=moves))
-    for number, books in enumerate(starts, 1):
-        for name, ledger in zip((ORDERS, DEAD), books, strict=True):
-            say(f"ledger, start {number}, {name}: {ledger.deliveries}")
-    orders, dead = ([books[which] for books in starts] for which in (0, 1))
+    lines, dead_letters = path.read_bytes().splitlines(), DeadLetterCounter()
+    async with open_broker(project, emulator, embedded) as broker:
+        print(f"publishing {len(lines)} lines to {ORDERS} on {broker.name}")
+        on_emulator = emulator is not None
+        starts = [await serve(broker, lines, dead_letters, [], stop_at=len(lines) // 2, on_emulator=on_emulator)]
+        print("cancelled in the middle; starting again")
+        starts.append(await serve(broker, [], dead_letters, starts, stop_at=len(lines), on_emulator=on_emulator))
+    for number, ledgers in enumerate(starts, 1):
+        for name, ledger in zip((ORDERS, DEAD), ledgers, strict=True):
+            print(f"ledger, start {number}, {name}: {ledger.deliveries}")
+    orders, dead = zip(*starts, strict=True)
     right = (
         (sum(ledger.acked for ledger in orders), "acked"),
         (sum(ledger.dropped for ledger in orders), "dropped"),
         (sum(ledger.acked for ledger in dead), "dead orders acked"),
     )
-    again = f", including {letters.again} duplicate dead letters" if letters.again else ""
+    duplicates = f", including {dead_letters.duplicates} duplicate dead letters" if dead_letters.duplicates else ""
     equation = Equation(
-        (len(lines) + letters.again, f"lines published{again}"),
+        (len(lines) + dead_letters.duplicates, f"lines published{duplicates}"),
         right,
-        slack=sum(ledger.unknown for books in starts for ledger in books),
+        tolerance=sum(ledger.unknown for ledgers in starts for ledger in ledgers),
     )
-    say(f"  {equation}")
-    left = 0
+    print(f"  {equation}")
+    remaining = 0
     if embedded is not None:  # real Pub/Sub reports its backlog only through Cloud Monitoring
-        left = sum(embedded.size(f"projects/{project}/subscriptions/{name}") for name in (ORDERS, DEAD))
-        say(f"{left} left on the server")
-    if equation.difference or left or not all(ledger.balanced for books in starts for ledger in books):
-        say("ledger does not balance")
+        remaining = sum(embedded.size(f"projects/{project}/subscriptions/{name}") for name in (ORDERS, DEAD))
+        print(f"{remaining} left on the server")
+    if equation.difference or remaining or not all(ledger.balanced for ledgers in starts for ledger in ledgers):
+        print("ledger does not balance")
         return 1
-    say("ledger balances")
+    print("ledger balances")
     return 0
 
 
@@ -174,16 +175,16 @@ def main(arguments: Sequence[str]) -> int:
     """Run the example and return the exit status."""
     here = Path(__file__).parent
     parser = argparse.ArgumentParser(prog="examples/run pubsub_orders", description="The order service on Pub/Sub.")
-    where = parser.add_mutually_exclusive_group()
-    where.add_argument("--emulator", metavar="HOST:PORT", help="use a Pub/Sub emulator (default: an embedded server)")
-    where.add_argument("--project", help="use this Google Cloud project, with Application Default Credentials")
+    server = parser.add_mutually_exclusive_group()
+    server.add_argument("--emulator", metavar="HOST:PORT", help="use a Pub/Sub emulator (default: an embedded server)")
+    server.add_argument("--project", help="use this Google Cloud project, with Application Default Credentials")
     parser.add_argument(
         "--orders", type=Path, default=here / "orders.jsonl", help="input file with one JSON order per line"
     )
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.CRITICAL)  # hide the tracebacks of the deliberately invalid orders
     embedded = EmbeddedPubSub() if options.emulator is None and options.project is None else None
-    return trio.run(run, options.project or "example", options.emulator, embedded, options.orders, print)
+    return trio.run(run, options.project or "example", options.emulator, embedded, options.orders)
 
 
 if __name__ == "__main__":

@@ -36,14 +36,14 @@ async def work(_delivery: Delivery[bytes]) -> Outcome:
     return Ack()
 
 
-async def listen(runtime: Runtime, everything: trio.CancelScope) -> None:
+async def handle_signals(runtime: Runtime, cancel_scope: trio.CancelScope) -> None:
     """Drain on the first signal and cancel on the second. The previous signal handlers are restored on exit."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         print(f"serving, pid {os.getpid()}", flush=True)  # printed only once signals are being handled
         async for number in signals:
             if runtime.draining:
                 print(f"{signal.Signals(number).name} again: cancelling the running handlers", flush=True)
-                everything.cancel()
+                cancel_scope.cancel()
             else:
                 print(f"{signal.Signals(number).name}: draining", flush=True)
                 runtime.drain()
@@ -57,14 +57,14 @@ async def run(folder: Path) -> int:
         connection.execute(
             "CREATE TABLE IF NOT EXISTS jobs (id INTEGER PRIMARY KEY AUTOINCREMENT, body BLOB, locked_until REAL)"
         )
-        (left,) = connection.execute("SELECT count(*) FROM jobs").fetchone()
-        connection.executemany("INSERT INTO jobs (body) VALUES (?)", [(b"job",)] * (300 - left))
+        (queued,) = connection.execute("SELECT count(*) FROM jobs").fetchone()
+        connection.executemany("INSERT INTO jobs (body) VALUES (?)", [(b"job",)] * (300 - queued))
         connection.commit()
     broker = SqlBroker(f"sqlite:///{database}")
     runtime = Runtime(Subscription(broker.queue(JOBS), work, concurrency=4), grace=15.0, close_timeout=5.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
-        nursery.start_soon(listen, runtime, nursery.cancel_scope)
+        nursery.start_soon(handle_signals, runtime, nursery.cancel_scope)
         await runtime.finished()
         nursery.cancel_scope.cancel()
     ledger = runtime.ledger("jobs")

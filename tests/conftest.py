@@ -66,15 +66,15 @@ def pytest_configure(config: pytest.Config) -> None:
 def tell(record_property: Callable[[str, object], None]) -> Callable[[str], None]:
     """Return a function that adds a measurement to the summary at the end of the run."""
 
-    def say(line: str) -> None:
-        record_property("told", line)
+    def record(line: str) -> None:
+        record_property("measurement", line)
 
-    return say
+    return record
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     for reports in terminalreporter.stats.values():
         for report in reports:
             for name, line in getattr(report, "user_properties", ()):
-                if name == "told" and report.when == "call":
+                if name == "measurement" and report.when == "call":
                     terminalreporter.write_line(f"{report.nodeid.rpartition('/')[2]}: {line}")

@@ -13,7 +13,7 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 pytestmark = pytest.mark.slow
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
-ROOMS: dict[str, set[str]] = {
+ALLOWED_IMPORTS: dict[str, set[str]] = {
     "settlement": {"attrs"},
     "actors": SHARED,
     "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background", "links.logs"},
@@ -33,7 +33,7 @@ ROOMS: dict[str, set[str]] = {
 IMPURE = {"random", "secrets", "select", "selectors", "signal", "socket", "ssl", "subprocess", "threading", "time"}
 """Modules for time, randomness and I/O, which `settlement` must not import."""
 
-FOLDERS: dict[str, set[str]] = {
+SUBPACKAGES: dict[str, set[str]] = {
     "links.amqp.wire": set(),
     "links.amqp.engine": {"links.amqp.wire"},
     "links.amqp.embedded": {"links.amqp.engine", "links.amqp.wire"},
@@ -44,16 +44,16 @@ NAMES = {name_of(path) for path in PATHS}
 STANDARD = (sys.stdlib_module_names | {"annotationlib"}) - {"asyncio"}  # annotationlib is new in 3.14
 
 
-def within(module: str, room: str) -> bool:
-    return module == room or (module.startswith(room + ".") and room != "links")
+def within(module: str, package: str) -> bool:
+    return module == package or (module.startswith(package + ".") and package != "links")
 
 
-def room_of(module: str) -> str | None:
-    return next((room for room in ROOMS if within(module, room)), None)
+def package_of(module: str) -> str | None:
+    return next((package for package in ALLOWED_IMPORTS if within(module, package)), None)
 
 
-def folder_of(module: str) -> str | None:
-    return next((folder for folder in FOLDERS if within(module, folder)), None)
+def subpackage_of(module: str) -> str | None:
+    return next((subpackage for subpackage in SUBPACKAGES if within(module, subpackage)), None)
 
 
 def imports(path: Path) -> Iterator[str]:
@@ -70,26 +70,26 @@ def imports(path: Path) -> Iterator[str]:
 
 @for_each(PATHS)
 def test_a_module_has_only_the_imports_allowed_for_its_package(path: Path) -> None:
-    room = room_of(name_of(path))
-    assert room, f"{name_of(path)} belongs to no package in ALLOWED_IMPORTS"
-    standard = STANDARD - (IMPURE if room == "settlement" else set())
-    strangers = {
+    package = package_of(name_of(path))
+    assert package, f"{name_of(path)} belongs to no package in ALLOWED_IMPORTS"
+    standard = STANDARD - (IMPURE if package == "settlement" else set())
+    forbidden = {
         module
         for module in imports(path)
-        if not within(module, room)
+        if not within(module, package)
         and module.split(".")[0] not in standard
-        and not any(within(module, allowed) for allowed in ROOMS[room])
+        and not any(within(module, allowed) for allowed in ALLOWED_IMPORTS[package])
     }
-    assert not strangers
+    assert not forbidden
 
 
-@for_each([path for path in PATHS if folder_of(name_of(path))])
+@for_each([path for path in PATHS if subpackage_of(name_of(path))])
 def test_a_subpackage_imports_only_lower_layers(path: Path) -> None:
-    folder = folder_of(name_of(path))
-    assert folder is not None
-    room = room_of(folder) or ""
-    inside = {module for module in imports(path) if within(module, room) and not within(module, folder)}
-    assert not {module for module in inside if not any(within(module, below) for below in FOLDERS[folder])}
+    subpackage = subpackage_of(name_of(path))
+    assert subpackage is not None
+    package = package_of(subpackage) or ""
+    inside = {module for module in imports(path) if within(module, package) and not within(module, subpackage)}
+    assert not {module for module in inside if not any(within(module, below) for below in SUBPACKAGES[subpackage])}
 
 
 def test_there_are_no_import_cycles() -> None:
@@ -127,10 +127,10 @@ def imported(path: Path) -> set[str]:
     return (found & NAMES) - {name_of(path)}
 
 
-@pytest.mark.parametrize("room", ["links.sql"])
-def test_a_package_has_no_import_cycles(room: str) -> None:
+@pytest.mark.parametrize("package", ["links.sql"])
+def test_a_package_has_no_import_cycles(package: str) -> None:
     """Here `from package import module` also counts as an import of the package."""
-    waiting = {name_of(path): imported(path) for path in PATHS if within(name_of(path), room)}
+    waiting = {name_of(path): imported(path) for path in PATHS if within(name_of(path), package)}
     waiting = {module: {each for each in others if each in waiting} for module, others in waiting.items()}
     while ready := {module for module, others in waiting.items() if not others & waiting.keys()}:
         waiting = {module: others for module, others in waiting.items() if module not in ready}

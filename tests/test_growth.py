@@ -34,7 +34,7 @@ def test_memory_does_not_grow_with_the_number_of_handled_messages(
 ) -> None:
     """Keeping even one object for every second message would fail this test."""
     broker = MemoryBroker()
-    figures: dict[int, int] = {}
+    allocations: dict[int, int] = {}
     handled = 0
     done = trio.Event()
 
@@ -43,7 +43,7 @@ def test_memory_does_not_grow_with_the_number_of_handled_messages(
         await trio.sleep(0.01)
         handled += 1
         if handled in (FIRST, LAST):
-            figures[handled] = allocated()
+            allocations[handled] = allocated()
         if handled >= LAST:
             done.set()
         if handled % 7 == 0 and delivery.attempt == 1:
@@ -62,6 +62,6 @@ def test_memory_does_not_grow_with_the_number_of_handled_messages(
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
-    grown = figures[LAST] - figures[FIRST]
-    tell(f"memory grew by {grown} allocations between message {FIRST:,} and {LAST:,}")
-    assert grown < (LAST - FIRST) / 2
+    growth = allocations[LAST] - allocations[FIRST]
+    tell(f"memory grew by {growth} allocations between message {FIRST:,} and {LAST:,}")
+    assert growth < (LAST - FIRST) / 2

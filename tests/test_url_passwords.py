@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 WORDS = ["tulip", "20319"]
 """Every password is made of these and of delimiters. The first is a valid host name, the second a valid port."""
 DELIMITERS = [*"@/?#:[]%&=,;+ '\"\\\n\0é℀\udc80", "://", "%ff", "%00", "%40", "[::1]"]
-PLACES = [
+TEMPLATES = [
     "app:{}@127.0.0.1/shop",
     ":{}@[::1]:7/shop",
     "app@corp:{}@127.0.0.1:7/shop",
@@ -73,9 +73,9 @@ def direct_broker(url):
     ],
 )
 def test_parsing_shows_no_password(make, prefix):
-    places = PLACES if make is amqp_broker else [*PLACES, MISTYPED_QUERY]
-    for place, password in itertools.product(places, passwords()):
-        url = prefix + place.format(password)
+    templates = TEMPLATES if make is amqp_broker else [*TEMPLATES, MISTYPED_QUERY]
+    for template, password in itertools.product(templates, passwords()):
+        url = prefix + template.format(password)
         try:
             broker = make(url)
             shown = f"{broker.name} {broker!r}"

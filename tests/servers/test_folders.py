@@ -21,11 +21,11 @@ def test_only_the_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
     script = "import pathlib, sys\nfrom tests.servers.folders import new_folder\n"
     script += "print(new_folder('test', pathlib.Path(sys.argv[1])))"
     command = [sys.executable, "-c", script, str(tmp_path)]
-    left = Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
-    assert left.parent == tmp_path
-    (left / "file").write_text("some")
-    stays = [f"trio-settlement-test-{os.getppid()}-a", "trio-settlement-test-mine-a", "trio-settlement-other-1-a"]
-    for each in stays:
+    stale = Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
+    assert stale.parent == tmp_path
+    (stale / "file").write_text("some")
+    survivors = [f"trio-settlement-test-{os.getppid()}-a", "trio-settlement-test-mine-a", "trio-settlement-other-1-a"]
+    for each in survivors:
         (tmp_path / each).mkdir()
     new = new_folder("test", tmp_path)
-    assert {each.name for each in tmp_path.iterdir()} == {*stays, new.name}
+    assert {each.name for each in tmp_path.iterdir()} == {*survivors, new.name}

@@ -21,10 +21,10 @@ from links.abc import in_background
 
 
 @attrs.define(eq=False)
-class Way:
+class Direction:
     """The state of one direction of traffic, shared by all connections."""
 
-    moved: int = 0
+    forwarded: int = 0
     """The number of bytes forwarded."""
     frozen: bool = False
     _thawed: trio.Event = attrs.field(factory=trio.Event)
@@ -37,7 +37,7 @@ class Way:
         self._thawed.set()
         self._thawed = trio.Event()
 
-    async def passable(self) -> None:
+    async def wait_until_thawed(self) -> None:
         while self.frozen:
             await self._thawed.wait()
         await trio.lowlevel.checkpoint_if_cancelled()  # after a cancellation the sockets are already closed
@@ -55,22 +55,22 @@ class ProxiedConnection:
         reset(self.client)
         reset(self.server)
 
-    async def carry(self, way: Way, source: socket.socket, target: socket.socket) -> None:
+    async def forward(self, direction: Direction, source: socket.socket, target: socket.socket) -> None:
         """Forward data and then EOF. Nothing is read while the direction is frozen."""
         while True:
-            await way.passable()
+            await direction.wait_until_thawed()
             await trio.lowlevel.wait_readable(source)
-            if way.frozen:
+            if direction.frozen:
                 continue
             data = rest = memoryview(source.recv(65536))
             while rest:
-                await way.passable()
+                await direction.wait_until_thawed()
                 await trio.lowlevel.wait_writable(target)
                 if target is self.client and self.half_closed:
                     break
-                if not way.frozen:
+                if not direction.frozen:
                     sent = target.send(rest)
-                    rest, way.moved = rest[sent:], way.moved + sent
+                    rest, direction.forwarded = rest[sent:], direction.forwarded + sent
             if not data:
                 return target.shutdown(socket.SHUT_WR)
 
@@ -86,7 +86,7 @@ class FaultyNetwork:
         self.refused = 0
         self.open: set[ProxiedConnection] = set()
         """The connections that are currently open."""
-        self.to_server, self.to_client = Way(), Way()
+        self.to_server, self.to_client = Direction(), Direction()
         self._refusing = False
 
     def url(self, url: str) -> str:
@@ -158,12 +158,12 @@ class FaultyNetwork:
                 for each in (client, server):
                     each.setblocking(False)
                     each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                await self.to_server.passable()
+                await self.to_server.wait_until_thawed()
                 with suppress(BlockingIOError):  # the forwarding tasks wait for the connection or get its error
                     server.connect(self.server)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(connection.carry, self.to_server, client, server)
-                    nursery.start_soon(connection.carry, self.to_client, server, client)
+                    nursery.start_soon(connection.forward, self.to_server, client, server)
+                    nursery.start_soon(connection.forward, self.to_client, server, client)
                 client.close()
                 server.close()
         except* OSError:

@@ -12,22 +12,22 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "amqp_orders.py"
 
 pytestmark = [pytest.mark.servers, pytest.mark.amqp]
 
-SABOTAGE = """
+WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import amqp_orders
 from links.amqp.engine.receiver import Receiver
-said = 0
+count = 0
 settle = Receiver.settle
 def skipping(self, arrival, disposition):
-    global said
-    said += 1
-    return True if said % 7 == 0 else settle(self, arrival, disposition)
+    global count
+    count += 1
+    return True if count % 7 == 0 else settle(self, arrival, disposition)
 Receiver.settle = skipping
 sys.exit(amqp_orders.main([]))
 """
@@ -40,23 +40,23 @@ async def run(*command: str | Path) -> tuple[int, str]:
 
 
 async def test_the_ledger_balances_on_the_embedded_broker() -> None:
-    code, said = await run(EXAMPLE)
-    assert code == 0, said
-    assert "cancelled in the middle; starting again" in said
-    assert "0 left at the broker" in said
-    assert said.splitlines()[-1] == "ledger balances"
+    code, output = await run(EXAMPLE)
+    assert code == 0, output
+    assert "cancelled in the middle; starting again" in output
+    assert "0 left at the broker" in output
+    assert output.splitlines()[-1] == "ledger balances"
 
 
 @shapes(version="4.3", kind="quorum")
 async def test_the_ledger_balances_on_rabbitmq(rabbit: Rabbit) -> None:
-    code, said = await run(EXAMPLE, "--url", rabbit.url)
-    assert code == 0, said
-    assert "0 left at the broker" in said
-    assert said.splitlines()[-1] == "ledger balances"
+    code, output = await run(EXAMPLE, "--url", rabbit.url)
+    assert code == 0, output
+    assert "0 left at the broker" in output
+    assert output.splitlines()[-1] == "ledger balances"
 
 
 async def test_unsent_dispositions_are_detected() -> None:
     """Every seventh disposition is skipped, so those messages stay at the broker."""
-    code, said = await run("-c", SABOTAGE.format(root=str(ROOT)))
+    code, output = await run("-c", WITH_BUG.format(root=str(ROOT)))
     assert code == 1
-    assert said.splitlines()[-1] == "ledger does not balance"
+    assert output.splitlines()[-1] == "ledger does not balance"

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 ORDERS = ROOT / "examples" / "orders.jsonl"
 
 CONCURRENCY = 4
@@ -25,20 +25,20 @@ CONCURRENCY = 4
 
 pytestmark = [pytest.mark.servers, pytest.mark.sqlite]
 
-SABOTAGE = """
+WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 sys.argv[0] = {orders!r}
 from examples import orders
 from links.sql.lease_link import LeaseLink
-said = 0
+count = 0
 settle = LeaseLink.settle
 async def skipping(self, batch):
-    global said
+    global count
     kept = []
     for order in batch:
-        said += 1
-        if said % 7:
+        count += 1
+        if count % 7:
             kept.append(order)
         else:
             self._rows.drop(order.received)
@@ -108,54 +108,54 @@ def wait_until(folder: Path, query: str, process: subprocess.Popen[str]) -> None
     pytest.fail(f"{query} was not true within 60 s")
 
 
-IN_HAND = (
+IN_FLIGHT = (
     "SELECT (SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL) >= 1"
     " AND (SELECT count(*) FROM orders WHERE processed_at IS NOT NULL) >= 30"
 )
 
 
-def kill_with_rows_in_hand(folder: Path, process: subprocess.Popen[str]) -> None:
+def kill_with_rows_in_flight(folder: Path, process: subprocess.Popen[str]) -> None:
     """Suspend the process before checking its rows, so that it cannot finish them between the check and the kill."""
-    wait_until(folder, IN_HAND, process)
+    wait_until(folder, IN_FLIGHT, process)
     while True:
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
-        if rows(folder, IN_HAND)[0][0]:
+        if rows(folder, IN_FLIGHT)[0][0]:
             break
         process.send_signal(signal.SIGCONT)
-        wait_until(folder, IN_HAND, process)
+        wait_until(folder, IN_FLIGHT, process)
     process.kill()
     process.wait()
 
 
 def test_orders_balances_and_a_second_run_publishes_nothing(tmp_path: Path) -> None:
-    first, said = run(tmp_path)
-    second, again = run(tmp_path)
+    first, output = run(tmp_path)
+    second, second_output = run(tmp_path)
 
     assert (first, second) == (0, 0)
-    assert said.rstrip().endswith("ledger balances")
-    assert "360 lines in the file = 350 rows finished + 10 rows dead + 0 rows open" in said
-    assert "cancelled with" in said
-    assert again.rstrip().endswith("ledger balances")
-    assert "published 0 of 360 lines as new orders" in again
+    assert output.rstrip().endswith("ledger balances")
+    assert "360 lines in the file = 350 rows finished + 10 rows dead + 0 rows open" in output
+    assert "cancelled with" in output
+    assert second_output.rstrip().endswith("ledger balances")
+    assert "published 0 of 360 lines as new orders" in second_output
 
 
 def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
     tmp_path: Path, running: Callable[..., subprocess.Popen[str]]
 ) -> None:
     process = running("--folder", tmp_path)
-    kill_with_rows_in_hand(tmp_path, process)
+    kill_with_rows_in_flight(tmp_path, process)
     finished = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
     in_flight = rows(tmp_path, "SELECT count(*) FROM orders WHERE processed_at IS NULL AND locked_until IS NOT NULL")
     with closing(sqlite3.connect(tmp_path / "orders.db")) as connection, connection:
         connection.execute("UPDATE orders SET locked_until = locked_until - 3")  # instead of waiting for the leases
 
-    code, said = run(tmp_path)
+    code, output = run(tmp_path)
 
     assert in_flight[0][0] != 0
-    assert code == 0, said
-    assert "resuming: " in said
-    assert said.rstrip().endswith("ledger balances")
+    assert code == 0, output
+    assert "resuming: " in output
+    assert output.rstrip().endswith("ledger balances")
     after = dict(rows(tmp_path, "SELECT id, processed_at FROM orders WHERE processed_at IS NOT NULL"))
     assert {order: after[order] for order in finished} == finished
     everything = rows(tmp_path, "SELECT id FROM orders UNION ALL SELECT id FROM dead_orders")
@@ -164,27 +164,27 @@ def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
 
 def test_orders_detects_a_deleted_row(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> None:
     process = running("--folder", tmp_path)
-    wait_until(tmp_path, IN_HAND, process)
+    wait_until(tmp_path, IN_FLIGHT, process)
     with closing(sqlite3.connect(tmp_path / "orders.db", timeout=10, isolation_level=None)) as connection:
-        gone = connection.execute(
+        deleted = connection.execute(
             "DELETE FROM orders WHERE id = (SELECT min(id) FROM orders WHERE processed_at IS NOT NULL)"
         ).rowcount
 
     out, _ = process.communicate(timeout=120)
 
-    assert gone == 1
+    assert deleted == 1
     assert process.returncode == 1, out
     assert "ledger does not balance: +1 lines in the file" in out
 
 
 def test_orders_detects_skipped_settlements(tmp_path: Path) -> None:
     """The link reports every seventh settlement as applied without executing it."""
-    program = SABOTAGE.format(root=str(ROOT), orders=str(ROOT / "examples/orders.py"), folder=str(tmp_path))
+    program = WITH_BUG.format(root=str(ROOT), orders=str(ROOT / "examples/orders.py"), folder=str(tmp_path))
 
-    ran = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=120)
+    result = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True, timeout=120)
 
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "ledger does not balance: " in ran.stdout
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert "ledger does not balance: " in result.stdout
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -201,7 +201,7 @@ def test_a_signal_drains_and_releases_unstarted_jobs(
     assert process.returncode == 0, out
     assert f"{number.name}: draining" in out
     received, acked, unsettled = (
-        int(re.findall(rf"(\d+) {line}", out)[0]) for line in ("received", "acked", "unsettled")
+        int(re.findall(rf"(\d+) {status}", out)[0]) for status in ("received", "acked", "unsettled")
     )
     assert received == acked + unsettled, out
     assert unsettled <= CONCURRENCY, out  # claimed, but not yet passed to a handler
@@ -234,7 +234,7 @@ def test_a_second_signal_cancels_handlers_and_releases_their_leases(
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "argument"),
     [
         ("orders", "--fresh"),
         ("sigterm", "folder"),
@@ -245,7 +245,7 @@ def test_a_second_signal_cancels_handlers_and_releases_their_leases(
     ],
 )
 def test_help_prints_usage_and_exits(
-    name: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    name: str, argument: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if name.startswith("amqp") or name == "outbox":
         pytest.importorskip("proton", reason="python-qpid-proton is not installed")
@@ -257,18 +257,18 @@ def test_help_prints_usage_and_exits(
     out = capsys.readouterr().out
     assert exited.value.code == 0
     assert out.startswith("usage: examples/run")
-    assert said in out
+    assert argument in out
 
 
 def test_an_unknown_name_lists_the_examples() -> None:
-    ran = subprocess.run(
+    result = subprocess.run(
         [ROOT / "examples" / "run", "sigtrem"], check=False, capture_output=True, text=True, timeout=30
     )
 
-    assert ran.returncode == 2
-    assert ran.stderr.startswith("unknown example 'sigtrem'; choose from: ")
+    assert result.returncode == 2
+    assert result.stderr.startswith("unknown example 'sigtrem'; choose from: ")
     names = ["amqp_orders", "orders", "outbox", "own_table", "pubsub_orders", "sigterm"]
-    assert ran.stderr.partition("choose from: ")[2].split() == names
+    assert result.stderr.partition("choose from: ")[2].split() == names
 
 
 def test_the_run_scripts_are_executable() -> None:

@@ -12,25 +12,25 @@ pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not insta
 
 from tests.support.pubsub_fixtures import emulator
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "pubsub_orders.py"
 
 pytestmark = [pytest.mark.servers, pytest.mark.pubsub]
 __all__ = ["emulator"]
 
-SABOTAGE = """
+WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import pubsub_orders
 from links.pubsub.ack_batcher import Verbs
-said = 0
+count = 0
 acknowledge = Verbs.acknowledge
 async def skipping(self, batch):
-    global said
-    said += 1
-    return [None] * len(batch) if said % 7 == 1 else await acknowledge(self, batch)
+    global count
+    count += 1
+    return [None] * len(batch) if count % 7 == 1 else await acknowledge(self, batch)
 Verbs.acknowledge = skipping
-pubsub_orders.QUIET = 0.5
+pubsub_orders.SHORT_STALL_TIMEOUT = 0.5
 sys.exit(pubsub_orders.main([]))
 """
 
@@ -42,21 +42,21 @@ async def run(*command: str | Path) -> tuple[int, str]:
 
 
 async def test_the_ledger_balances_on_the_embedded_server() -> None:
-    code, said = await run(EXAMPLE)
-    assert code == 0, said
-    assert "cancelled in the middle; starting again" in said
-    assert "0 left on the server" in said
-    assert said.splitlines()[-1] == "ledger balances"
+    code, output = await run(EXAMPLE)
+    assert code == 0, output
+    assert "cancelled in the middle; starting again" in output
+    assert "0 left on the server" in output
+    assert output.splitlines()[-1] == "ledger balances"
 
 
 async def test_unsent_acknowledgements_are_detected() -> None:
     """Every seventh acknowledge call is skipped, so those messages stay on the server."""
-    code, said = await run("-c", SABOTAGE.format(root=str(ROOT)))
-    assert code == 1, said
-    assert said.splitlines()[-1] == "ledger does not balance"
+    code, output = await run("-c", WITH_BUG.format(root=str(ROOT)))
+    assert code == 1, output
+    assert output.splitlines()[-1] == "ledger does not balance"
 
 
 async def test_the_ledger_balances_on_the_emulator(emulator: str) -> None:
-    code, said = await run(EXAMPLE, "--emulator", emulator)
-    assert code == 0, said
-    assert said.splitlines()[-1] == "ledger balances"
+    code, output = await run(EXAMPLE, "--emulator", emulator)
+    assert code == 0, output
+    assert output.splitlines()[-1] == "ledger balances"
