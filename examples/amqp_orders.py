@@ -24,9 +24,19 @@ from pathlib import Path
 import trio
 
 from actors import Runtime, Subscription, connected
-from examples.orders import CONCURRENCY, MAX_ATTEMPTS, Equation, Order, decode, fulfil, handle_dead_letter
+from examples.orders import (
+    CONCURRENCY,
+    MAX_ATTEMPTS,
+    RETRY_DELAY,
+    STOP_ON_FAILURE,
+    Equation,
+    Order,
+    decode,
+    fulfil,
+    handle_dead_letter,
+)
 from links.amqp import AmqpBroker, EmbeddedBroker
-from settlement import FailFast, Hold, Ledger, Policy
+from settlement import Hold, Ledger, Policy, RetryAfter
 
 QUEUE, DEAD = "example.orders", "example.orders.dead"
 STALL_TIMEOUT = 5.0
@@ -64,10 +74,10 @@ def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription
         broker.queue(QUEUE, delays=Hold(50)),
         fulfil,
         decode=decode,
-        policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD),
+        policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD, on_error=RetryAfter(RETRY_DELAY)),
         concurrency=CONCURRENCY,
     )
-    return orders, Subscription(broker.queue(DEAD), handle_dead_letter, policy=Policy(on_undecodable=FailFast()))
+    return orders, Subscription(broker.queue(DEAD), handle_dead_letter, policy=STOP_ON_FAILURE)
 
 
 async def serve(

@@ -31,7 +31,7 @@ import trio
 
 from actors import Runtime, Subscription
 from links.sql import Lease, SqlBroker, Table
-from settlement import Ack, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Delivery, Drop, FailFast, Ledger, Outcome, Policy, Retry, RetryAfter
 
 ORDERS = Table(
     "orders",
@@ -55,6 +55,10 @@ COLUMNS = """(
 
 CONCURRENCY = 8
 MAX_ATTEMPTS = 3
+RETRY_DELAY = 0.1
+"""Seconds, kept short for the example. In production, the delays should add up to more than a typical outage."""
+STOP_ON_FAILURE = Policy(on_error=FailFast(), on_undecodable=FailFast())
+"""The policy for consuming dead letters: on any failure, stop the service and keep the message."""
 
 
 # --- The service ---
@@ -87,7 +91,7 @@ async def fulfil(delivery: Delivery[Order]) -> Outcome:
     if order.payment == "withdrawn":
         return Drop("cancelled by the customer")
     if order.payment == "pending" and delivery.attempt < MAX_ATTEMPTS:
-        return RetryAfter(0.1 * delivery.attempt)
+        return RetryAfter(RETRY_DELAY * delivery.attempt)
     if order.stock == "arriving" and delivery.attempt == 1:
         return Retry()
     _price = order.total / order.quantity  # a quantity of 0 raises on every attempt
@@ -105,10 +109,10 @@ def subscriptions(broker: SqlBroker) -> list[Subscription[Order] | Subscription[
             broker.queue(ORDERS, claim=Lease(3.0)),
             fulfil,
             decode=decode,
-            policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter="dead_orders"),
+            policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter="dead_orders", on_error=RetryAfter(RETRY_DELAY)),
             concurrency=CONCURRENCY,
         ),
-        Subscription(broker.queue(DEAD, claim=Lease(3.0)), handle_dead_letter),
+        Subscription(broker.queue(DEAD, claim=Lease(3.0)), handle_dead_letter, policy=STOP_ON_FAILURE),
     ]
 
 

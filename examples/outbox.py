@@ -7,6 +7,9 @@ has processed yet.
 A warehouse then creates a shipment for each message. A duplicate message is acknowledged without calling the handler,
 because its record is already marked as processed. At the end, a query checks that every sale has exactly one shipment.
 
+Delivery is still at least once: if the warehouse crashed between a shipment and marking its record, it would handle
+that message again.
+
 The shop is this same program, run in a child process with `--sell`. The database is temporary and the broker is
 embedded, so nothing is left behind.
 """
@@ -71,7 +74,7 @@ def count_sales(path: Path) -> int:
 
 async def shop(path: Path, url: str, killed_at: int) -> None:
     """Republish the unprocessed records of the previous run, then make the remaining sales."""
-    amqp = AmqpBroker(url)
+    amqp = AmqpBroker(url, durable=True)
     outbox = make_outbox(path, amqp)
     async with connected(amqp), connected(outbox.broker):
         republished = await outbox.republish()
@@ -85,7 +88,7 @@ async def shop(path: Path, url: str, killed_at: int) -> None:
 
 async def warehouse(path: Path, url: str) -> int:
     """Ship orders until every record is processed, and return the number of acknowledged messages."""
-    amqp = AmqpBroker(url)
+    amqp = AmqpBroker(url, durable=True)
     outbox = make_outbox(path, amqp)
 
     async def ship(delivery: Delivery[bytes]) -> Outcome:
@@ -98,7 +101,7 @@ async def warehouse(path: Path, url: str) -> int:
             count: int = connection.execute("SELECT count(*) FROM outbox WHERE processed_at IS NULL").fetchone()[0]
             return count
 
-    policy = Policy(on_undecodable=FailFast())
+    policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
     service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse", policy=policy)
     async with connected(outbox.broker), open_runtime(service) as runtime:
         with trio.move_on_after(TIMEOUT):

@@ -26,7 +26,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.sql import RowLock, SqlBroker, Table, insert, transaction
-from settlement import Ack, Delivery, Outcome, Policy, Retry
+from settlement import Ack, Delivery, FailFast, Outcome, Policy, Retry
 
 SALES = 40
 RETRIED_PIECES = 3
@@ -94,7 +94,8 @@ async def ship(delivery: Delivery[dict[str, Any]]) -> Outcome:
 async def serve(url: str, sold: int) -> int:
     """Run the service until every order is shipped, and return the number of acknowledged orders."""
     queue = SqlBroker(url).queue(ORDERS, claim=RowLock())
-    service = Subscription(queue, ship, name="shipping", concurrency=4, policy=Policy(on_error=Retry()))
+    policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
+    service = Subscription(queue, ship, name="shipping", concurrency=4, policy=policy)
     async with open_runtime(service) as runtime:
         with trio.move_on_after(30):
             while runtime.ledger("shipping").acked < sold:  # noqa: ASYNC110 -- the ledger is a snapshot, so poll it

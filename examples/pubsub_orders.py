@@ -29,9 +29,18 @@ from pathlib import Path
 import trio
 
 from actors import Runtime, Subscription, connected
-from examples.orders import CONCURRENCY, Equation, Order, decode, fulfil, handle_dead_letter
+from examples.orders import (
+    CONCURRENCY,
+    RETRY_DELAY,
+    STOP_ON_FAILURE,
+    Equation,
+    Order,
+    decode,
+    fulfil,
+    handle_dead_letter,
+)
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from settlement import DeadLetter, Delivery, Ledger, Policy, Retry
+from settlement import DeadLetter, Delivery, Ledger, Policy, RetryAfter
 
 ORDERS, DEAD = "example-orders", "example-orders-dead"
 MAX_ATTEMPTS = 5
@@ -82,7 +91,7 @@ def subscriptions(
 
     On the emulator, the library dead-letters failing orders instead of leaving that to Pub/Sub.
     """
-    on_error = DeadLetter() if on_emulator else Retry()
+    on_error = DeadLetter() if on_emulator else RetryAfter(RETRY_DELAY)
     orders = Subscription(
         broker.subscription(ORDERS, create_with_topic=ORDERS),
         fulfil,
@@ -90,7 +99,8 @@ def subscriptions(
         policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD, on_error=on_error),
         concurrency=CONCURRENCY,
     )
-    return orders, Subscription(broker.subscription(DEAD, create_with_topic=DEAD), dead_letters.handle_dead_letter)
+    dead = broker.subscription(DEAD, create_with_topic=DEAD)
+    return orders, Subscription(dead, dead_letters.handle_dead_letter, policy=STOP_ON_FAILURE)
 
 
 def count_finished(starts: Sequence[tuple[Ledger, Ledger]]) -> int:
@@ -117,8 +127,9 @@ async def serve(
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)  # creates the topics and subscriptions
         publisher = broker.publisher(ORDERS)
-        for line in lines:
-            nursery.start_soon(publisher.publish, line)
+        async with trio.open_nursery() as publishing:
+            for line in lines:
+                publishing.start_soon(publisher.publish, line)
         previous, last_progress = -1, trio.current_time()
         while True:
             current = runtime.ledger(ORDERS), runtime.ledger(DEAD)

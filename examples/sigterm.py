@@ -25,7 +25,7 @@ import trio
 
 from actors import Runtime, Subscription
 from links.sql import SqlBroker, Table
-from settlement import Ack, Delivery, Outcome
+from settlement import Ack, Delivery, FailFast, Outcome, Policy
 
 JOBS = Table("jobs", id="id", payload="body", locked_until="locked_until", generated=("id",))
 
@@ -61,7 +61,9 @@ async def run(folder: Path) -> int:
         connection.executemany("INSERT INTO jobs (body) VALUES (?)", [(b"job",)] * (300 - queued))
         connection.commit()
     broker = SqlBroker(f"sqlite:///{database}")
-    runtime = Runtime(Subscription(broker.queue(JOBS), work, concurrency=4), grace=15.0, close_timeout=5.0)
+    policy = Policy(on_error=FailFast(), on_undecodable=FailFast())  # on any failure, stop and keep the message
+    jobs = Subscription(broker.queue(JOBS), work, policy=policy, concurrency=4)
+    runtime = Runtime(jobs, grace=15.0, close_timeout=5.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
         nursery.start_soon(handle_signals, runtime, nursery.cancel_scope)
