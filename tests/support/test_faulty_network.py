@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 
 import attrs
 import pytest
@@ -50,7 +51,7 @@ async def open_harness() -> AsyncGenerator[Harness, None]:
     echo = Echo()
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
-            listeners = await nursery.start(trio.serve_tcp, echo.serve, 0)
+            listeners = await nursery.start(partial(trio.serve_tcp, echo.serve, 0, host="127.0.0.1"))
             port = listeners[0].socket.getsockname()[1]
             async with faulty_network("127.0.0.1", port) as network:
                 harness = Harness(echo, network)
