@@ -112,7 +112,7 @@ async def serve(
 
 async def run(url: str | None, path: Path) -> int:
     """Publish and handle the orders, check the ledgers, and return the exit status."""
-    lines = path.read_bytes().splitlines()
+    lines = [line for line in path.read_bytes().splitlines() if line.strip()]
     async with open_broker(url) as (broker, count_remaining):
         if before := await count_remaining():
             print(f"{before} orders from an earlier run are still queued")

@@ -222,14 +222,22 @@ def row_key(line: bytes, number: int) -> str:
         return f"line-{number}"
 
 
-async def publish(broker: SqlBroker, lines: Sequence[bytes], database: Path) -> int:
+def read_orders(path: Path, database: Path) -> list[tuple[str, bytes]]:
+    """Return the key and body of each line. Skip a blank line unless the database already has a row for it."""
+    with closing(sqlite3.connect(database)) as connection:
+        stored = set(connection.execute("SELECT id, body FROM orders UNION ALL SELECT id, body FROM dead_orders"))
+    lines = [(row_key(line, number), line) for number, line in enumerate(path.read_bytes().splitlines(), 1)]
+    return [(key, line) for key, line in lines if line.strip() or (key, line) in stored]
+
+
+async def publish(broker: SqlBroker, lines: Sequence[tuple[str, bytes]], database: Path) -> int:
     """Publish the lines that no earlier run has published, and return their number."""
     with closing(sqlite3.connect(database)) as connection:
         dead_ids = {key for (key,) in connection.execute("SELECT id FROM dead_orders")}
     publisher = broker.publisher(ORDERS)
     new = 0
-    for number, line in enumerate(lines, 1):
-        if (key := row_key(line, number)) not in dead_ids:
+    for key, line in lines:
+        if key not in dead_ids:
             new += await publisher.publish_once(key, line)
     return new
 
@@ -258,8 +266,8 @@ async def run(
 ) -> int:
     """Publish and handle the orders, check the ledgers, and return the exit status."""
     database = folder / "orders.db"
-    lines = orders.read_bytes().splitlines()
     create_tables(database)
+    lines = read_orders(orders, database)
     before = count_rows(database)
     if before.open:
         output(

@@ -148,7 +148,8 @@ async def serve(
 
 async def run(project: str, emulator: str | None, embedded: EmbeddedPubSub | None, path: Path) -> int:
     """Publish and handle the orders, check the ledgers, and return the exit status."""
-    lines, dead_letters = path.read_bytes().splitlines(), DeadLetterCounter()
+    lines = [line for line in path.read_bytes().splitlines() if line.strip()]
+    dead_letters = DeadLetterCounter()
     async with open_broker(project, emulator, embedded) as broker:
         print(f"publishing {len(lines)} lines to {ORDERS} on {broker.name}")
         on_emulator = emulator is not None
