@@ -128,6 +128,26 @@ def kill_with_rows_in_flight(folder: Path, process: subprocess.Popen[str]) -> No
     process.wait()
 
 
+def test_hello_acks_retries_and_dead_letters_in_30_lines() -> None:
+    hello = ROOT / "examples" / "hello.py"
+
+    output = subprocess.check_output([sys.executable, hello], text=True, timeout=60)
+
+    assert output.splitlines() == [
+        "Hello, Ada! (attempt 1)",
+        *(f"Hello, Godot! (attempt {attempt})" for attempt in (1, 2, 3)),
+        "Dead letters: [b'Godot']",
+    ]
+    assert len(hello.read_text().splitlines()) <= 30
+
+
+def test_the_readme_lists_every_example_starting_with_hello() -> None:
+    listed = re.findall(r"\]\((\w+\.py)\)", (ROOT / "examples" / "README.md").read_text())
+
+    assert listed[0] == "hello.py"
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "examples").glob("*.py"))
+
+
 def test_orders_balances_and_a_second_run_publishes_nothing(tmp_path: Path) -> None:
     first, output = run(tmp_path)
     second, second_output = run(tmp_path)
@@ -267,7 +287,7 @@ def test_an_unknown_name_lists_the_examples() -> None:
 
     assert result.returncode == 2
     assert result.stderr.startswith("unknown example 'sigtrem'; choose from: ")
-    names = ["amqp_orders", "orders", "outbox", "own_table", "pubsub_orders", "sigterm"]
+    names = ["amqp_orders", "hello", "orders", "outbox", "own_table", "pubsub_orders", "sigterm"]
     assert result.stderr.partition("choose from: ")[2].split() == names
 
 
