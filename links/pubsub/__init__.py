@@ -1,9 +1,9 @@
-"""Google Pub/Sub, over gRPC. Needs google-cloud-pubsub (the extra `pubsub`)."""
+"""The Google Pub/Sub transport, over gRPC. Requires google-cloud-pubsub (the `pubsub` extra)."""
 
 from links import extras as _extras
 
 try:
-    import google.pubsub_v1  # noqa: F401  # pyright: ignore[reportUnusedImport] -- what is missing is called by its name
+    import google.pubsub_v1  # noqa: F401  # pyright: ignore[reportUnusedImport] -- fail early if it is missing
 except ModuleNotFoundError as missing:
     raise _extras.missing_extra("pubsub", "links.pubsub", missing) from missing
 

@@ -1,9 +1,8 @@
-"""Says what is to be said of messages: acknowledgements, nacks and extensions, by as few calls as there can be.
+"""Send acks, nacks and lease extensions in as few calls as possible.
 
-Owns which messages are being extended. Where the service cannot be reached a call is made again, as long as the leases
-last. A nack waits for an extension of the same message that is under way, which would undo it.
+A call that fails transiently is retried while the leases last. A nack waits for any running extension of the same
+message, because an extension that arrived later would undo the nack.
 """
-# DESIGN 6; P-4.1
 
 from __future__ import annotations
 
@@ -23,19 +22,26 @@ from links.pubsub.wire import ACKNOWLEDGE, MODIFY_ACK_DEADLINE
 __all__ = ["Verbs"]
 
 _CALL: Final = 10.0
-"""Seconds for the answer to one call."""
+"""Seconds to wait for the response to one call."""
 _LEAST: Final = 5.0
-"""Seconds for which a verb is tried again at least, though its lease is at its end."""
+"""Minimum seconds for which an ack or nack is retried, even if the lease is about to expire."""
 _EXACT: Final = 60
-"""Seconds of a lease, at least, under exactly-once delivery."""
+"""Minimum ack deadline with exactly-once delivery, in seconds."""
 
 
 class Verbs:
-    """Of one link. `name`: the subscription's full name; `lease`: seconds; `holds`: is this one here still?"""
+    """Sends the acks, nacks and lease extensions of one link.
+
+    Args:
+        connection: The connection to send them on.
+        name: The subscription's resource name.
+        lease: The ack deadline in seconds.
+        holds: Returns whether a delivery is still outstanding.
+    """
 
     def __init__(self, life: ConnectionLife, name: str, lease: float, holds: Callable[[Received[bytes]], bool]) -> None:
         self.exact = False
-        """Exactly-once delivery is enabled."""
+        """Whether the subscription has exactly-once delivery."""
         self._life = life
         self._name = name
         self._lease = lease
@@ -44,11 +50,14 @@ class Verbs:
         self._extended = trio.Event()
 
     async def acknowledge(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
-        """Acknowledge these; one verdict for each. Raises `ConnectionBroken`. Cancellation: each is unknown."""
+        """Acknowledge the deliveries and return a verdict for each.
+
+        Raises `ConnectionBroken`. Cancellation: the results are unknown.
+        """
         return await self._say(batch, None)
 
     async def nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
-        """Let these come again; as `acknowledge`."""
+        """Nack the deliveries. Results, errors and cancellation are as for `acknowledge`."""
         while not self._extending.isdisjoint(batch):
             await self._extended.wait()
         return await self._say(batch, 0)
@@ -65,7 +74,7 @@ class Verbs:
         failure = await self._repeated(part, ids, seconds)
         if failure is None:
             return [None] * len(ids)
-        if failure.malformed and len(ids) > 1:  # which one is it?
+        if failure.malformed and len(ids) > 1:  # bisect to find the malformed ack ID
             half = len(ids) // 2
             first = await self._say_part(part[:half], ids[:half], seconds)
             return first + await self._say_part(part[half:], ids[half:], seconds)
@@ -77,7 +86,7 @@ class Verbs:
     async def _repeated(
         self, part: Sequence[Received[bytes]], ids: Sequence[str], seconds: int | None
     ) -> Failure | None:
-        """Call, again and again while the whole call fails by weather and the leases last; how it failed at last."""
+        """Retry while the whole call fails transiently and the leases last. Return the final failure, if any."""
         until = max(min(received.expires or 0.0 for received in part), trio.current_time() + _LEAST)
         failures = 0
         while (failure := await self._call(ids, seconds)) is not None:
@@ -92,7 +101,7 @@ class Verbs:
         return failure
 
     async def _call(self, ids: Sequence[str], seconds: int | None) -> Failure | None:
-        """Set the deadlines of these to so many seconds from now (0: they are nacked); None: acknowledge them."""
+        """Set the ack deadlines to `seconds` from now (0 is a nack), or acknowledge if `seconds` is None."""
         try:
             if seconds is None:
                 request = ACKNOWLEDGE.request(subscription=self._name, ack_ids=ids)
@@ -107,11 +116,12 @@ class Verbs:
         return None
 
     async def extend(self, batch: Sequence[Received[bytes]], *, once: bool = False) -> list[Received[bytes]]:
-        """Extend the leases of these; gives those that are somebody else's. Tried again until cancelled, or `once`.
+        """Extend the leases and return the deliveries whose lease was lost.
 
-        Raises `OperationFailed` where the service says no to the whole call, and `ConnectionBroken`. Cancellation:
-        the old
-        expiry holds.
+        Transient failures are retried until cancellation, unless `once` is set. Raises `OperationFailed` for any other
+        failure, and `ConnectionBroken`.
+
+        Cancellation: the previous expiry times apply.
         """
         lost: list[Received[bytes]] = []
         self._extending.update(batch)
@@ -126,7 +136,7 @@ class Verbs:
         return lost
 
     def _let_go(self, extended: Iterable[Received[bytes]]) -> None:
-        """These are not being extended any more: a nack need not wait."""
+        """Wake the nacks that are waiting for these extensions."""
         self._extending.difference_update(extended)
         changed, self._extended = self._extended, trio.Event()
         changed.set()
@@ -148,7 +158,7 @@ class Verbs:
             for received, ack_id, answer in zip(part, ids, said, strict=True):
                 token: Held = received.token
                 if token.ack_id != ack_id:
-                    continue  # it came again meanwhile, with a lease of its own
+                    continue  # redelivered during the call, with a new lease
                 if answer is Answer.DONE:
                     received.expires = min(sent + self._lease, token.until)
                     token.heard = True
@@ -158,7 +168,7 @@ class Verbs:
                 raise OperationFailed(f"{self._name!r} on {self._life.name}: {failure}")
             if Answer.AGAIN not in said or once:
                 return lost
-            self._let_go(part)  # nothing is under way until the next try, which is not for those that were nacked
+            self._let_go(part)  # allow nacks during the backoff; the retry skips nacked messages
             failures += 1
             await trio.sleep(backoff(failures))
             again = [index for index, answer in enumerate(said) if answer is Answer.AGAIN and self._holds(part[index])]

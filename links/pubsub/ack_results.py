@@ -1,9 +1,8 @@
-"""What the service's answer says of each acknowledgement in one call, and how many go into a call. Pure.
+"""Split ack IDs into requests, and derive each ID's result from the response. No I/O.
 
-Under exactly-once delivery a failed call names the ids that failed, and why; those that it does not name were carried
-out (https://cloud.google.com/pubsub/docs/exactly-once-delivery).
+With exactly-once delivery, a failed call lists the ack IDs that failed and why. All other IDs succeeded
+(https://cloud.google.com/pubsub/docs/exactly-once-delivery).
 """
-# P-4.1; DESIGN 6
 
 from __future__ import annotations
 
@@ -19,29 +18,29 @@ from links.errors import LeaseLost, NotApplied, SettlementUnknown
 __all__ = ["MAX_IDS", "NOT_SENT", "WEATHER", "Answer", "Failure", "answers", "chunks", "verdict"]
 
 MAX_IDS: Final = 2_500
-"""Ids of one call, at most."""
+"""Maximum number of ack IDs per request."""
 _MAX_BYTES: Final = 480 * 1024
-"""Bytes of ids in one call, at most: the service takes 512 KiB, and each id costs a few bytes more than its length."""
+"""Maximum size of the ack IDs per request, including encoding overhead. Pub/Sub's limit is 512 KiB."""
 _PER_ID: Final = 4
 _PERMANENT: Final = "PERMANENT_FAILURE_"
 _TRANSIENT: Final = "TRANSIENT_FAILURE_"
 NOT_SENT: Final = "NOT_SENT"
-"""A code of our own: there was no connection, so the service has heard nothing."""
+"""A status code added by this library: the request was not sent because there was no connection."""
 _UNHEARD: Final = frozenset({"ABORTED", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "UNKNOWN"})
-"""Codes behind which the call may have been carried out."""
+"""Status codes after which the call may still have taken effect."""
 WEATHER: Final = _UNHEARD | {"DATA_LOSS", NOT_SENT, "RESOURCE_EXHAUSTED"}
-"""Codes that a later call may not meet."""
+"""Status codes after which a retry may succeed."""
 _MALFORMED: Final = "INVALID_ARGUMENT"
 
 
 class Answer(Enum):
-    """What became of one id.
+    """The result for one ack ID.
 
     Attributes:
-        DONE: It was carried out, or taken for it (without exactly-once nobody says more).
-        AGAIN: It was not, or nobody knows; the same call may succeed later.
-        REFUSED: It was not: the id is no more ours.
-        FAILED: It was not, and would not be by another call now.
+        DONE: The request was accepted. Only exactly-once delivery guarantees that it took effect.
+        TRY_AGAIN: The request failed or its result is unknown. A retry may succeed.
+        REFUSED: The ack ID has expired or is invalid.
+        FAILED: The request failed, and an immediate retry would also fail.
     """
 
     DONE = "done"
@@ -52,12 +51,12 @@ class Answer(Enum):
 
 @attrs.frozen
 class Failure:
-    """How a call failed.
+    """The status of a failed call.
 
     Attributes:
-        code: The status code's name, such as "UNAVAILABLE".
-        why: The service's own words.
-        ids: By id, what is said of it; empty where the answer names none.
+        code: The name of the gRPC status code, such as "UNAVAILABLE".
+        reason: The error text.
+        ids: The failure reason for each ack ID that the response lists.
     """
 
     code: str
@@ -66,12 +65,12 @@ class Failure:
 
     @property
     def unheard(self) -> bool:
-        """May it have been carried out all the same?"""
+        """Whether the call may have taken effect despite the error."""
         return self.code in _UNHEARD and not self.ids
 
     @property
     def malformed(self) -> bool:
-        """Is one of the ids none, and the service does not say which?"""
+        """Whether Pub/Sub rejected an ack ID as invalid without identifying it."""
         return self.code == _MALFORMED and not self.ids
 
     def __str__(self) -> str:
@@ -79,7 +78,7 @@ class Failure:
 
 
 def answers(ids: Sequence[str], failure: Failure | None) -> list[Answer]:
-    """One for each id, in their order. None: the call has succeeded."""
+    """Return the result for each ack ID, in order. `failure` is None if the call succeeded."""
     if failure is None:
         return [Answer.DONE] * len(ids)
     if failure.ids:
@@ -98,7 +97,7 @@ def _of(reason: str | None) -> Answer:
 
 
 def verdict(answer: Answer, why: Failure, *, unheard: bool) -> Verdict:
-    """What the runtime is told at the end; `unheard`: the answer to an earlier call for the same id was lost."""
+    """Convert a final result to a verdict. `ambiguous` means that a response for this ack ID was lost."""
     match answer:
         case Answer.DONE:
             return None
@@ -113,7 +112,7 @@ def verdict(answer: Answer, why: Failure, *, unheard: bool) -> Verdict:
 
 
 def chunks(ids: Sequence[str]) -> Iterator[Sequence[str]]:
-    """The ids in their order, as many by one call as the service takes."""
+    """Split the ack IDs, in order, into the largest chunks that fit in a request."""
     start, size = 0, 0
     for index, each in enumerate(ids):
         cost = len(each) + _PER_ID

@@ -1,4 +1,4 @@
-"""A project of the service as far as it connects: one channel, what its subscriptions and publishers stand on."""
+"""The part of `PubSubBroker` that sources and publishers depend on: credentials and the connection."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ _SERVICE: Final = "pubsub.googleapis.com:443"
 _SCOPES: Final = ("https://www.googleapis.com/auth/pubsub",)
 _EMULATOR: Final = "PUBSUB_EMULATOR_HOST"
 _auth = cast("Any", google.auth)
-"""It has few types."""
+"""google-auth has few type annotations."""
 _TARGET: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s/:@\[\]]+)(:[0-9]{1,5})?")
 
 
 class ConnectingBroker(Broker):
-    """A broker, by its project. Its options are `PubSubBroker`'s."""
+    """Manages the connection for one project. See `PubSubBroker` for the arguments."""
 
     def __init__(
         self, project: str, *, endpoint: str | None = None, credentials: Any = None, emulator: str | None = None
@@ -58,9 +58,9 @@ class ConnectingBroker(Broker):
         self._credentials = credentials
         self._declared: dict[str, list[object]] = {}
         self.life: ConnectionLife
-        """The present connection, or the last one; for sources, behind `until_up`."""
+        """The current or most recent connection. Available after `until_up` returns."""
         self.sender: Sender
-        """As `life`, for publishers."""
+        """Batches the messages published on `connection`. Available after `until_up` returns."""
         super().__init__(f"pubsub://{self._target}/{project}")
 
     def __repr__(self) -> str:
@@ -69,13 +69,21 @@ class ConnectingBroker(Broker):
     async def run(
         self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """As `Broker.run`. The channel connects again by itself: such weather ends no life.
+        """Connect to Pub/Sub and keep the connection open until cancelled.
 
-        Raises `LinkRefused` where there are no credentials, `ConnectionBroken` where nobody is there, and where the
-        program has closed the asyncio loop that was around.
+        Once connected, the gRPC channel reconnects automatically, so network failures do not end this call.
 
-        Cancellation: links say their goodbyes, messages that are being published get their answer, and the connection
-        is closed, within `close_timeout`, shielded.
+        Args:
+            close_timeout: The time allowed for each stage of closing, in seconds or as a `timedelta`.
+            task_status: Notified when the connection is ready.
+
+        Raises:
+            LinkRefused: Credentials could not be loaded.
+            ConnectionBroken: The first connection attempt failed, or the asyncio loop that gRPC runs on was closed.
+
+        Cancellation:
+            Waits for links to close and for pending publishes to finish, then closes the channel. Each stage is
+            shielded for up to `close_timeout`.
         """
         if self._by_environment:
             _log.info("%s: the emulator of PUBSUB_EMULATOR_HOST", self.name)
@@ -95,7 +103,15 @@ class ConnectingBroker(Broker):
 
     @contextmanager
     def declares(self, subscription: str, declared: object) -> Generator[None, None, None]:
-        """A link declares this of a subscription, for the block. `LinkRefused` where another declares otherwise."""
+        """Register a link's dead-letter policy for the duration of the block. Called by `PubSubSource.attach`.
+
+        Args:
+            subscription: The subscription's resource name.
+            declared: The dead-letter policy, or None if the link declares none.
+
+        Raises:
+            LinkRefused: Another link has registered a different policy for this subscription.
+        """
         others = self._declared.setdefault(subscription, [])
         if any(other != declared for other in others):
             raise LinkRefused(f"{subscription!r} is declared twice, and differently: {others[0]} and {declared}")
@@ -106,7 +122,7 @@ class ConnectingBroker(Broker):
             others.remove(declared)
 
     def _authenticated(self) -> grpc.ChannelCredentials:
-        """In a thread: it may ask a server. Raises `LinkRefused`."""
+        """Load the credentials or raise `LinkRefused`. May block on the network, so call it in a thread."""
         try:
             credentials = self._credentials
             if credentials is None:
@@ -124,7 +140,7 @@ class ConnectingBroker(Broker):
 
 
 def _target(argument: str, given: str, port: str | None) -> str:
-    """`host:port`; `port`: where none is given; None: it must be."""
+    """Validate an address and return `host:port`. The port is required if `default_port` is None."""
     match = _TARGET.fullmatch(given) if isinstance(given, str) else None
     if match is None or (match[2] is None and port is None):
         raise ValueError(f"{argument} must be host:port, such as localhost:8085, not {given!r}")

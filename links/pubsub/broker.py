@@ -1,4 +1,4 @@
-"""Google Pub/Sub as a broker: a project, its subscriptions and topics."""
+"""The Pub/Sub broker, which creates sources and publishers."""
 
 from __future__ import annotations
 
@@ -11,22 +11,26 @@ __all__ = ["PubSubBroker"]
 
 
 class PubSubBroker(ConnectingBroker):
-    """The topics and subscriptions of a Google Cloud project.
+    """A broker for the topics and subscriptions of a Google Cloud project.
+
+    The constructor does no I/O. `actors.open_runtime` or `actors.connected` opens the connection.
 
     gRPC needs asyncio, so all brokers of one `trio.run` share an asyncio loop: the enclosing trio-asyncio loop if there
     is one, otherwise one that the first broker opens. Without trio-asyncio (Python 3.14) that loop runs in a thread.
 
     Args:
-        project: The project's id, such as `my-project`. Topics and subscriptions of others are named in full.
-        endpoint: `host` or `host:port` (443 by default) of the service, such as `europe-west1-pubsub.googleapis.com`,
-            where messages of ordering keys should stay in one region; pubsub.googleapis.com by default.
-        credentials: Of google-auth; by default the Application Default Credentials
-            (https://cloud.google.com/docs/authentication/application-default-credentials), looked up when it connects.
-        emulator: `host:port` of an emulator, in plain text and without credentials. By default the environment's
-            PUBSUB_EMULATOR_HOST, where neither `endpoint` nor `credentials` is given.
+        project: The project ID, such as `my-project`. Use full resource names for topics and subscriptions in other
+            projects.
+        endpoint: The `host` or `host:port` of the service; `pubsub.googleapis.com` and port 443 by default. Use a
+            regional endpoint, such as `europe-west1-pubsub.googleapis.com`, to keep ordered messages in one region.
+        credentials: A google-auth credentials object. By default, the broker loads the Application Default Credentials
+            (https://cloud.google.com/docs/authentication/application-default-credentials) when it connects.
+        emulator: The `host:port` of an emulator, which is used without TLS or credentials. Defaults to the
+            `PUBSUB_EMULATOR_HOST` environment variable unless `endpoint` or `credentials` is given.
 
     Raises:
-        ValueError: For a malformed project, endpoint or emulator, and for an emulator beside one of the other two.
+        ValueError: `project`, `endpoint` or `emulator` is malformed, or `emulator` is combined with `endpoint` or
+            `credentials`.
     """
 
     def subscription(
@@ -39,25 +43,31 @@ class PubSubBroker(ConnectingBroker):
         max_lease: float = 3600.0,
         ack_deadline: int = 60,
     ) -> PubSubSource:
-        """A subscription as a source: its short id, or `projects/PROJECT/subscriptions/NAME`.
+        """Create a source that consumes a Pub/Sub subscription. Does no I/O.
 
-        A policy with `max_attempts` (5 to 100) and `dead_letter` (a topic) declares the subscription's dead-letter
-        policy: it is set there. Without, the service's own is read and heeded.
+        If the `Policy` has `max_attempts` (5 to 100) and `dead_letter` (a topic name), the source writes them to the
+        subscription's dead-letter policy at start-up. Otherwise it reads and follows the existing dead-letter policy.
 
         Args:
-            name: It must exist, unless `create_with_topic` is given.
-            create_with_topic: A topic's name. Topic, dead-letter topic and subscription are created where they are
-                missing, the subscription with message ordering. None, the default: nothing is created.
-            max_outstanding: Messages that may be unsettled at once, held ones among them; 1000 by default.
-            max_bytes: Bytes of them, above which reading pauses; 100 MiB by default.
-            max_lease: Seconds for which a handler may have a message, give or take the time between two extensions;
-                and again as many for which it is held by `RetryAfter`, whose delay may be no longer. 3600 by default;
-                `ack_deadline` or more.
-            ack_deadline: Seconds after which the service sends a message again that nobody speaks for, 10 to 600; 60 by
-                default. It is extended while we have the message, so a handler may take longer.
+            name: The subscription ID, or `projects/PROJECT/subscriptions/NAME`. The subscription must exist unless
+                `create_with_topic` is given.
+            create_with_topic: A topic name. If given, this topic, the dead-letter topic and the subscription are
+                created if they are missing. A new subscription has message ordering enabled.
+            max_outstanding: The number of unsettled messages at which reading pauses. Messages held for a `RetryAfter`
+                count towards it.
+            max_bytes: The total size of unsettled messages at which reading pauses; 100 MiB by default.
+            max_lease: How long a handler may run before it is cancelled and the message is redelivered, in seconds or
+                as a `timedelta`. Accurate to one lease renewal interval. This is also the longest `RetryAfter` delay,
+                which is timed separately. Must be at least `ack_deadline`.
+            ack_deadline: How long Pub/Sub waits before it redelivers a message whose lease is not renewed. 10 to 600
+                whole seconds, as an `int` or a `timedelta`. Leases are renewed automatically, so handlers may take
+                longer.
+
+        Returns:
+            A source to pass to `actors.Subscription` or `actors.BatchSubscription`.
 
         Raises:
-            ValueError: For a malformed name, or a number out of its range.
+            ValueError: A name is malformed or a value is out of range.
         """
         return PubSubSource(
             self,
@@ -70,5 +80,15 @@ class PubSubBroker(ConnectingBroker):
         )
 
     def publisher(self, to: str) -> PubSubPublisher:
-        """A publisher to a topic: its short id, or `projects/PROJECT/topics/NAME`. `ValueError` for a malformed one."""
+        """Create a publisher for a topic. Does no I/O.
+
+        Args:
+            to: The topic ID, or `projects/PROJECT/topics/NAME`.
+
+        Returns:
+            A publisher that can be used while this broker is open.
+
+        Raises:
+            ValueError: The topic name is malformed.
+        """
         return PubSubPublisher(self, to, resource_name("topic", to, self.project))

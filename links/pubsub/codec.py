@@ -1,8 +1,7 @@
-"""What a message of the service can carry: headers as attributes, the key as its ordering key. Pure.
+"""Map headers to Pub/Sub attributes and keys to ordering keys, and check message limits. No I/O.
 
 https://cloud.google.com/pubsub/quotas#resource_limits
 """
-# P-6.1, P-6.4, P-6.5
 
 from __future__ import annotations
 
@@ -17,36 +16,36 @@ from settlement.delivery import OutgoingMessage, check_message
 __all__ = ["ATTEMPT_HEADER", "KEY_HEADER", "MAX_BYTES", "Fields", "fields", "headers_of", "wrong"]
 
 MAX_BYTES: Final = 10_000_000
-"""Bytes of one message, and of one request."""
+"""Maximum size of a message, and of a publish request."""
 _MAX_ATTRIBUTES: Final = 100
 _MAX_NAME: Final = 256
 _MAX_VALUE: Final = 1024
 _MAX_KEY: Final = 1024
-"""Bytes, in UTF-8."""
+"""Names, values and keys are measured in UTF-8 bytes."""
 
 KEY_HEADER: Final = "partition-key"
-"""A header that gives the ordering key, where the letter has no key of its own; never an attribute."""
+"""The header that supplies the ordering key if the message has no `key`. It is never sent as an attribute."""
 ATTEMPT_HEADER: Final = "pubsub-delivery-attempt"
-"""The header of a delivery that the service counts: its attempt, in digits."""
+"""The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts."""
 _SAID_ANEW: Final = (
     ATTEMPT_HEADER,
     "googclient_schemaencoding",
     "googclient_schemaname",
     "googclient_schemarevisionid",
 )
-"""What the service says with each delivery, of its counting and of the topic's schema."""
+"""Headers that describe one delivery (attempt count and topic schema) and must not be republished."""
 _OF_CLIENTS: Final = "googclient_"
-"""Names of attributes that Google's clients give to messages, for tracing: no others may begin with goog."""
+"""Google's clients use this prefix for tracing. No other attribute name may start with `goog`."""
 
 
 @attrs.frozen
 class Fields:
-    """A message, before it is one of the service's.
+    """The validated fields of a `PubsubMessage`.
 
     Attributes:
-        data: Bytes; may be empty where there are attributes.
-        attributes: Texts to texts.
-        ordering_key: Empty where there is none.
+        data: The body. May be empty if there are attributes.
+        attributes: The headers, decoded as UTF-8.
+        ordering_key: The ordering key, or an empty string.
     """
 
     data: bytes
@@ -55,15 +54,14 @@ class Fields:
 
 
 def fields(letter: OutgoingMessage, topic: str) -> Fields:
-    """The fields of a letter to this topic.
+    """Convert an outgoing message to Pub/Sub fields. `topic` is used in errors.
 
-    Raises `PublishNotAccepted` for what the service takes in no message: neither data nor attributes, more than 100
-    attributes, names of more than 256 bytes or that begin with `goog`, values of more than 1,024 bytes or that are no
-    UTF-8, a key of more than 1,024 bytes, data of more than 10,000,000. `ValueError` for what is no letter.
+    Raises `PublishNotAccepted` if a header is not UTF-8 or the message violates a limit (see `find_violation`), and
+    `ValueError` if the message has fields of the wrong type.
     """
     check_message(letter)
     headers = dict(letter.headers)
-    for name in _SAID_ANEW:  # of a delivery that is passed on
+    for name in _SAID_ANEW:  # present if a delivery is being forwarded
         headers.pop(name, None)
     key = letter.key
     if (named := headers.pop(KEY_HEADER, None)) is not None and key is None:
@@ -79,7 +77,7 @@ def fields(letter: OutgoingMessage, topic: str) -> Fields:
 
 
 def headers_of(attributes: Mapping[str, str], attempt: int) -> Mapping[str, bytes]:
-    """The headers of a delivery; `attempt`: as the service counts, 0 where it does not."""
+    """Build a delivery's headers. `attempt` is 0 if Pub/Sub does not count attempts."""
     headers = {name: value.encode() for name, value in attributes.items()}
     if attempt:
         headers[ATTEMPT_HEADER] = b"%d" % attempt
@@ -96,7 +94,10 @@ def _text(value: bytes, what: str, topic: str) -> str:
 
 
 def wrong(data: bytes, attributes: Mapping[str, str], key: str) -> str | None:
-    """Why no message may be so; None: it may. Raises `UnicodeEncodeError` for what is no text."""
+    """Describe the first Pub/Sub limit that a message violates, or return None.
+
+    Raises `UnicodeEncodeError` if a string contains a lone surrogate.
+    """
     if not data and not attributes:
         return "a message has data, or an attribute"
     if len(attributes) > _MAX_ATTRIBUTES:

@@ -1,7 +1,7 @@
-"""One life of a broker's connection: a channel, the calls over it, and who still needs it.
+"""A broker's gRPC channel and the calls made on it.
 
-Owns the channel. A channel connects again by itself, so weather ends calls and streams, and no life of a connection.
-Its goodbye waits for links that say theirs, and for messages that are being published.
+The channel reconnects automatically, so a transient failure ends calls and streams but not the connection. Closing the
+connection waits for links to close and for pending publishes to finish.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ _OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 200),
     ("grpc.min_reconnect_backoff_ms", 10_000),
     ("grpc.max_reconnect_backoff_ms", 5_000),
-    ("grpc.use_local_subchannel_pool", 1),  # else another broker's backoff holds up this one
+    ("grpc.use_local_subchannel_pool", 1),  # otherwise another broker's backoff delays this one
 )
-"""The service's own limits judge sizes; a server that starts again is found within seconds. What gRPC calls the
-shortest backoff is how long one attempt may take, with its TLS handshake.
+"""Message sizes are left for Pub/Sub to check. The short backoff finds a restarted server within seconds. Despite its
+name, `min_reconnect_backoff_ms` is the time allowed for one connection attempt, including the TLS handshake.
 
-The metadata of an answer names each id that failed, under exactly-once delivery: thousands, of 200 bytes each.
+With exactly-once delivery, response metadata lists every failed ack ID. There can be thousands, of 200 bytes each.
 """
 
 _READY: Final = grpc.ChannelConnectivity.READY
 
 _CONNECT: Final = 20.0
-"""Seconds for a connection to be made."""
+"""Seconds allowed for the initial connection."""
 
 
 class CallFailed(Exception):
-    """The service, or the way to it, says no; never seen by a user."""
+    """A gRPC call failed. Callers convert this to an error from `links.errors`."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(str(failure))
@@ -54,7 +54,7 @@ class CallFailed(Exception):
 
 
 class ConnectionLife:
-    """One channel. `name`: the broker's, for errors."""
+    """A gRPC channel to Pub/Sub. `name` identifies the broker in errors."""
 
     def __init__(self, bridge: AsyncioBridge, channel: Any, name: str) -> None:
         self.bridge = bridge
@@ -64,14 +64,15 @@ class ConnectionLife:
         self._guests = 0
         self._left = trio.Event()
         self.over = trio.Event()
-        """Nothing can be asked any more."""
+        """Set when the connection no longer accepts calls."""
 
     async def call(self, method: Method, request: Any, *, within: float = 30.0, patience: float = 5.0) -> Any:
-        """Ask the service, and give its answer.
+        """Make a unary call and return its response.
 
-        `within`: seconds for the answer; `patience`: seconds to wait for a connection, before anything is sent.
+        Waits up to `connect_timeout` seconds for the channel to be ready, then up to `within` seconds for the response.
+        Raises `CallFailed`, or `ConnectionBroken` if the connection has been closed.
 
-        Raises `CallFailed`, and `ConnectionBroken` where this life is over. Cancellation: it was carried out or not.
+        Cancellation: the call may or may not have taken effect.
         """
         if self.over.is_set():
             raise ConnectionBroken(f"{self.name}: the connection was closed")
@@ -81,7 +82,7 @@ class ConnectionLife:
             raise CallFailed(failure_of(error)) from error
         except TimeoutError as error:
             raise CallFailed(Failure(NOT_SENT, f"no connection within {patience:g} s")) from error
-        except asyncio.CancelledError as error:  # the channel was closed under it
+        except asyncio.CancelledError as error:  # the channel was closed during the call
             raise CallFailed(Failure("CANCELLED", "the connection was closed")) from error  # noqa: ASYNC104 -- not trio's
 
     async def _call(self, method: Method, request: Any, within: float, patience: float) -> Any:
@@ -100,7 +101,7 @@ class ConnectionLife:
         return await stub(request, metadata=metadata, timeout=within, wait_for_ready=patience == math.inf)
 
     def stream(self, method: Method, resource: str) -> Any:
-        """A stream of requests and responses, of asyncio's."""
+        """Open a bidirectional stream. Call this on the asyncio loop."""
         stub = self.channel.stream_stream(
             method.path,
             request_serializer=method.request.SerializeToString,
@@ -110,7 +111,7 @@ class ConnectionLife:
 
     @contextmanager
     def guest(self) -> Generator[None, None, None]:
-        """Somebody needs this life for the block, also beyond a cancellation: its goodbye waits."""
+        """Make `close` wait for the block to finish, even after cancellation."""
         self._guests += 1
         try:
             yield
@@ -121,9 +122,9 @@ class ConnectionLife:
                 left.set()
 
     async def close(self, close_timeout: float) -> None:
-        """Wait for the guests, shielded and at most `close_timeout` seconds, and close the channel.
+        """Wait for all `keep_open` blocks to finish, then close the channel.
 
-        Cancellation: as without, in its shield.
+        Cancellation: each of the two steps is shielded for up to `close_timeout` seconds.
         """
         with trio.move_on_after(close_timeout, shield=True):
             while self._guests:
@@ -134,12 +135,12 @@ class ConnectionLife:
 
 
 def routing(method: Method, resource: str) -> tuple[tuple[str, str], ...]:
-    """What a call says of where it goes: the service refuses some without."""
+    """Build the routing metadata, which Pub/Sub requires on some calls."""
     return (("x-goog-request-params", f"{method.resource}={quote(resource, safe='')}"),)
 
 
 async def until_ready(channel: Any) -> None:
-    """Wait for a connection; the channel itself tries again. Of asyncio."""
+    """Wait until the channel has connected or reconnected. Runs on the asyncio loop."""
     while (state := channel.get_state(try_to_connect=True)) is not _READY:
         await channel.wait_for_state_change(state)
 
@@ -148,9 +149,9 @@ async def until_ready(channel: Any) -> None:
 async def connect(
     bridge: AsyncioBridge, target: str, credentials: Any, name: str, close_timeout: float
 ) -> AsyncGenerator[ConnectionLife, None]:
-    """Connect for the block. `credentials`: of a channel; None: in plain text.
+    """Open a connection for the block. Without channel `credentials`, it does not use TLS.
 
-    Raises `ConnectionBroken` where there is nobody. Cancellation: as `ConnectionLife.close`.
+    Raises `ConnectionBroken` if the server is unreachable. Cancellation: see `PubSubConnection.close`.
     """
     life = ConnectionLife(bridge, await bridge.run(_channel(target, credentials)), name)
     try:
@@ -168,7 +169,7 @@ async def _channel(target: str, credentials: Any) -> Any:
 
 
 async def _ready(channel: Any) -> bool:
-    """Until it is connected, or for the first time is not."""
+    """Wait for the first connection attempt and return whether it succeeded."""
     try:
         async with asyncio.timeout(_CONNECT):
             while (state := channel.get_state(try_to_connect=True)) is not _READY:

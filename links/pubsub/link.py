@@ -1,11 +1,13 @@
-"""One life of a subscription: what it holds stands in `Holdings`, what arrives comes from its `Reader`.
+"""A link session on a Pub/Sub subscription. `Reader` receives the messages and `Outstanding` tracks them.
 
-Owns the messages from their receipt on. The runtime's keeper extends the leases of what was handed over, by `extend`;
-what has just arrived, and what waits here for a place or for its key, is extended here. Under exactly-once delivery it
-is handed over when the service has confirmed its receipt. After `stop` what nobody has yet is nacked at once; the
-goodbye nacks all that is left, shielded, within its bound.
+The runtime's lease keeper calls `extend` for messages that `receive` has returned. The link itself extends the leases
+of buffered messages, which are waiting for capacity or for their ordering key.
+
+The first extension after a message arrives is its *receipt*. With exactly-once delivery, `receive` returns a message
+only after Pub/Sub has confirmed the receipt.
+
+`stop` nacks the buffered messages immediately. `close` nacks all remaining ones within the close timeout.
 """
-# DESIGN 6; P-2.1 to P-2.5, P-4.1, P-5.1, P-5.2, P-7.1
 
 from __future__ import annotations
 
@@ -28,21 +30,21 @@ from settlement.pubsub import Acknowledge
 __all__ = ["PubSubLink"]
 
 _LINGER: Final = 0.05
-"""Seconds from a message's arrival to its receipt, so that what was settled by then needs none."""
+"""Seconds to wait before sending receipts. Messages that are settled in this time need none."""
 _AGAIN: Final = 0.5
-"""Seconds until a receipt that the service did not take is given again."""
+"""Seconds to wait before retrying a failed receipt."""
 _UNREAD: Final = 1.0
-"""Seconds of the goodbye, at most, for what is on its way still."""
+"""Maximum seconds that `close` waits for messages still in transit on the stream."""
 _MANY: Final = 1_000
 
 _log = logging.getLogger("trio_settlement")
 
 
 class PubSubLink(Link[bytes]):
-    """Made by `PubSubSource.attach`.
+    """The link that `PubSubSource.attach` yields.
 
-    `name`: the subscription's full name; `renewal`: seconds until the next extension of what waits here; `cap`: after
-    so many attempts the service moves a message.
+    `name` is the subscription's resource name. `renewal` returns the seconds until buffered messages are next extended.
+    `retry_limit` returns the number of attempts after which Pub/Sub dead-letters a message.
     """
 
     spreads = True
@@ -71,21 +73,21 @@ class PubSubLink(Link[bytes]):
         self._goodbye = close_timeout
         self.reader = reader(self)
         self._unsaid: list[Received[bytes]] = []
-        """Nothing was said for these, and the goodbye nacks them, if it comes before their lease's end."""
+        """Deliveries abandoned without a settlement. `close` nacks those whose lease has not expired."""
         self._changed = trio.lowlevel.ParkingLot()
         """`receive` waits here."""
         self._to_tend = trio.Event()
         self._giving_back = trio.Lock()
-        """Held while what nobody has is nacked."""
+        """Held while buffered messages are being nacked."""
         self._stopped = False
         self._over: LinkError | None = None
         self._broken = trio.Event()
         self._left = trio.Event()
 
-    # --- what arrives --------------------------------------------------------------------------------------------
+    # --- receiving
 
     def arrived(self, response: Any) -> None:
-        """A response of the stream has come. Called in trio's thread."""
+        """Buffer the messages of a streaming pull response. Called in trio's thread."""
         if response.HasField("subscription_properties"):
             self.learn(
                 exact=response.subscription_properties.exactly_once_delivery_enabled,
@@ -101,15 +103,15 @@ class PubSubLink(Link[bytes]):
         self._changed.unpark_all()
 
     def learn(self, *, exact: bool, ordered: bool, backoff: float | None = None) -> None:
-        """How the subscription delivers; `backoff`: seconds, the longest of its retry policy; None: as before."""
+        """Apply the subscription's settings. `backoff` is its maximum retry backoff, or None if unchanged."""
         self._verbs.exact = exact
         if ordered:
             self.holdings.keep_order(backoff)
 
     async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        """Hand over what is here, else wait for it.
+        """Return up to `limit` buffered messages, waiting until at least one is ready.
 
-        Raises `LinkBroken`, `ConnectionBroken`. Cancellation: nothing was taken.
+        Raises the `LinkError` that ended the session. Cancellation: no message is taken.
         """
         while True:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -121,22 +123,22 @@ class PubSubLink(Link[bytes]):
                 await self._changed.park()
 
     def check(self) -> None:
-        """Raise what ended this life, if it has ended."""
+        """Raise the error that ended this link session, if any."""
         if self._over is not None:
             raise self._over
 
     async def until_broken(self) -> NoReturn:
-        """As `Link.until_broken`. Cancellation: nothing was done."""
+        """Wait for the link to fail and raise the error. Cancellation: has no effect on the link."""
         await self._broken.wait()
-        assert self._over is not None, "set before"  # noqa: S101 -- an invariant of ours
+        assert self._over is not None, "set before"  # noqa: S101 -- internal invariant
         raise self._over
 
-    # --- verbs ---------------------------------------------------------------------------------------------------
+    # --- settlement
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        """Acknowledge, or nack, by as few calls as there can be.
+        """Ack or nack the deliveries in as few calls as possible.
 
-        Raises `ConnectionBroken`. Cancellation: each settlement is unknown.
+        Raises `ConnectionBroken`. Cancellation: the results are unknown.
         """
         if self._left.is_set():
             return [LeaseLost(f"{self._name!r}: the link has ended, and has nacked this one") for _ in settlements]
@@ -154,7 +156,7 @@ class PubSubLink(Link[bytes]):
             received.token.acking = True
         verdicts = await self._verbs.acknowledge(batch)
         while came := [index for index, received in enumerate(batch) if received.token.again is not None]:
-            for index in came:  # it came again meanwhile, and is done: the later delivery of it is acknowledged, too
+            for index in came:  # already handled, so acknowledge the redelivery too
                 token: Held = batch[index].token
                 token.ack_id, token.again = token.again.ack_id, None
             later = await self._verbs.acknowledge([batch[index] for index in came])
@@ -172,14 +174,14 @@ class PubSubLink(Link[bytes]):
         return verdicts
 
     async def _nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
-        """The service may send them again before it answers: they are let go first.
+        """Nack the deliveries. Remove them first, because a redelivery can arrive before the response.
 
-        Cancellation: the goodbye says it again.
+        Cancellation: `close` repeats the nack.
         """
         now, cap = trio.current_time(), self._cap()
-        for received in batch:  # at its last attempt a message is moved, and its key goes on
+        for received in batch:  # a message on its last attempt is dead-lettered, so its key must not wait
             self.holdings.ended([received], now, again=cap is None or received.token.attempt < cap)
-        self._gone()  # whatever becomes of the call
+        self._gone()  # even if the call fails or is cancelled
         try:
             verdicts = await self._verbs.nack(batch)
         except trio.Cancelled:
@@ -190,14 +192,14 @@ class PubSubLink(Link[bytes]):
                 self.holdings.back(received)
         return verdicts
 
-    # --- leases --------------------------------------------------------------------------------------------------
+    # --- leases
 
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
-        """As `Link.extend`; tried again until cancelled. Those beyond `max_lease` are lost.
+        """Extend the leases, retrying until cancelled. Return the deliveries that are lost or past `max_lease`.
 
-        That runs from the first time that a handler is seen to have it: what waits does not wear out.
+        `max_lease` counts from the first extension after the handler has started, so time spent waiting is excluded.
 
-        Raises `OperationFailed`, `ConnectionBroken`. Cancellation: the old expiry holds.
+        Raises `OperationFailed` or `ConnectionBroken`. Cancellation: the previous expiry times apply.
         """
         now = trio.current_time()
         self._limit(held, now)
@@ -207,16 +209,17 @@ class PubSubLink(Link[bytes]):
 
     def _limit(self, held: Sequence[Received[bytes]], now: float) -> None:
         for received in held:
-            if received.started and received.token.until == math.inf:  # who keeps it stops the work a tenth before
+            if received.started and received.token.until == math.inf:
+                # The lease keeper cancels a handler a tenth of a lease before expiry, so add that margin.
                 received.token.until = now + self._max_lease + self._lease / 10
 
     def undo(self, received: Received[bytes]) -> None:
-        """Its handler has ended, and it is held: from now on it may be held for `max_lease` again."""
+        """Restart `max_lease` for a delivery that stays held after its handler has finished."""
         token: Held = received.token
         token.until = trio.current_time() + self._max_lease + self._lease
 
     def forget(self, received: Received[bytes]) -> None:
-        """As `Link.forget`: it comes again when its lease ends, or with the goodbye."""
+        """Abandon a delivery. Pub/Sub redelivers it when its lease expires or `close` nacks it."""
         now = trio.current_time()
         self.holdings.ended([received], now, again=True)
         if len(self._unsaid) > _MANY:
@@ -225,22 +228,25 @@ class PubSubLink(Link[bytes]):
         self._gone()
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        """Nack these. Raises `ConnectionBroken`. Cancellation: each was nacked, or its lease ends."""
+        """Nack the deliveries.
+
+        Raises `ConnectionBroken`. Cancellation: any that were not nacked are redelivered when their leases expire.
+        """
         for received, said in zip(unsettled, await self._nack(unsettled), strict=True):
-            if isinstance(said, NotApplied):  # nobody says it again
+            if isinstance(said, NotApplied):  # the caller will not retry the nack
                 self.forget(received)
 
     def _gone(self) -> None:
-        """There is room for others, and keys go on."""
+        """Resume reading if there is capacity, and wake `receive` in case an ordering key became free."""
         if not self.holdings.full:
             self.reader.go_on()
         if self.holdings.ordered:
             self._changed.unpark_all()
 
-    # --- what nobody has yet -------------------------------------------------------------------------------------
+    # --- buffered messages
 
     async def _tend(self) -> NoReturn:
-        """Give receipts, extend what waits here, and nack it after `stop`. Until cancelled."""
+        """Send receipts and extend buffered messages, or nack them after `stop`. Runs until cancelled."""
         renewal = receipts = trio.current_time() + self._renewal()
         while True:
             with trio.move_on_at(min(renewal, receipts)):
@@ -256,11 +262,11 @@ class PubSubLink(Link[bytes]):
             receipts = math.inf if await self._give_receipts() else trio.current_time() + _AGAIN
             if trio.current_time() >= renewal:
                 renewal = trio.current_time() + self._renewal()
-                # what has come just now gets its receipt first: it is handed over with that, and not without
+                # Skip new arrivals: they would count as confirmed, and `_send_receipts` would never mark them ready.
                 await self._extend_here([each for each in self.holdings.waiting() if each.token.heard])
 
     async def _give_receipts(self) -> bool:
-        """Tell the service what is here; False: it did not take all of that."""
+        """Send receipts for new messages and return whether Pub/Sub confirmed all of them."""
         new = self.holdings.unheard()
         await self._extend_here(new)
         here = [each for each in new if self.holdings.holds(each)]
@@ -269,7 +275,7 @@ class PubSubLink(Link[bytes]):
         return len(heard) == len(here)
 
     async def _extend_here(self, batch: Sequence[Received[bytes]]) -> None:
-        """Try to extend these; what is lost is let go."""
+        """Try once to extend the leases, and remove buffered messages whose lease is lost."""
         now = trio.current_time()
         self._limit(batch, now)
         lost = [received for received in batch if (received.expires or 0.0) <= now]
@@ -285,10 +291,10 @@ class PubSubLink(Link[bytes]):
         if lost:
             self._gone()
 
-    # --- its end -------------------------------------------------------------------------------------------------
+    # --- lifecycle
 
     async def run(self) -> None:
-        """Read, and tend what nobody has yet, until `leave` has ended: that bounds it, a cancellation is not heard."""
+        """Read the stream and maintain the buffer. Cancellation: shielded until `close` finishes or times out."""
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read)
@@ -303,13 +309,13 @@ class PubSubLink(Link[bytes]):
             self._changed.unpark_all()
 
     def stop(self) -> None:
-        """As `Link.stop`: what is on its way, and what nobody has yet, is nacked."""
+        """Stop receiving, and nack the messages that are buffered or still in transit."""
         self._stopped = True
         self.reader.stop()
         self._to_tend.set()
 
     async def leave(self) -> None:
-        """The goodbye: nack all that is left. Cancellation: shielded, at most its bound."""
+        """Nack all remaining messages. Cancellation: shielded for up to the close timeout."""
         self.stop()
         try:
             with trio.move_on_after(self._goodbye, shield=True):
@@ -317,9 +323,9 @@ class PubSubLink(Link[bytes]):
                     await self.reader.ended.wait()
                 now, held = trio.current_time(), self.holdings.held
                 unsaid = [each for each in self._unsaid if (each.expires or 0.0) > now and each.delivery.id not in held]
-                with suppress(ConnectionBroken):  # then their leases end
+                with suppress(ConnectionBroken):  # the leases expire instead
                     await self._nack([*held.values(), *unsaid])
                 async with self._giving_back:
-                    pass  # what was taken from them before
+                    pass  # wait for any nack that `_maintain_buffer` has started
         finally:
             self._left.set()

@@ -1,8 +1,7 @@
-"""Names of topics and subscriptions: a short id, or a full resource name. Pure.
+"""Validate topic and subscription names, and expand IDs to resource names.
 
 https://cloud.google.com/pubsub/docs/pubsub-basics#resource_names
 """
-# P-1.1, P-1.3
 
 from __future__ import annotations
 
@@ -22,22 +21,22 @@ _LEGAL: Final = (
 
 
 def check_project(project: str) -> str:
-    """The same. Raises `ValueError` for what is no project's id: an empty one, or one with a slash or a space."""
+    """Return the project ID. Raises `ValueError` if it is empty or contains a slash or whitespace."""
     if not isinstance(project, str) or not _PROJECT.fullmatch(project):
         raise ValueError(f"project must be a project's id, such as 'my-project', not {project!r}")
     return project
 
 
 def resource_name(kind: Kind, name: str, project: str) -> str:
-    """The full name: `orders` of the project `shop` is `projects/shop/topics/orders`.
+    """Return the resource name, such as `projects/shop/topics/orders` for topic `orders` in project `shop`.
 
-    Raises `ValueError` for a malformed name, and for the full name of another kind of thing.
+    Raises `ValueError` if the name is malformed or refers to another kind of resource.
     """
     if isinstance(name, str):
         if _ID.fullmatch(name):
             return f"projects/{project}/{kind}s/{name}"
         parts = name.split("/")
-        if len(parts) == 4 and (parts[0], parts[2]) == ("projects", f"{kind}s"):  # noqa: PLR2004 -- as below
+        if len(parts) == 4 and (parts[0], parts[2]) == ("projects", f"{kind}s"):  # noqa: PLR2004 -- unpacked below
             _, its, _, short = parts
             if _PROJECT.fullmatch(its) and _ID.fullmatch(short):
                 return name

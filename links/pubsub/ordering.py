@@ -1,10 +1,9 @@
-"""Ordering keys: which message may be handed over, so that each key has one handler at a time. Pure.
+"""Queue messages by ordering key, so that each key has at most one message in flight. No I/O.
 
-The service sends the messages of a key in order, and after a nack, or a lease that ended, that one and all later ones
-again (https://cloud.google.com/pubsub/docs/ordering). Until then the later ones wait here, under their leases. A key
-never stops for good: where the one that is awaited does not come, it goes on without.
+Pub/Sub sends a key's messages in order. After a nack or an expired lease, it redelivers that message and all later ones
+(https://cloud.google.com/pubsub/docs/ordering). The later messages stay queued and leased until then. If the redelivery
+does not arrive in time, the key continues without it, so a key is never blocked permanently.
 """
-# DESIGN 6; P-5.5
 
 from __future__ import annotations
 
@@ -19,22 +18,22 @@ __all__ = ["ORDER_WAIT", "Lanes"]
 T = TypeVar("T")
 
 ORDER_WAIT: Final = 60.0
-"""Seconds in which a message that is to come again comes, where no policy of the subscription delays it."""
+"""Seconds to wait for a redelivery, in addition to the subscription's retry backoff."""
 
 
 @attrs.frozen
 class _Awaited:
-    """In the place of a message that is to come again; `until`: then the key goes on without."""
+    """Reserves the queue position of an expected redelivery until `deadline`."""
 
     until: float
 
 
 @attrs.define(eq=False)
 class _Lane(Generic[T]):
-    """One key's."""
+    """The messages of one ordering key."""
 
     waiting: OrderedDict[str, T | _Awaited] = attrs.Factory(OrderedDict[str, "T | _Awaited"])
-    """By the message's id, in the order in which they are to be handed over."""
+    """Keyed by message ID, in delivery order."""
     in_hand: str | None = None
 
     @property
@@ -45,36 +44,35 @@ class _Lane(Generic[T]):
 
 
 class Lanes(Generic[T]):
-    """What waits for its turn, by ordering key; `message`: its id.
+    """One queue per ordering key.
 
-    Times are seconds, of any clock that does not step. `wait`: for which the later messages of a key wait for one that
-    is to come again.
+    Times are seconds on any monotonic clock. `wait` is how long a key waits for an expected redelivery.
     """
 
     def __init__(self, wait: float = ORDER_WAIT) -> None:
         self.wait = wait
         self._lanes: dict[str, _Lane[T]] = {}
         self._ready = deque[str]()
-        """Keys that may be ready, in the order in which they became so."""
+        """Keys that may have a message ready, oldest first."""
         self._awaiting: list[tuple[float, str]] = []
-        """A heap: when to go on without one that is awaited; some have come."""
+        """A heap of placeholder deadlines and their keys. Entries remain after the redelivery arrives."""
         self._size = 0
 
     def __len__(self) -> int:
-        """How many wait."""
+        """Return the number of queued messages."""
         return self._size
 
     def arrived(self, key: str, message: str, item: T) -> T | None:
-        """A message was received; gives the copy of the same message that waited, whose place it takes."""
+        """Queue a message. If an earlier delivery of it is queued, replace and return that delivery."""
         lane = self._lanes.setdefault(key, _Lane())
         before = self._put(lane, message, item)
-        if message == lane.in_hand:  # its lease was lost: it comes before all that were behind it
+        if message == lane.in_hand:  # redelivered after a lost lease, so it precedes the queued messages
             lane.waiting.move_to_end(message, last=False)
         self._look(key, lane)
         return before
 
     def take(self, room: int, now: float) -> list[T]:
-        """Up to `room` messages of as many keys, which are in hand now."""
+        """Return up to `limit` messages, at most one per key, and mark them in flight."""
         while self._awaiting and self._awaiting[0][0] <= now:
             self._go_on(heapq.heappop(self._awaiting)[1], now)
         taken: list[T] = []
@@ -82,13 +80,13 @@ class Lanes(Generic[T]):
             lane = self._lanes.get(self._ready.popleft())
             if lane is not None and lane.ready:
                 lane.in_hand, item = lane.waiting.popitem(last=False)
-                assert not isinstance(item, _Awaited), "the lane is ready"  # noqa: S101 -- an invariant of ours
+                assert not isinstance(item, _Awaited), "the lane is ready"  # noqa: S101 -- internal invariant
                 self._size -= 1
                 taken.append(item)
         return taken
 
     def ended(self, key: str, message: str, now: float, *, again: bool) -> None:
-        """A message that was in hand is no more; `again`: it comes once more, and the later ones wait for it."""
+        """Release the key of an in-flight message. With `expect_redelivery`, the key waits for that message."""
         lane = self._lanes.get(key)
         if lane is None or lane.in_hand != message:
             return
@@ -99,7 +97,7 @@ class Lanes(Generic[T]):
         self._look(key, lane)
 
     def lost(self, key: str, message: str, now: float) -> T | None:
-        """The lease of one that waits was lost: its place stays, for it comes again. None: it did not wait."""
+        """Replace a message whose lease was lost with a placeholder. Return it, or None if it was not queued."""
         lane = self._lanes.get(key)
         item = lane.waiting.get(message) if lane is not None else None
         if lane is None or item is None or isinstance(item, _Awaited):
@@ -108,19 +106,19 @@ class Lanes(Generic[T]):
         return item
 
     def waiting(self) -> list[T]:
-        """All that wait, key by key, each key's in its order."""
+        """Return all queued messages, grouped by key and in order."""
         lanes = self._lanes.values()
         return [item for lane in lanes for item in lane.waiting.values() if not isinstance(item, _Awaited)]
 
     def behind(self) -> list[T]:
-        """Those that wait for one that is to come again."""
+        """Return the queued messages whose key is waiting for a redelivery."""
         if not self._awaiting:
             return []
         lanes = [lane for lane in self._lanes.values() if lane.in_hand is None and not lane.ready]
         return [item for lane in lanes for item in lane.waiting.values() if not isinstance(item, _Awaited)]
 
     def wakes(self) -> float | None:
-        """When `take` should be called again at the latest, though nothing has arrived or ended; None: never."""
+        """Return the earliest placeholder deadline, at which `take` must be called again, or None."""
         return self._awaiting[0][0] if self._awaiting else None
 
     def _await(self, key: str, lane: _Lane[T], message: str, now: float) -> None:
@@ -128,7 +126,7 @@ class Lanes(Generic[T]):
         heapq.heappush(self._awaiting, (now + self.wait, key))
 
     def _put(self, lane: _Lane[T], message: str, item: T | _Awaited) -> T | None:
-        """At its own place, else behind all; what was there."""
+        """Replace the message's entry or append a new one. Return the replaced message, if any."""
         before = lane.waiting.get(message)
         lane.waiting[message] = item
         self._size += (not isinstance(item, _Awaited)) - (before is not None and not isinstance(before, _Awaited))

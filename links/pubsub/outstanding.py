@@ -1,7 +1,8 @@
-"""What one link holds: each message from its receipt until something was said of it. Pure: time is an argument.
+"""Track a link's messages from arrival to settlement. No I/O; callers pass the current time.
 
-A message that comes again while it is here is not handed over twice. While it waits the new delivery takes the place of
-the old one; else its ack id does, so that the verb of a handler that was slow is still carried out.
+A redelivery of an outstanding message is not passed to the runtime a second time. If the message is still buffered, the
+new delivery replaces the old one. If it is in flight, it takes over the new ack ID, so that a slow handler's settlement
+still takes effect.
 """
 
 from __future__ import annotations
@@ -24,19 +25,19 @@ __all__ = ["Held", "Holdings"]
 
 @attrs.define(eq=False, weakref_slot=False)
 class Held:
-    """What the link knows of a message, as the token of its delivery.
+    """The link's state for one message, stored as `Received.token`.
 
     Attributes:
-        ack_id: The service's name for the last delivery of the message.
-        size: Bytes.
-        attempt: Of the last delivery; a handler that has an earlier one does not see it.
-        until: Its lease is not extended beyond.
-        heard: The service was told that it is here.
-        ready: It may be handed over.
-        taken: It was handed over.
-        acking: It is being acknowledged.
-        unheard: An answer to a verb of it was lost: what the service says of the next one proves nothing.
-        again: It came again while it was being acknowledged.
+        ack_id: The ack ID of the latest delivery.
+        size: The size of the body and headers in bytes.
+        attempt: The attempt number of the latest delivery. A running handler may have an earlier one.
+        lease_limit: The time after which the lease is no longer extended.
+        confirmed: Whether Pub/Sub has confirmed a lease extension. The first one serves as the receipt.
+        ready: Whether the message may be passed to the runtime.
+        taken: Whether the message has been passed to the runtime.
+        acking: Whether an ack is in progress.
+        ambiguous: Whether the response to an ack or nack was lost. A later refusal may then mean that it succeeded.
+        redelivery: The `ReceivedMessage` that arrived while the ack was in progress, if any.
     """
 
     ack_id: str
@@ -52,17 +53,21 @@ class Held:
 
 
 class Holdings:
-    """Of one link.
+    """The unsettled messages of one link.
 
-    `source`: the name that deliveries carry; `lease`: seconds; `messages`, `size`: how many, and how many bytes of
-    them, may be here before reading pauses; `retry_header`: counts copies, where the service counts nothing.
+    Args:
+        source: The source name to put in deliveries.
+        lease: The ack deadline in seconds.
+        messages: The number of messages at which reading pauses.
+        size: The number of bytes at which reading pauses.
+        retry_header: The header that supplies the attempt count if Pub/Sub does not count attempts.
     """
 
     def __init__(self, source: str, *, lease: float, messages: int, size: int, retry_header: str) -> None:
         self.held: dict[str, Received[bytes]] = {}
-        """By the message's id: what waits here, and what was handed over."""
+        """Buffered and in-flight messages, by message ID."""
         self.size = 0
-        """Bytes of them."""
+        """Their total size in bytes."""
         self._source = source
         self._lease = lease
         self._messages = messages
@@ -71,10 +76,10 @@ class Holdings:
         self._ready = deque[Received[bytes]]()
         self._lanes: Lanes[Received[bytes]] | None = None
 
-    # --- in
+    # --- adding messages
 
     def arrived(self, messages: Iterable[Any], now: float) -> list[Received[bytes]]:
-        """Take in what the service sent; gives what is new, for `confirmed`."""
+        """Add received messages and return the new ones, which the caller later passes to `mark_ready`."""
         expires = now + self._lease
         held, source = self.held, self._source
         fresh: list[Received[bytes]] = []
@@ -106,7 +111,7 @@ class Holdings:
         return fresh
 
     def confirmed(self, fresh: Iterable[Received[bytes]]) -> None:
-        """These may be handed over; once is enough."""
+        """Make the messages available to `take`. Idempotent."""
         for received in fresh:
             if received.token.ready:
                 continue
@@ -118,19 +123,19 @@ class Holdings:
                 self._lanes.arrived(delivery.key, delivery.id, received)
 
     def keep_order(self, backoff: float | None = None) -> None:
-        """The service keeps the order of each key: one handler at a time for each, from now on.
+        """Allow only one in-flight message per ordering key from now on.
 
-        `backoff`: seconds after which a message that was nacked comes again, at the latest; None: as before.
+        `backoff` is the subscription's maximum retry backoff in seconds, or None if unchanged.
         """
         if self._lanes is None:
             self._lanes = Lanes()
         if backoff is not None:
             self._lanes.wait = backoff + ORDER_WAIT
 
-    # --- out
+    # --- taking and removing messages
 
     def take(self, room: int, now: float) -> list[Received[bytes]]:
-        """Up to `room` that nobody has yet."""
+        """Return up to `limit` ready messages and mark them in flight."""
         ready = self._ready
         taken = [ready.popleft() for _ in range(min(room, len(ready)))]
         if self._lanes is not None and len(taken) < room:
@@ -140,23 +145,23 @@ class Holdings:
         return taken
 
     def wakes(self) -> float | None:
-        """When `take` should be called again, though nothing has happened; None: never."""
+        """Return the time at which `take` must be called again even if nothing arrives, or None."""
         return None if self._lanes is None else self._lanes.wakes()
 
     def waiting(self) -> list[Received[bytes]]:
-        """What nobody has yet."""
+        """Return the buffered messages, which `take` has not returned yet."""
         return [received for received in self.held.values() if not received.token.taken]
 
     def unheard(self) -> list[Received[bytes]]:
-        """What the service was not told of yet, that it is here."""
+        """Return the messages that still need a receipt."""
         return [received for received in self.held.values() if not received.token.heard and not received.token.acking]
 
     def holds(self, received: Received[bytes]) -> bool:
-        """Is this delivery here still?"""
+        """Return whether this delivery is still outstanding."""
         return self.held.get(received.delivery.id) is received
 
     def ended(self, batch: Iterable[Received[bytes]], now: float, *, again: bool = False) -> None:
-        """These have been handed over, and are no longer ours; `again`: each comes once more, and its key waits."""
+        """Remove in-flight messages. With `expect_redelivery`, their ordering keys wait for them to return."""
         held = self.held
         for received in batch:
             delivery = received.delivery
@@ -167,7 +172,7 @@ class Holdings:
                     self._lanes.ended(delivery.key, delivery.id, now, again=again)
 
     def lost(self, received: Received[bytes], now: float) -> None:
-        """This one is no longer ours; where it was handed over, who has it knows better."""
+        """Remove a buffered message whose lease was lost. In-flight messages are left to the lease keeper."""
         delivery = received.delivery
         if received.token.taken or not self.holds(received):
             return
@@ -179,13 +184,13 @@ class Holdings:
             self._lanes.lost(delivery.key, delivery.id, now)
 
     def back(self, received: Received[bytes]) -> None:
-        """It was not let go after all."""
+        """Track a message again after its nack failed."""
         if received.delivery.id not in self.held:
             self.held[received.delivery.id] = received
             self.size += received.token.size
 
     def drop_waiting(self) -> list[Received[bytes]]:
-        """Let go what nobody has yet, and give it."""
+        """Remove and return all buffered messages."""
         waiting = self.waiting()
         self._ready.clear()
         if self._lanes is not None:
@@ -195,18 +200,20 @@ class Holdings:
             self.size -= received.token.size
         return waiting
 
-    # --- the limits
+    # --- flow control
 
     @property
     def ordered(self) -> bool:
-        """Does each key have one handler at a time?"""
+        """Whether each ordering key is limited to one in-flight message."""
         return self._lanes is not None
 
     @property
     def full(self) -> bool:
-        """Should reading pause? Not with one free place: the service fills it at once, and what nobody reads wears out.
+        """Whether reading should pause.
 
-        What waits for a message that is to come again takes no place: that one must be read.
+        Reading must continue while even one slot is free: Pub/Sub fills it immediately, and the lease of an unread
+        message would expire. Messages blocked by an expected redelivery do not count, or the redelivery could never be
+        read.
         """
         if len(self.held) < self._messages and self.size < self._bytes:
             return False
@@ -216,7 +223,7 @@ class Holdings:
 
 
 def _came_again(before: Received[bytes], each: Any, expires: float) -> None:
-    """While somebody has it."""
+    """Record the redelivery of a message that is in flight."""
     token: Held = before.token
     if token.acking:
         token.again = each

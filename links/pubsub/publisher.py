@@ -1,4 +1,4 @@
-"""Publishes to one topic; a message is confirmed when the service has given it an id."""
+"""The publisher for a Pub/Sub topic."""
 
 from __future__ import annotations
 
@@ -16,11 +16,16 @@ _MESSAGE = raw("PubsubMessage")
 
 
 class PubSubPublisher(Publisher):
-    """Made by `PubSubBroker.publisher`. Headers are attributes, a key is an ordering key.
+    """Publishes messages to one topic. Create it with `PubSubBroker.publisher`.
 
-    What many tasks publish at once goes by few requests; of one key one request is under way at a time, so that its
-    messages stand in the order in which they were published. Where one of a key fails, those that waited behind it fail
-    too; what is published after that goes on.
+    Concurrent publishes are batched. Each ordering key has one request in progress at a time, so its messages are
+    stored in the order of the calls. If a message with a key fails, those queued after it for that key also fail. Later
+    calls for the key proceed normally.
+
+    Attributes:
+        broker: The broker whose connection is used.
+        name: The topic name as it was given.
+        topic: The topic's full resource name.
     """
 
     def __init__(self, broker: ConnectingBroker, name: str, topic: str) -> None:
@@ -32,17 +37,49 @@ class PubSubPublisher(Publisher):
         return f"<PubSubPublisher to {self.name!r} on {self.broker.name}>"
 
     async def publish(self, body: bytes, headers: Mapping[str, bytes] = NO_HEADERS, *, key: str | None = None) -> str:
-        """Publish a message; returns the service's id of it, when the service has it.
+        """Publish a message and wait for Pub/Sub to confirm it.
 
-        Raises as `links.abc.Publisher.publish`: `PublishNotAccepted` also for what no message may be, before anything
-        is sent (https://cloud.google.com/pubsub/quotas#resource_limits). Cancellation: it was published or not.
+        While the broker is reconnecting, this call waits. Use a cancel scope to limit the wait.
+
+        Args:
+            body: The message data. May be empty if there is at least one attribute.
+            headers: Sent as attributes. Values must be valid UTF-8.
+            key: The ordering key. Defaults to the `partition-key` header, which is never sent as an attribute.
+
+        Returns:
+            The message ID that Pub/Sub assigned.
+
+        Raises:
+            PublishNotAccepted: The message was not published, because Pub/Sub refused it, an earlier message with the
+                same key failed, or it violates a limit (https://cloud.google.com/pubsub/quotas#resource_limits). Limits
+                are checked before anything is sent.
+            LinkBroken: The request failed, and the message may or may not have been published. It is not retried.
+            NotConnected: The broker is not open.
+            RuntimeError: The broker is open in another `trio.run`.
+            ValueError: An argument has the wrong type.
+
+        Cancellation:
+            The message may or may not be published.
         """
         return await self.send(OutgoingMessage(body, headers, key))
 
-    async def send(self, letter: OutgoingMessage) -> str:
-        """Publish a letter; as `publish`."""
-        parts = fields(letter, self.name)
-        message = _MESSAGE(data=parts.data, attributes=parts.attributes, ordering_key=parts.ordering_key)
+    async def send(self, message: OutgoingMessage) -> str:
+        """Publish an `OutgoingMessage` and wait for Pub/Sub to confirm it.
+
+        Args:
+            message: The body, headers and key to publish.
+
+        Returns:
+            The message ID that Pub/Sub assigned.
+
+        Raises:
+            LinkError: Publishing failed. See `publish` for all exceptions.
+
+        Cancellation:
+            The message may or may not be published.
+        """
+        parts = fields(message, self.name)
+        encoded = _MESSAGE(data=parts.data, attributes=parts.attributes, ordering_key=parts.ordering_key)
         await self._broker.until_up()
         with self._broker.life.guest():
-            return await self._broker.sender.publish(self.topic, message)
+            return await self._broker.sender.publish(self.topic, encoded)

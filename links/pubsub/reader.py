@@ -1,8 +1,8 @@
-"""Reads one subscription: one stream after the other, each in a single task of asyncio's.
+"""Read a subscription through successive streaming pulls.
 
-Owns the stream. Tells the link what has arrived, by a plain call. The service ends streams as a matter of routine: the
-next one begins at once, and nothing that is in hand is touched. Reading pauses while the link is full. At `stop` it
-says that it is done, and reads what is on its way still. Cancelled, the stream is cut.
+Pub/Sub routinely ends streams. The reader then opens another, without affecting outstanding messages. Reading pauses
+while the link is full. `stop` half-closes the stream and reads the messages still in transit. Cancellation aborts the
+stream.
 
 `_read`, `_accept` and `_write` run on the asyncio loop, which may be in another thread. They reach the link and the
 reader's state only through the bridge.
@@ -28,13 +28,13 @@ from links.pubsub.wire import STREAMING_PULL, failure_of
 __all__ = ["Reader", "backoff"]
 
 _HEARTBEAT: Final = 30.0
-"""Seconds between two signs of life: the service ends a stream without them."""
+"""Seconds between heartbeats. Pub/Sub ends a stream that sends none."""
 _CONNECTED: Final = 5.0
-"""Seconds to wait for a connection, before it counts as a failure."""
+"""Seconds to wait for a connection before counting a failure."""
 _LASTS: Final = 1.0
-"""Seconds of a stream that was none in vain, though it brought nothing."""
+"""Seconds after which a stream counts as healthy even if it has delivered nothing."""
 _REFUSAL: Final = 0.01
-"""Seconds between the beginning of a refusal and its end."""
+"""Seconds to wait after the initial metadata, in case an error status follows."""
 
 _NO: Final = frozenset(
     {
@@ -47,20 +47,26 @@ _NO: Final = frozenset(
         "UNIMPLEMENTED",
     }
 )
-"""Codes that another try would meet, too."""
+"""Status codes that reopening the stream would not fix."""
 
 
 def backoff(failures: int) -> float:
-    """Seconds before the next try: from 0.1 s, doubled, at most 5 s, and at random, so that not all come at once."""
-    return float(min(0.1 * 2 ** min(failures, 10), 5.0) * random.uniform(0.5, 1.0))  # noqa: S311 -- spread, not secrecy
+    """Return a retry delay that doubles from 0.1 s up to 5 s, with jitter to spread out retries."""
+    return float(min(0.1 * 2 ** min(failures, 10), 5.0) * random.uniform(0.5, 1.0))  # noqa: S311 -- jitter only
 
 
 class Reader:
-    """One for each link. `name`: the subscription's; `request`: the first of each
-    stream; `arrived`: hears each response; `full`: reading pauses.
+    """Reads the streams of one link.
 
-    `again`: is awaited before each stream but the first; `outage`: seconds without a stream after which the life is
-    over; `trouble`: hears why there is none now, and None when there is one again.
+    Args:
+        connection: The connection to open streams on.
+        name: The subscription's resource name.
+        request: Returns the initial request of a stream.
+        on_response: Called synchronously with each response.
+        full: Returns whether reading should pause.
+        before_reopen: Awaited before each stream except the first.
+        on_degraded: Called with the reason when there is no working stream, and with None on recovery.
+        max_outage: Seconds without a working stream after which the link session ends.
     """
 
     def __init__(
@@ -76,9 +82,9 @@ class Reader:
         outage: float,
     ) -> None:
         self.opened = trio.Event()
-        """The service has taken the first stream, or refused it."""
+        """Set when Pub/Sub has accepted or refused the first stream."""
         self.ended = trio.Event()
-        """There will be no other stream."""
+        """Set when the last stream has ended."""
         self._life = life
         self._name = name
         self._request = request
@@ -89,27 +95,27 @@ class Reader:
         self._outage = outage
         self._stopping = False
         self._served = math.inf
-        """Since when the present stream serves."""
+        """When Pub/Sub accepted the current stream."""
         self._useful = False
-        """It has brought a message."""
+        """Whether the current stream has delivered a response."""
         self._paused = False
         self._room = asyncio.Event()
         self._stop = asyncio.Event()
 
     def stop(self) -> None:
-        """Take nothing more than what is on its way."""
+        """Half-close the stream, so that only messages already in transit arrive."""
         self._stopping = True
         self._life.bridge.notify_asyncio(self._stop.set)
         self.go_on()
 
     def go_on(self) -> None:
-        """There is room again."""
+        """Resume reading if it is paused."""
         if self._paused:
             self._paused = False
             self._life.bridge.notify_asyncio(self._room.set)
 
     async def run(self) -> LinkError | None:
-        """Until stopped; gives what ended the life. Cancellation: the stream is cut."""
+        """Read until stopped, or return the error that ends the link session. Cancellation: aborts the stream."""
         failures, served = 0, trio.current_time()
         try:
             while True:
@@ -118,10 +124,10 @@ class Reader:
                     failure = await self._life.bridge.run(self._read(self._request()))
                 except ConnectionBroken as error:
                     return error
-                except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program has ended its loop under us
+                except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program closed its asyncio loop
                     self._life.bridge.mark_closed()
                     why = f"{self._life.name}: the asyncio loop that it ran on was closed"
-                    return ConnectionBroken(why)  # noqa: ASYNC104 -- the same
+                    return ConnectionBroken(why)  # noqa: ASYNC104 -- as above
                 if self._stopping:
                     return None
                 if failure is not None and failure.code in _NO:
@@ -136,14 +142,14 @@ class Reader:
                         return LinkBroken(f"no stream for {self._outage:g} s: {why}")
                 await trio.sleep(backoff(failures))
                 await self._again()
-                if self._stopping:  # meanwhile: another stream would bring more
+                if self._stopping:  # stopped between streams; a new one would fetch more messages
                     return None
         finally:
             self.opened.set()
             self.ended.set()
 
     async def _read(self, request: Any) -> Failure | None:
-        """One stream, until it ends; why, where that was no orderly end. Of asyncio."""
+        """Read one stream to its end and return the failure, if any. Runs on the asyncio loop."""
         try:
             async with asyncio.timeout(_CONNECTED):
                 await until_ready(self._life.channel)
@@ -162,7 +168,7 @@ class Reader:
         except grpc.aio.AioRpcError as error:
             return failure_of(error)
         except asyncio.CancelledError:
-            if call.cancelled() and not _is_cancelled():  # the channel was closed under it
+            if call.cancelled() and not _is_cancelled():  # the channel was closed during the call
                 return Failure("CANCELLED", "the connection was closed")  # noqa: ASYNC104 -- not trio's
             raise
         finally:
@@ -173,7 +179,7 @@ class Reader:
         return None if code is grpc.StatusCode.OK else Failure(code.name, await call.details())
 
     async def _accept(self, call: Any) -> None:
-        """The first sign that the service takes the stream; a refusal begins in the same way."""
+        """Detect that Pub/Sub accepted the stream. Initial metadata is not enough, because refusals send it too."""
         await call.initial_metadata()
         await asyncio.sleep(_REFUSAL)
         if not call.done():
@@ -199,7 +205,7 @@ class Reader:
         self.opened.set()
 
     async def _write(self, call: Any, request: Any) -> None:
-        """The only one who writes: two at once would break the stream."""
+        """Send the initial request and the heartbeats. Concurrent writes would break the stream."""
         try:
             await call.write(request)
             while not self._stop.is_set():
@@ -210,7 +216,7 @@ class Reader:
                     await call.write(STREAMING_PULL.request())
             await call.done_writing()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            pass  # the stream has ended; who reads it says why
+            pass  # the stream has ended; `_read` reports the reason
 
 
 def _is_cancelled() -> bool:

@@ -1,12 +1,11 @@
-"""Sends what is published, over one life of a connection: many messages by one request, for all publishers of a topic.
+"""Batch the messages that all publishers send on one connection.
 
-Owns the messages that wait, by topic and ordering key. Hears publishers, by `publish`, which wait for the answer. A
-request leaves as soon as there is a message; what comes while requests are under way goes together by the next. Of an
-ordering key one request is under way at a time, and what waits behind one that failed fails with it: its order would
-be another. It ends with the life, behind its goodbye; whoever still waits is told that nobody knows, or that nothing
-was sent.
+Messages are queued by topic and ordering key. The first is sent immediately, and those that arrive while requests are
+in progress share the next request. Each ordering key has one request in progress at a time. If it fails, the messages
+queued after it also fail, because sending them would change the order.
+
+When the connection closes, waiting publishers get `LinkBroken` if their request had started, or else `NotConnected`.
 """
-# P-6.2, P-6.3
 
 from __future__ import annotations
 
@@ -26,15 +25,15 @@ from links.pubsub.wire import PUBLISH
 __all__ = ["Sender"]
 
 _MOST: Final = 1_000
-"""Messages of one request, as the service takes them."""
+"""Pub/Sub's limit on messages per request."""
 _ROOM: Final = MAX_BYTES - 2_000
-"""Bytes of one request: the rest is for the topic's name."""
+"""Maximum size of the messages in a request. The remainder is reserved for the topic name."""
 _EACH: Final = 16
-"""Bytes around each message in a request, at most."""
+"""Upper bound on the encoding overhead per message, in bytes."""
 _REQUESTS: Final = 4
-"""Under way at once for a topic, for messages without a key."""
+"""Maximum concurrent requests per topic for messages without an ordering key."""
 _ANSWER: Final = 60.0
-"""Seconds for an answer."""
+"""Seconds to wait for a response."""
 
 _WHY_NOT: Final = {
     "NOT_FOUND": "there is no such topic: create it, or look at the project's name",
@@ -45,13 +44,13 @@ _WHY_NOT: Final = {
 
 @attrs.define(eq=False)
 class _Batch:
-    """What one request carries."""
+    """The messages of one publish request."""
 
     messages: list[Any] = attrs.Factory(list[Any])
     size: int = 0
     answered: trio.Event = attrs.Factory(trio.Event)
     ids: list[str | LinkError] = attrs.Factory(list[str | LinkError])
-    """One for each message, once answered."""
+    """The message ID or error for each message, once `done` is set."""
 
     def fits(self, size: int) -> bool:
         return len(self.messages) < _MOST and self.size + size <= _ROOM
@@ -66,7 +65,7 @@ class _Batch:
 
 @attrs.define(eq=False)
 class _Lane:
-    """The messages of one topic, and of one ordering key; empty: those without."""
+    """The pending batches of one topic and ordering key. `key` is empty for unordered messages."""
 
     topic: str
     key: str
@@ -75,7 +74,7 @@ class _Lane:
 
 
 class Sender:
-    """One for each life of a connection."""
+    """Sends the publish requests of one connection."""
 
     def __init__(self, life: ConnectionLife) -> None:
         self._life = life
@@ -84,7 +83,7 @@ class Sender:
         self._opened = trio.Event()
 
     async def run(self) -> None:
-        """Until the life is over, which its goodbye bounds: a cancellation is not heard before."""
+        """Host the sending tasks. Cancellation: shielded until the connection closes, within its close timeout."""
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as self._nursery:
                 self._opened.set()
@@ -95,12 +94,12 @@ class Sender:
                 lane.waiting.popleft().fail(self._closed())
 
     async def publish(self, topic: str, message: Any) -> str:
-        """Send a message, as protobuf, and give its id.
+        """Publish a protobuf message and return its ID.
 
-        Raises as `links.abc.Publisher.publish`. Cancellation: it was published or not.
+        See `PubSubPublisher.publish` for errors. Cancellation: the message may or may not be published.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        if not self._opened.is_set():  # a wait for an event that is set costs as much as all else here
+        if not self._opened.is_set():  # an unnecessary checkpoint would double the cost of this method
             await self._opened.wait()
         if self._life.over.is_set():
             raise self._closed()
@@ -119,11 +118,11 @@ class Sender:
         await batch.answered.wait()
         answer = batch.ids[index]
         if isinstance(answer, LinkError):
-            raise type(answer)(*answer.args) from answer.__cause__  # one of its own for everybody
+            raise type(answer)(*answer.args) from answer.__cause__  # each caller needs a separate exception
         return answer
 
     async def _send_all(self, lane: _Lane) -> None:
-        """Send until nothing waits in this lane."""
+        """Send batches until the queue is empty."""
         try:
             while lane.waiting:
                 batch = lane.waiting.popleft()
@@ -151,7 +150,9 @@ class Sender:
                 batch.answer(await self._one_by_one(lane, batch.messages))
 
     async def _one_by_one(self, lane: _Lane, messages: list[Any]) -> list[str | LinkError]:
-        """The service took none of these because of one that it does not take, by a schema say: find it."""
+        """Resend a refused batch one message at a time, so that only invalid messages fail (on a schema, for
+        example).
+        """
         ids: list[str | LinkError] = []
         for message in messages:
             if lane.key and ids and isinstance(ids[-1], LinkError):

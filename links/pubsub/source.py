@@ -1,4 +1,4 @@
-"""A subscription as a source of deliveries: what it may hold, how long, and what the service says of it."""
+"""The source for a Pub/Sub subscription."""
 
 from __future__ import annotations
 
@@ -34,13 +34,22 @@ __all__ = ["PubSubSource"]
 _log = logging.getLogger("trio_settlement")
 
 _DEADLINES: Final = (10, 600)
-"""Seconds that the service takes for an acknowledgement deadline."""
+"""The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
 _OPENS: Final = 0.5
-"""Seconds for the service to refuse a stream; most servers do not say that they take it before there is a message."""
+"""Seconds that `attach` waits for a refusal. Most servers do not confirm a stream until they have a message."""
 
 
 class PubSubSource(Source[bytes]):
-    """Made by `PubSubBroker.subscription`."""
+    """A source of deliveries from a Pub/Sub subscription.
+
+    Create it with `PubSubBroker.subscription`, which documents the arguments.
+
+    Attributes:
+        broker: The broker whose connection is used.
+        name: The subscription name as it was given.
+        subscription: The subscription's full resource name.
+        lease: The ack deadline in seconds.
+    """
 
     def __init__(
         self,
@@ -75,15 +84,30 @@ class PubSubSource(Source[bytes]):
 
     @property
     def place(self) -> Hashable:
-        """As `Source.place`."""
+        """The identity of this source: the broker's name and the subscription's resource name."""
         return (self.broker.name, self.subscription)
 
     def renewal(self) -> float:
-        """40 to 60 % of the deadline, at random, so that not all links extend at once."""
-        return (self.lease or 0.0) * random.uniform(0.4, 0.6)  # noqa: S311 -- spread, not secrecy
+        """Choose the time until the next lease renewal.
+
+        Returns:
+            A random 40% to 60% of the ack deadline, in seconds, so that links do not all renew at once.
+        """
+        return (self.lease or 0.0) * random.uniform(0.4, 0.6)  # noqa: S311 -- jitter only
 
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """`max_outstanding`; `ValueError` where so many handlers cannot all have a delivery, or a full batch."""
+        """Return the maximum number of unsettled deliveries.
+
+        Args:
+            concurrency: The number of concurrent handlers.
+            size: The batch size of each handler.
+
+        Returns:
+            The value of `max_outstanding`.
+
+        Raises:
+            ValueError: `max_outstanding` is less than `concurrency * size`.
+        """
         if concurrency * size > self._limit:
             raise ValueError(
                 f"max_outstanding must be {concurrency * size} (concurrency × size) or more, not {self._limit}: "
@@ -92,7 +116,15 @@ class PubSubSource(Source[bytes]):
         return self._limit
 
     def check(self, policy: Policy) -> None:
-        """Refuse, by `ValueError`, half a cap, one outside 5 to 100, and a dead letter that is no topic."""
+        """Check that Pub/Sub can enforce a policy.
+
+        Args:
+            policy: The subscription's policy.
+
+        Raises:
+            ValueError: Only one of `max_attempts` and `dead_letter` is set, `max_attempts` is not 5 to 100, or
+                `dead_letter` is not a topic name.
+        """
         check(self._facts, policy)
         self._declared(policy)
 
@@ -102,28 +134,53 @@ class PubSubSource(Source[bytes]):
         return Declared(policy.max_attempts, resource_name("topic", policy.dead_letter, self._broker.project))
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
-        """The decision table of `settlement.pubsub`, with the cap that the service has."""
+        """Turn an outcome into a settlement plan, using the subscription's last known retry limit.
+
+        Args:
+            outcome: The outcome to apply.
+            delivery: The delivery to settle.
+            policy: A policy that has passed `check`.
+
+        Returns:
+            The plan from the decision table in `settlement.pubsub`.
+        """
         return decide(outcome, delivery, self._facts, policy)
 
     @asynccontextmanager
     async def attach(
         self,
         subscription: str,
-        lost: Lost,  # noqa: ARG002 -- the service takes nothing back without being asked
+        lost: Lost,  # noqa: ARG002 -- Pub/Sub reports a lost lease only in response to a call
         close_timeout: float,
         policy: Policy = Policy(),
         *,
         limit: int = 1,
-        size: int = 1,  # noqa: ARG002 -- `receive` is told how much room there is
+        size: int = 1,  # noqa: ARG002 -- `receive` gets its limit with each call
     ) -> AsyncGenerator[Link[bytes], None]:
-        """Read what the service says of the subscription, and open a stream.
+        """Read the subscription's settings and open a streaming pull for the duration of the block.
 
-        What is declared is created or set first: `create_with_topic`, and the policy's cap with its dead letter. On the
-        way out what is on its way still is read, and all that is unsettled is nacked.
+        First creates missing resources if `create_with_topic` is set, and writes the dead-letter policy if `policy` has
+        one. On exit, reads the messages still in transit and nacks all unsettled messages.
 
-        Raises `LinkRefused` where there is no such subscription, or no right to it; `LinkBroken`, `ConnectionBroken`.
+        Args:
+            subscription: The name of the runtime's subscription, for errors and logs.
+            lost: Unused. Lost leases are reported in the results of `extend` and `settle`.
+            close_timeout: The time allowed for closing the link, in seconds or as a `timedelta`.
+            policy: The subscription's policy.
+            limit: The number of unsettled messages at which reading pauses.
+            size: Unused.
 
-        Cancellation: the goodbye is shielded, within `close_timeout`.
+        Yields:
+            The attached link.
+
+        Raises:
+            LinkRefused: The subscription does not exist, permission is denied, or the dead-letter policy cannot be set.
+            LinkBroken: A call failed transiently.
+            ConnectionBroken: The connection was closed.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            Closing the link is shielded for up to `close_timeout`.
         """
         await self._broker.until_up()
         life, declared = self._broker.life, self._declared(policy)
@@ -134,7 +191,7 @@ class PubSubSource(Source[bytes]):
                 link.learn(exact=known.exact, ordered=known.ordered, backoff=known.backoff)
             try:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(link.run)  # noqa: ASYNC113 -- `opened` tells
+                    nursery.start_soon(link.run)  # noqa: ASYNC113 -- `reader.opened` signals the start
                     try:
                         with trio.move_on_after(_OPENS):
                             await link.reader.opened.wait()
@@ -160,7 +217,7 @@ class PubSubSource(Source[bytes]):
                 try:
                     known = await look(life, self.subscription)
                 except LinkError:
-                    return  # the next stream says the same
+                    return  # the next stream reports the error if it persists
                 self._learn(known, subscription)
                 if known is not None:
                     link.learn(exact=known.exact, ordered=known.ordered, backoff=known.backoff)
@@ -182,14 +239,14 @@ class PubSubSource(Source[bytes]):
             holdings,
             lease=lease,
             max_lease=most,
-            renewal=lambda: self.renewal() / 3,  # whoever gets it has time until the keeper's next renewal
+            renewal=lambda: self.renewal() / 3,  # a message must stay leased until the lease keeper's next renewal
             cap=lambda: self._facts.cap,
             close_timeout=close_timeout,
             reader=reader,
         )
 
     async def _prepared(self, life: ConnectionLife, declared: Declared | None, subscription: str) -> Known | None:
-        """Make what is declared, and read what there is; None: that may not be read."""
+        """Create and configure resources as requested. Return the settings, or None if reading them is denied."""
         try:
             if self._topic is not None:
                 await make(life, self.subscription, self._topic, declared, int(self.lease or 0))
@@ -204,7 +261,7 @@ class PubSubSource(Source[bytes]):
         return known
 
     def _learn(self, known: Known | None, subscription: str, declared: Declared | None = None) -> None:
-        """The cap, as the service has it now."""
+        """Record the subscription's retry limit, and warn if it has changed or cannot be read."""
         if known is not None:
             if self._facts.cap not in {None, known.cap} or (known.cap is None and self._facts.cap is not None):
                 _log.warning(

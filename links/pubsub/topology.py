@@ -1,8 +1,7 @@
-"""What the service knows of a subscription, and what is made or changed there: only where the user asks for it.
+"""Read subscription settings, and create or update resources when the user requests it.
 
 https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1#subscription
 """
-# P-1.4, P-3.1, P-3.2, P-3.5 to P-3.7
 
 from __future__ import annotations
 
@@ -29,14 +28,14 @@ _POLICY = raw("DeadLetterPolicy")
 
 @attrs.frozen
 class Known:
-    """What the service says of a subscription.
+    """The settings of a subscription, as read from Pub/Sub.
 
     Attributes:
-        cap: After so many attempts it moves a message; None: never.
-        dead_letter: The topic where it moves it to; empty: none.
-        exact: Exactly-once delivery is enabled.
-        ordered: Message ordering is enabled.
-        backoff: Seconds after which a message that was nacked comes again, at the latest.
+        max_attempts: The number of attempts after which a message is dead-lettered, or None for no limit.
+        dead_letter: The resource name of the dead-letter topic, or an empty string.
+        exactly_once: Whether exactly-once delivery is enabled.
+        ordered: Whether message ordering is enabled.
+        backoff: The maximum backoff of the retry policy, in seconds.
     """
 
     cap: int | None
@@ -51,8 +50,8 @@ class Declared:
     """The dead-letter policy that the program declares.
 
     Attributes:
-        cap: 5 to 100.
-        dead_letter: The topic's full name.
+        max_attempts: The retry limit, 5 to 100.
+        dead_letter: The resource name of the dead-letter topic.
     """
 
     cap: int
@@ -60,7 +59,7 @@ class Declared:
 
 
 async def look(life: ConnectionLife, subscription: str) -> Known | None:
-    """Read a subscription; None: we may not. Raises `LinkRefused` where there is none, and `LinkBroken`."""
+    """Return a subscription's settings, or None if permission is denied. Raises `LinkRefused` or `LinkBroken`."""
     try:
         found = await life.call(GET_SUBSCRIPTION, GET_SUBSCRIPTION.request(subscription=subscription))
     except CallFailed as failed:
@@ -78,9 +77,9 @@ async def look(life: ConnectionLife, subscription: str) -> Known | None:
 
 
 async def make(life: ConnectionLife, subscription: str, topic: str, declared: Declared | None, deadline: int) -> None:
-    """Create what is missing: topic, dead-letter topic, subscription. What is there stays as it is.
+    """Create the topic, dead-letter topic and subscription if they are missing. Existing ones are not changed.
 
-    Raises `LinkRefused`, `LinkBroken`. Cancellation: some of them were created.
+    Raises `LinkRefused` or `LinkBroken`. Cancellation: some of them may have been created.
     """
     policy = None if declared is None else _policy(declared)
     for each in (topic, *(() if declared is None else (declared.dead_letter,))):
@@ -105,14 +104,14 @@ async def _make(life: ConnectionLife, get: Method, asked: object, create: Method
         try:
             await life.call(create, wanted)
         except CallFailed as again:
-            if again.failure.code != "ALREADY_EXISTS":  # somebody else was first
+            if again.failure.code != "ALREADY_EXISTS":  # another client may have created it first
                 raise refusal(create.of(wanted), again.failure) from again
 
 
 async def declare(life: ConnectionLife, subscription: str, declared: Declared) -> None:
-    """Set the dead-letter policy of a subscription, and nothing else of it.
+    """Update only the dead-letter policy of a subscription.
 
-    Raises `LinkRefused`, `LinkBroken`. Cancellation: it was set or not.
+    Raises `LinkRefused` or `LinkBroken`. Cancellation: the policy may or may not have been set.
     """
     changed = raw("Subscription")(name=subscription, dead_letter_policy=_policy(declared))
     mask = FieldMask(paths=["dead_letter_policy"])
@@ -132,7 +131,7 @@ def _policy(declared: Declared) -> object:
 
 
 def refusal(name: str, failure: Failure, way_out: str = "") -> LinkRefused | LinkBroken:
-    """The error for a call that failed: weather, or a no with the way out."""
+    """Return `LinkBroken` for a transient failure, otherwise `LinkRefused` with a remedy."""
     if failure.code in WEATHER:
         return LinkBroken(f"{name!r}: {failure}")
     if not way_out:

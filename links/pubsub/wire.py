@@ -1,8 +1,9 @@
-"""The service's methods and messages, as plain protobuf: its own Python classes cost more than all the rest of the way.
+"""Pub/Sub's gRPC methods and raw protobuf message classes.
+
+Google's proto-plus wrappers are avoided because their attribute access would dominate the cost of a message.
 
 https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1
 """
-# lab/PUBSUB: with proto-plus, attribute access leads the profile
 
 from __future__ import annotations
 
@@ -37,26 +38,26 @@ __all__ = [
 ]
 
 DETAILS: Final = "grpc-status-details-bin"
-"""Where an answer carries the details of its status."""
+"""The trailing metadata key that holds status details."""
 EXACTLY_ONCE: Final = "EXACTLY_ONCE_ACKID_FAILURE"
-"""The reason that names ids; the others are of the whole call."""
+"""The `ErrorInfo` reason that lists failed ack IDs. Other reasons apply to the whole call."""
 
 
 def raw(name: str) -> Any:
-    """The protobuf class of a message of the service, such as `PubsubMessage`."""
+    """Return the raw protobuf class of a Pub/Sub message type, such as `PubsubMessage`."""
     return getattr(_types, name).pb()
 
 
 @attrs.frozen(eq=False)
 class Method:
-    """One method of the service.
+    """A gRPC method of Pub/Sub.
 
     Attributes:
-        path: As gRPC calls it.
-        request: The class of what is asked.
-        response: The class of the answer.
-        resource: The field of a request that says where it goes; the service routes by it.
-        of: Gives that field's value.
+        path: The gRPC method path.
+        request: The request class.
+        response: The response class.
+        resource: The request field that Pub/Sub routes by.
+        resource_of: Returns the value of that field for a request.
     """
 
     path: str
@@ -86,7 +87,7 @@ STREAMING_PULL: Final = _method("Subscriber", "StreamingPull", "subscription", r
 
 
 def failure_of(error: grpc.aio.AioRpcError) -> Failure:
-    """Why a call failed, with what is said of single ids."""
+    """Extract the status and any failed ack IDs from a gRPC error."""
     ids: dict[str, str] = {}
     trailing = cast("Any", error.trailing_metadata()) or ()
     for name, value in trailing:

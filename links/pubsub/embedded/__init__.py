@@ -1,4 +1,4 @@
-"""Google Pub/Sub in this process: `EmbeddedPubSub`. What it keeps is pure; what it says goes over the real protocol."""
+"""An in-process Pub/Sub server with fault injection, for tests and experiments."""
 
 from links.pubsub.embedded.faults import Faults as Faults
 from links.pubsub.embedded.server import EmbeddedPubSub as EmbeddedPubSub

@@ -1,10 +1,9 @@
-"""What one subscription keeps: its messages, who has them and until when. Pure: time is an argument.
+"""The messages and leases of one subscription. No I/O; callers pass the current time.
 
-As the service documents it, and as its emulator does where that shows more: a message whose deadline has passed, or
-that was nacked, comes again; under a dead-letter policy it is moved when it has been delivered so often; with message
-ordering the later ones of its key come again behind it, also those that were acknowledged.
+This follows Pub/Sub's documentation, and Google's emulator for undocumented details. A message is redelivered after a
+nack or an expired deadline. With a dead-letter policy, it is dead-lettered once it reaches the retry limit. With
+message ordering, all later messages of its key are redelivered after it, even acknowledged ones.
 """
-# lab/PUBSUB 2
 
 from __future__ import annotations
 
@@ -22,10 +21,19 @@ __all__ = ["Copy", "KeptBacklog", "Taker"]
 
 _INVALID: Final = "PERMANENT_FAILURE_INVALID_ACK_ID"
 _PADDING: Final = "x" * 150
-"""The service's ack ids are about so long."""
+"""Makes ack IDs about as long as real ones."""
 
 
 class _State(Enum):
+    """The delivery state of a backlog entry.
+
+    Attributes:
+        READY: Available for delivery.
+        LEASED: Delivered and not yet settled.
+        DELAYED: Waiting for the retry backoff.
+        DONE: Acknowledged or dead-lettered.
+    """
+
     READY = "waits for somebody"
     OUT = "somebody has it"
     DELAYED = "waits for its time"
@@ -34,13 +42,13 @@ class _State(Enum):
 
 @attrs.define(eq=False)
 class Taker:
-    """Who takes messages: a stream, or a single pull.
+    """The flow control state of a stream or a single pull.
 
     Attributes:
-        messages: How many it may have at once.
-        size: Bytes of them, beyond which it gets no more.
-        has: How many it has.
-        bytes: Bytes of them.
+        max_messages: The maximum number of leased messages.
+        max_bytes: The total leased size at which delivery pauses.
+        leased: The number of messages currently leased.
+        bytes: Their total size.
     """
 
     messages: float
@@ -51,7 +59,7 @@ class Taker:
 
 @attrs.define(eq=False)
 class _Key:
-    """The messages of one ordering key, in their order; all of them that are out are with one taker."""
+    """The messages of one ordering key, in order. Only one consumer at a time holds leases on them."""
 
     copies: deque[Copy] = attrs.Factory(deque["Copy"])
     taker: Taker | None = None
@@ -60,18 +68,18 @@ class _Key:
 
 @attrs.define(eq=False)
 class Copy:
-    """A message, as this subscription has it.
+    """A subscription's copy of a message.
 
     Attributes:
-        message: As protobuf.
-        size: Its bytes.
-        key: Of its ordering key; None: it has none, or the subscription keeps no order.
-        attempt: How often it was delivered.
-        ack_id: Of its last delivery.
-        deadline: When it comes again.
-        state: Where it stands.
-        taker: Who has it.
-        place: Its last place among those that are ready; an older one counts no more.
+        message: The protobuf message.
+        size: Its size in bytes.
+        key: The state of its ordering key, or None if it has no key or ordering is disabled.
+        attempt: The number of deliveries so far.
+        ack_id: The ack ID of the latest delivery.
+        deadline: When the lease expires.
+        state: The delivery state.
+        consumer: The lease holder, if any.
+        generation: Incremented on each requeue, which invalidates older items in the ready queue.
     """
 
     message: Any
@@ -86,9 +94,13 @@ class Copy:
 
 
 class KeptBacklog:
-    """Of one subscription. `config`: as protobuf, and may be replaced.
+    """The backlog of one subscription.
 
-    `move`: takes to the dead-letter topic; `changed`: hears that something may be taken.
+    Args:
+        config: The protobuf `Subscription`. The attribute may be replaced later.
+        scheduler: Runs lease expiries and delayed redeliveries.
+        dead_letter: Publishes an entry to the dead-letter topic.
+        changed: Called when messages may have become available.
     """
 
     def __init__(
@@ -103,16 +115,16 @@ class KeptBacklog:
         self._keys: dict[str, _Key] = {}
 
     def __len__(self) -> int:
-        """How many messages are neither acknowledged nor moved."""
+        """Return the number of messages that are neither acknowledged nor dead-lettered."""
         return sum(copy.state is not _State.DONE for copy in self._copies.values())
 
     @property
     def unsettled(self) -> int:
-        """How many somebody has."""
+        """The number of leased messages."""
         return sum(copy.state is _State.OUT for copy in self._copies.values())
 
     def add(self, messages: Iterable[tuple[Any, int]]) -> None:
-        """These were published; each with its bytes."""
+        """Add published messages, given as `(message, size)` pairs."""
         ordered = self.config.enable_message_ordering
         for message, size in messages:
             key = self._keys.setdefault(message.ordering_key, _Key()) if ordered and message.ordering_key else None
@@ -120,13 +132,13 @@ class KeptBacklog:
             if key is not None:
                 key.copies.append(copy)
                 if any(each.state is _State.DELAYED for each in key.copies):
-                    copy.state = _State.DELAYED  # it comes behind those
+                    copy.state = _State.DELAYED  # must not overtake the key's delayed messages
                     continue
             self._ready.append((copy, 0))
         self._changed()
 
     def take(self, room: int, seconds: float, taker: Taker, now: float) -> list[Copy]:
-        """Up to `room` messages, for so many seconds, within the taker's limits."""
+        """Lease up to `limit` messages for `seconds`, within the consumer's flow control limits."""
         taken: list[Copy] = []
         others: list[tuple[Copy, int]] = []
         room = int(min(room, taker.messages - taker.has))
@@ -152,24 +164,24 @@ class KeptBacklog:
             self._timetable.at(now + seconds, partial(self._expire, taken))
         return taken
 
-    # --- what is said of them
+    # --- client requests
 
     def acknowledge(self, ids: Sequence[str], now: float) -> dict[str, str]:  # noqa: ARG002 -- as `modify`
-        """These are done. Gives the ids that are refused, and why: only under exactly-once delivery."""
+        """Acknowledge messages. Return the refused ack IDs with reasons (exactly-once delivery only)."""
         refused: dict[str, str] = {}
         exact = self.config.enable_exactly_once_delivery
         for ack_id in ids:
             copy = self._copies.get(ack_id.partition(":")[0])
             if exact and (copy is None or copy.ack_id != ack_id or copy.state is not _State.OUT):
                 refused[ack_id] = _INVALID
-            elif copy is not None:  # a late one takes effect
+            elif copy is not None:  # without exactly-once delivery, a late ack takes effect
                 self._let_go(copy)
                 copy.state = _State.DONE
                 self._forget(copy)
         return refused
 
     def modify(self, ids: Sequence[str], seconds: int, now: float) -> dict[str, str]:
-        """Set their deadlines to so many seconds from now; 0: they come again. Gives what is refused."""
+        """Set the deadlines to `seconds` from now (0 is a nack). Return the refused ack IDs with reasons."""
         refused: dict[str, str] = {}
         for ack_id in ids:
             copy = self._copies.get(ack_id.partition(":")[0])
@@ -185,12 +197,12 @@ class KeptBacklog:
         return refused
 
     def drop(self) -> None:
-        """Forget all: the subscription is gone."""
+        """Discard all messages."""
         self._copies.clear()
         self._ready.clear()
         self._keys.clear()
 
-    # --- within
+    # --- internals
 
     def _expire(self, copies: Sequence[Copy], now: float) -> None:
         held = [copy for copy in copies if copy.state is _State.OUT]
@@ -201,7 +213,7 @@ class KeptBacklog:
             self._timetable.at(min(copy.deadline for copy in later), partial(self._expire, later))
 
     def _again(self, copy: Copy, now: float) -> None:
-        """It comes again, or is moved."""
+        """Requeue a message, or dead-letter it if it has reached the retry limit."""
         self._let_go(copy)
         policy = self.config.dead_letter_policy
         if policy.dead_letter_topic and copy.attempt >= policy.max_delivery_attempts:
@@ -223,7 +235,7 @@ class KeptBacklog:
         else:
             self._enqueue(back)
 
-    def _release(self, copy: Copy, now: float) -> None:  # noqa: ARG002 -- the timetable tells it
+    def _release(self, copy: Copy, now: float) -> None:  # noqa: ARG002 -- the scheduler passes it
         delayed = [copy] if copy.key is None else [each for each in copy.key.copies if each.state is _State.DELAYED]
         for each in delayed:
             each.state = _State.READY
@@ -243,7 +255,7 @@ class KeptBacklog:
         return float(min(least * 2 ** min(attempt - 1, 30), most))
 
     def _let_go(self, copy: Copy) -> None:
-        """Nobody has it any more."""
+        """End the entry's lease, if it has one."""
         if copy.taker is not None:
             copy.taker.has -= 1
             copy.taker.bytes -= copy.size
@@ -252,7 +264,7 @@ class KeptBacklog:
                 copy.key.out -= 1
 
     def _forget(self, copy: Copy) -> None:
-        """It is done; one with a key stands until all before it are done, for it may have to come again."""
+        """Remove a finished entry. An ordered one is kept for redelivery until all earlier ones have finished."""
         key = copy.key
         if key is None:
             del self._copies[copy.message.message_id]

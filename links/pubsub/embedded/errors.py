@@ -1,4 +1,4 @@
-"""How the embedded service says no."""
+"""The error that the embedded service reports as a gRPC status."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["ServiceError"]
 
 
 class ServiceError(Exception):
-    """A call that fails. `code`: a status code's name; `ids`: what is said of each, under exactly-once delivery."""
+    """A failed call. `code` is a gRPC status name; `ids` maps failed ack IDs to reasons (exactly-once delivery)."""
 
     def __init__(self, code: str, why: str, ids: Mapping[str, str] | None = None) -> None:
         super().__init__(f"{code}: {why}")

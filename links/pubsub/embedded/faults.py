@@ -1,4 +1,4 @@
-"""What goes wrong with an embedded service, where a test asks for it. Pure."""
+"""Fault injection for the embedded Pub/Sub service."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ __all__ = ["Fault", "Faults"]
 
 @attrs.frozen
 class Fault:
-    """How one call fails.
+    """An injected failure of one call.
 
     Attributes:
-        code: A status code's name, such as `UNAVAILABLE`.
-        carried_out: The call has its effect, and its answer is lost.
+        code: The name of a gRPC status code, such as `UNAVAILABLE`.
+        carried_out: Whether the call takes effect before it fails, as if its response were lost.
     """
 
     code: str
@@ -23,14 +23,16 @@ class Fault:
 
 
 class Faults:
-    """Set it at any time; it holds from then on.
+    """The faults that an `EmbeddedPubSub` injects. They can be changed while the server runs.
+
+    Methods are identified by their gRPC names, such as `Acknowledge` or `GetSubscription`.
 
     Attributes:
-        denied: Methods that nobody may call (`PERMISSION_DENIED`), by their names, such as `GetSubscription`.
-        transient: So many ids, of those that are acknowledged or modified under exactly-once delivery, fail for now.
-        stream_life: Seconds after which each stream ends, `UNAVAILABLE`; None: it does not.
-        per_response: Messages of one response of a stream, at most.
-        mute: Methods that give no answer, by their names.
+        denied: The methods that fail with `PERMISSION_DENIED`.
+        transient: How many of the next ack IDs fail transiently in `Acknowledge` or `ModifyAckDeadline` calls. Applies
+            only to subscriptions with exactly-once delivery.
+        per_response: The maximum number of messages in one streaming pull response.
+        mute: The unary methods that do not respond before the caller's deadline.
     """
 
     def __init__(self) -> None:
@@ -42,18 +44,39 @@ class Faults:
         self._faults: defaultdict[str, deque[Fault]] = defaultdict(deque)
 
     def fail(self, method: str, code: str = "UNAVAILABLE", *, times: int = 1, carried_out: bool = False) -> None:
-        """Let the next calls of a method fail, such as `Acknowledge`."""
+        """Make the next calls of a method fail.
+
+        Args:
+            method: The gRPC method name, such as `Acknowledge`.
+            code: The name of the gRPC status code to return.
+            times: The number of calls that fail.
+            carried_out: If true, a unary call takes effect before it fails, as if its response were lost.
+        """
         self._faults[method].extend([Fault(code, carried_out)] * times)
 
     def fault(self, method: str) -> Fault | None:
-        """How this call fails; None: it does not."""
+        """Consume the next fault for a method. The service calls this once per call.
+
+        Args:
+            method: The gRPC method name.
+
+        Returns:
+            The fault to inject, or None.
+        """
         if method in self.denied:
             return Fault("PERMISSION_DENIED")
         faults = self._faults.get(method)
         return faults.popleft() if faults else None
 
     def failing(self, ids: list[str]) -> list[str]:
-        """Those of these ids that fail for now."""
+        """Select the ack IDs that fail transiently, and subtract their number from `transient`.
+
+        Args:
+            ids: The ack IDs of a request.
+
+        Returns:
+            The first `transient` of them.
+        """
         failing = ids[: self.transient]
         self.transient -= len(failing)
         return failing

@@ -1,4 +1,4 @@
-"""What is to happen when. Pure: who has a clock asks."""
+"""Timed callbacks for the embedded service. The caller supplies the clock."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ __all__ = ["Timetable"]
 
 
 class Timetable:
-    """Calls that are due at some time, in seconds."""
+    """A heap of callbacks, ordered by due time in seconds."""
 
     def __init__(self) -> None:
         self._due: list[tuple[float, int, Callable[[float], None]]] = []
         self._numbers = count()
 
     def at(self, time: float, call: Callable[[float], None]) -> None:
-        """Make this call at that time, or soon after; it is told when that is."""
+        """Schedule a callback for `time` or soon after. It receives the time at which it runs."""
         heapq.heappush(self._due, (time, next(self._numbers), call))
 
     def tick(self, now: float) -> None:
-        """Make the calls that are due."""
+        """Run the callbacks that are due."""
         while self._due and self._due[0][0] <= now:
             heapq.heappop(self._due)[2](now)
 
     def next_time(self) -> float | None:
-        """When `tick` is to be called at the latest; None: nothing is due."""
+        """Return when the next callback is due, or None if there is none."""
         return self._due[0][0] if self._due else None

@@ -1,16 +1,4 @@
-"""Google Pub/Sub in this process: for tests, and for first steps before there is a project.
-
-It speaks the real protocol over loopback, and Google's own clients get along with it. It keeps everything in memory.
-It is no service to put anything on: nothing is durable, nothing is retained, and there are no filters, snapshots,
-schemas and permissions.
-
-    pubsub = EmbeddedPubSub()
-    async with pubsub.serve() as address:
-        broker = PubSubBroker("my-project", emulator=address)
-
-What its `weather` holds, a test may let happen: calls that are denied, or fail, or whose answer is lost, streams that
-end.
-"""
+"""The gRPC server of the embedded Pub/Sub service."""
 
 from __future__ import annotations
 
@@ -38,11 +26,20 @@ _OPTIONS: Final = (
 
 
 class EmbeddedPubSub:
-    """A service; nothing runs before `serve`. What it keeps outlives a `serve`, as a restart.
+    """An in-process Pub/Sub server for tests and experiments.
+
+    It serves the real gRPC protocol on the loopback interface, and also works with Google's clients::
+
+        pubsub = EmbeddedPubSub()
+        async with pubsub.serve() as address:
+            broker = PubSubBroker("my-project", emulator=address)
+
+    Do not use it in production. All data is in memory, and there is no retention, filtering, snapshot, schema or
+    permission support. Data persists between `serve` blocks, so a test can simulate a server restart.
 
     Attributes:
-        weather: What goes wrong: see `Weather`.
-        service: What it answers, and its store.
+        faults: The `Faults` to inject, such as failed calls, lost responses and streams that end.
+        service: The gRPC method handlers and their message store.
     """
 
     weather = AttributeAlias("faults")  # released name
@@ -53,9 +50,19 @@ class EmbeddedPubSub:
 
     @asynccontextmanager
     async def serve(self, port: int = 0) -> AsyncGenerator[str, None]:
-        """Listen on loopback for the block; gives `host:port`. 0: a free port.
+        """Listen on 127.0.0.1 for the duration of the block.
 
-        Raises `OSError` where the port is taken. Cancellation: as the end of the block, which cuts the connections.
+        Args:
+            port: The TCP port, or 0 for any free port.
+
+        Yields:
+            The `host:port` to pass to `PubSubBroker` as `emulator`.
+
+        Raises:
+            OSError: The port is unavailable.
+
+        Cancellation:
+            The server stops and aborts its connections, as it does on normal exit.
         """
         async with open_bridge(5.0) as bridge:
             self.service.bridge = bridge
@@ -68,15 +75,35 @@ class EmbeddedPubSub:
                 self.service.close()
 
     def end_streams(self) -> None:
-        """End each stream that is open, as the service does now and then."""
+        """End all open streams with `UNAVAILABLE`, as Pub/Sub does periodically."""
         self.service.end_streams()
 
     def size(self, subscription: str) -> int:
-        """How many messages a subscription keeps that are neither acknowledged nor moved; by its full name."""
+        """Count the messages in a subscription, including leased ones.
+
+        Args:
+            subscription: The full resource name, `projects/PROJECT/subscriptions/NAME`.
+
+        Returns:
+            The number of messages that are neither acknowledged nor dead-lettered.
+
+        Raises:
+            ServiceError: The subscription does not exist.
+        """
         return len(self.service.store.subscription(subscription))
 
     def unsettled(self, subscription: str) -> int:
-        """How many of them a client has."""
+        """Count the messages in a subscription that are leased to a client.
+
+        Args:
+            subscription: The full resource name, `projects/PROJECT/subscriptions/NAME`.
+
+        Returns:
+            The number of messages that are delivered and not yet settled.
+
+        Raises:
+            ServiceError: The subscription does not exist.
+        """
         return self.service.store.subscription(subscription).unsettled
 
 

@@ -1,4 +1,4 @@
-"""The embedded service's methods, of asyncio: what a client of gRPC meets.
+"""The gRPC method handlers of the embedded service, which run on the asyncio loop.
 
 The asyncio loop may run in another thread. The store is touched only in trio's thread, so trio code can read and change
 it at any time. Events and timers are touched only in the loop's thread.
@@ -40,7 +40,7 @@ _TRANSIENT: Final = "TRANSIENT_FAILURE_SERVICE_UNAVAILABLE"
 
 
 class Service:
-    """All that it answers, over one store. Times are `time.time()`."""
+    """Implements the Publisher and Subscriber services on one store. Times come from `time.time()`."""
 
     def __init__(self, faults: Faults) -> None:
         self.faults = faults
@@ -48,13 +48,13 @@ class Service:
         self.bridge = AsyncioBridge()
         """Replaced by the bridge whose loop runs the gRPC server."""
         self._ending: dict[asyncio.Event, bool] = {}
-        """Of each stream that is open, by what wakes it: is it to end?"""
+        """Maps the wake-up event of each open stream to whether the stream should end."""
         self._waiting: defaultdict[str, set[asyncio.Event]] = defaultdict(set)
         self._ticking: asyncio.TimerHandle | None = None
         self._tick_tasks: set[asyncio.Task[None]] = set()
 
     def handlers(self) -> Sequence[grpc.GenericRpcHandler]:
-        """For a server of gRPC."""
+        """Return the handlers to register with a gRPC server."""
         store = self.store
         publisher: dict[str, tuple[Any, Callable[[Any], Any]]] = {
             "CreateTopic": (raw("Topic"), store.create_topic),
@@ -104,7 +104,7 @@ class Service:
         }
 
     async def _answer(self, name: str, method: Callable[[Any], Any], request: Any, context: Any) -> Any:
-        """One call, as the weather has it."""
+        """Handle a unary call, applying any injected fault."""
         if name in self.faults.mute:
             await asyncio.sleep(context.time_remaining() or 3600.0)
         fault = self.faults.fault(name)
@@ -113,7 +113,7 @@ class Service:
         try:
             answer = await (method(request) if name == "Pull" else self.bridge.call_trio(self._apply, method, request))
         except ServiceError as error:
-            await _abort(context, error)  # noqa: ASYNC120 -- it says that error
+            await _abort(context, error)  # noqa: ASYNC120 -- sends this error to the client
             raise AssertionError("unreachable: abort raises") from error
         if fault is not None:
             await _abort(context, ServiceError(fault.code, f"the answer of {name} is lost, as the weather has it"))
@@ -129,7 +129,7 @@ class Service:
     # --- time
 
     def _tick(self) -> None:
-        """Let happen what is due, and come again when something else is."""
+        """Run the callbacks that are due, and set the timer for the next one."""
         self.store.timetable.tick(time.time())
         self.bridge.notify_asyncio(self._set_timer, self.store.timetable.next_time())
 
@@ -146,7 +146,7 @@ class Service:
         task.add_done_callback(self._tick_tasks.discard)
 
     def close(self) -> None:
-        """No more time passes."""
+        """Cancel the timer."""
         self.bridge.notify_asyncio(self._set_timer, None)
 
     def _changed(self, subscription: str) -> None:
@@ -197,7 +197,7 @@ class Service:
         return dict.fromkeys(self.faults.failing(ids), _TRANSIENT)
 
     def _said(self, subscription: str, failed: dict[str, str]) -> Any:
-        self._changed(subscription)  # there is room for others
+        self._changed(subscription)  # settling may have freed flow control capacity
         if failed:
             raise ServiceError("INVALID_ARGUMENT", f"{len(failed)} ack ids failed", failed)
         return Empty()
@@ -229,11 +229,11 @@ class Service:
 
     @property
     def streams(self) -> int:
-        """How many are open."""
+        """The number of open streams."""
         return len(self._ending)
 
     def end_streams(self) -> None:
-        """End each, as the service does now and then."""
+        """End all open streams with `UNAVAILABLE`."""
         self.bridge.notify_asyncio(self._end_streams)
 
     def _end_streams(self) -> None:
@@ -283,7 +283,7 @@ class Service:
             hearing.cancel()
 
     async def _hear(self, name: str, context: Any, confirmations: list[Any], event: asyncio.Event) -> None:
-        """What the client says on the stream, until it has said all."""
+        """Apply the client's stream requests until it half-closes the stream."""
         try:
             while (request := await context.read()) is not grpc.aio.EOF:
                 await self.bridge.call_trio(self._apply_stream_request, name, request, confirmations)
@@ -352,7 +352,7 @@ def _checked(ids: Any) -> list[str]:
 
 
 async def _abort(context: Any, error: ServiceError) -> None:
-    """Fail the call as the service does: under exactly-once delivery the details name the ids."""
+    """Fail the call as Pub/Sub does, listing any failed ack IDs in the status details."""
     code = getattr(grpc.StatusCode, error.code)
     details: tuple[tuple[str, bytes], ...] = ()
     if error.ids:

@@ -1,4 +1,4 @@
-"""What the embedded service keeps: topics, and the subscriptions of each. Pure: time is an argument."""
+"""The topics and subscriptions of the embedded service. No I/O; callers pass the current time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _DEADLINES: Final = range(10, 601)
 
 
 class Store:
-    """One project's, or several. `changed`: hears the name of a subscription that something may be taken from."""
+    """The resources of all projects. `changed` receives the name of a subscription that may have messages ready."""
 
     def __init__(self, changed: Callable[[str], None]) -> None:
         self.timetable = Timetable()
@@ -36,7 +36,7 @@ class Store:
     # --- topics
 
     def create_topic(self, topic: Any) -> Any:
-        """Make a topic, of protobuf."""
+        """Create a topic from a protobuf `Topic`."""
         _check("topic", topic.name)
         if topic.name in self.topics:
             raise ServiceError("ALREADY_EXISTS", f"topic {topic.name} exists")
@@ -44,24 +44,24 @@ class Store:
         return topic
 
     def topic(self, name: str) -> Any:
-        """A topic that exists."""
+        """Return a topic, or fail with `NOT_FOUND`."""
         if name not in self.topics:
             raise ServiceError("NOT_FOUND", f"no topic {name}")
         return self.topics[name]
 
     def delete_topic(self, name: str) -> None:
-        """Its subscriptions stay, without one."""
+        """Delete a topic. Its subscriptions remain."""
         self.topic(name)
         del self.topics[name]
         for each in self.of_topic(name):
             each.config.topic = "_deleted-topic_"
 
     def of_topic(self, name: str) -> list[KeptBacklog]:
-        """The subscriptions of a topic."""
+        """Return the backlogs of a topic's subscriptions."""
         return [each for each in self.subscriptions.values() if each.config.topic == name]
 
     def publish(self, name: str, messages: Sequence[Any], now: float) -> list[str]:
-        """Give each an id, and a copy to each subscription."""
+        """Add the messages to each of the topic's subscriptions and return their new IDs."""
         self.topic(name)
         if not 1 <= len(messages) <= _MANY:
             raise ServiceError("INVALID_ARGUMENT", f"{len(messages)} messages, of 1 to {_MANY}")
@@ -81,7 +81,7 @@ class Store:
     # --- subscriptions
 
     def create_subscription(self, config: Any) -> Any:
-        """Make a subscription, of protobuf."""
+        """Create a subscription from a protobuf `Subscription`."""
         _check("subscription", config.name)
         self.topic(config.topic)
         if config.name in self.subscriptions:
@@ -96,13 +96,13 @@ class Store:
         return config
 
     def subscription(self, name: str) -> KeptBacklog:
-        """A subscription that exists."""
+        """Return a subscription's backlog, or fail with `NOT_FOUND`."""
         if name not in self.subscriptions:
             raise ServiceError("NOT_FOUND", f"no subscription {name}")
         return self.subscriptions[name]
 
     def update_subscription(self, changed: Any, paths: Sequence[str]) -> Any:
-        """Set these fields, and no others."""
+        """Update only the fields listed in `paths`."""
         kept = self.subscription(changed.name)
         config = type(changed)()
         config.CopyFrom(kept.config)
@@ -119,7 +119,7 @@ class Store:
         return config
 
     def delete_subscription(self, name: str) -> None:
-        """With all that it keeps."""
+        """Delete a subscription and its messages."""
         self.subscription(name).drop()
         del self.subscriptions[name]
         self._changed(name)
@@ -134,7 +134,7 @@ class Store:
             raise ServiceError("INVALID_ARGUMENT", f"{policy.max_delivery_attempts} delivery attempts, of 5 to 100")
 
     def _move(self, name: str, copy: Copy, now: float) -> None:
-        """To the dead-letter topic; where that is gone the message is, too."""
+        """Publish a message to the dead-letter topic. If that topic was deleted, the message is lost."""
         config = self.subscriptions[name].config
         dead = _MESSAGE()
         dead.CopyFrom(copy.message)
