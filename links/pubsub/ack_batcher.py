@@ -165,7 +165,7 @@ class Verbs:
                 elif answer is Answer.REFUSED:
                     lost.append(received)
             if Answer.FAILED in said:
-                raise OperationFailed(f"{self._name!r} on {self._life.name}: {failure}")
+                raise OperationFailed(f"ModifyAckDeadline failed for {self._name!r} on {self._life.name}: {failure}")
             if Answer.AGAIN not in said or once:
                 return lost
             self._let_go(part)  # allow nacks during the backoff; the retry skips nacked messages

@@ -102,11 +102,18 @@ def verdict(answer: Answer, why: Failure, *, unheard: bool) -> Verdict:
         case Answer.DONE:
             return None
         case Answer.REFUSED if unheard:
-            return SettlementUnknown(f"refused ({why}), and the answer before that one was lost: it may have been done")
+            return SettlementUnknown(
+                f"the first response was lost and Pub/Sub refused the retry ({why}); either the first request "
+                "succeeded or the message will be redelivered"
+            )
         case Answer.REFUSED:
-            return LeaseLost(f"the service refused the ack id: {why}")
+            return LeaseLost(
+                f"Pub/Sub refused the ack ID as expired or invalid ({why}); the message may be redelivered"
+            )
         case Answer.AGAIN if unheard and not why.ids:
-            return SettlementUnknown(f"no answer came in time: {why}")
+            return SettlementUnknown(
+                f"Pub/Sub did not confirm the request in time ({why}); the message may be redelivered"
+            )
         case _:
             return NotApplied(str(why))
 

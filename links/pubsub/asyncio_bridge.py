@@ -32,8 +32,11 @@ Ts = TypeVarTuple("Ts")
 
 _log = logging.getLogger("trio_settlement")
 
-_CLOSED: Final = "the asyncio loop that it ran on was closed"
-_FAILED: Final = "the asyncio loop of links.pubsub has failed; its brokers connect again"
+_CLOSED: Final = "the asyncio loop that gRPC runs on was closed"
+_FAILED: Final = (
+    "the asyncio loop of links.pubsub has failed; brokers opened by open_runtime() or connected() will reconnect, "
+    "and unsettled messages will be redelivered"
+)
 
 
 class AsyncioBridge:
@@ -253,4 +256,8 @@ def _import_trio_asyncio() -> Any:
 
 def _report(loop: asyncio.AbstractEventLoop, context: Mapping[str, Any]) -> None:  # noqa: ARG001 -- asyncio calls it
     """Log an unhandled error of one of gRPC's tasks. By default trio-asyncio would end the program."""
-    _log.warning("grpc: %s", context.get("message"), exc_info=context.get("exception"))
+    _log.warning(
+        "grpc: %s",
+        context.get("message"),
+        exc_info=context.get("unhandled error on the asyncio loop of links.pubsub (the loop keeps running): %s"),
+    )

@@ -45,7 +45,7 @@ class ConnectingBroker(Broker):
     ) -> None:
         self.project = check_project(project)
         if emulator is not None and (endpoint is not None or credentials is not None):
-            raise ValueError("emulator must be None where an endpoint or credentials are given: it takes neither")
+            raise ValueError("emulator= cannot be combined with endpoint= or credentials=; pass one or the other")
         self._by_environment = emulator is None and endpoint is None and credentials is None
         if self._by_environment:
             emulator = os.environ.get(_EMULATOR) or None
@@ -86,7 +86,9 @@ class ConnectingBroker(Broker):
             shielded for up to `close_timeout`.
         """
         if self._by_environment:
-            _log.info("%s: the emulator of PUBSUB_EMULATOR_HOST", self.name)
+            _log.info(
+                "%s: connecting to an emulator instead of Google Cloud, because PUBSUB_EMULATOR_HOST is set", self.name
+            )
         credentials = None if self._plain else await trio.to_thread.run_sync(self._authenticated)
         async with open_bridge(close_timeout) as bridge:
             try:
@@ -97,7 +99,9 @@ class ConnectingBroker(Broker):
                         with self.up():
                             task_status.started()
                             await bridge.closing.wait()
-                    raise ConnectionBroken(f"{self.name}: the asyncio loop that it ran on was closed")
+                    raise ConnectionBroken(
+                        f"{self.name}: disconnected because the asyncio loop that gRPC runs on was closed"
+                    )
             except BaseExceptionGroup as group:
                 raise_bare(alone(group))
 
@@ -114,7 +118,10 @@ class ConnectingBroker(Broker):
         """
         others = self._declared.setdefault(subscription, [])
         if any(other != declared for other in others):
-            raise LinkRefused(f"{subscription!r} is declared twice, and differently: {others[0]} and {declared}")
+            raise LinkRefused(
+                f"{subscription!r} is declared twice with different dead-letter policies ({others[0]} and "
+                f"{declared}); use the same max_attempts and dead_letter for both"
+            )
         others.append(declared)
         try:
             yield
@@ -131,8 +138,8 @@ class ConnectingBroker(Broker):
             plugin = _auth.transport.grpc.AuthMetadataPlugin(scoped, _auth.transport.requests.Request())
         except GoogleAuthError as error:
             raise LinkRefused(
-                f"{self.name}: no credentials: {error}; run `gcloud auth application-default login`, set "
-                "GOOGLE_APPLICATION_CREDENTIALS, or give credentials="
+                f"{self.name}: cannot load Google credentials: {error}; run `gcloud auth application-default login`, "
+                "set GOOGLE_APPLICATION_CREDENTIALS, or pass credentials="
             ) from error
         return grpc.composite_channel_credentials(
             grpc.ssl_channel_credentials(), grpc.metadata_call_credentials(plugin)

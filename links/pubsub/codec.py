@@ -70,9 +70,9 @@ def fields(letter: OutgoingMessage, topic: str) -> Fields:
     try:
         why = wrong(letter.body, attributes, key or "")
     except UnicodeEncodeError as error:
-        why = f"a lone surrogate in {error.object[:40]!r}, which is no text that can be sent"
+        why = f"{error.object[:40]!r} contains a lone surrogate; header names and keys must be valid Unicode"
     if why:
-        raise PublishNotAccepted(f"topic {topic!r}: {why}")
+        raise PublishNotAccepted(f"message not published to topic {topic!r}: {why}")
     return Fields(letter.body, attributes, key or "")
 
 
@@ -89,7 +89,8 @@ def _text(value: bytes, what: str, topic: str) -> str:
         return value.decode()
     except UnicodeDecodeError:
         raise PublishNotAccepted(
-            f"topic {topic!r}: {what} is no UTF-8, and an attribute is a text: encode it, as base64 say"
+            f"message not published to topic {topic!r}: {what} is not valid UTF-8, which Pub/Sub requires; encode "
+            "the value, for example as base64"
         ) from None
 
 
@@ -99,19 +100,19 @@ def wrong(data: bytes, attributes: Mapping[str, str], key: str) -> str | None:
     Raises `UnicodeEncodeError` if a string contains a lone surrogate.
     """
     if not data and not attributes:
-        return "a message has data, or an attribute"
+        return "a message needs a non-empty body or at least one attribute (header)"
     if len(attributes) > _MAX_ATTRIBUTES:
-        return f"{len(attributes)} attributes, of {_MAX_ATTRIBUTES} at most"
+        return f"the message has {len(attributes)} attributes (headers); the limit is {_MAX_ATTRIBUTES}"
     for name, value in attributes.items():
         if not name or (name.startswith("goog") and not name.startswith(_OF_CLIENTS)):
-            return f"an attribute's name is not empty, and does not begin with goog: {name!r}"
+            return f"attribute (header) name {name!r} must not be empty or start with 'goog'"
         if (size := len(name.encode())) > _MAX_NAME:
-            return f"an attribute's name of {size} bytes, of {_MAX_NAME} at most: {name[:40]!r}..."
+            return f"attribute (header) name {name[:40]!r}... is {size} bytes; the limit is {_MAX_NAME}"
         if (size := len(value.encode())) > _MAX_VALUE:
-            return f"attribute {name!r} of {size} bytes, of {_MAX_VALUE} at most"
+            return f"the value of attribute (header) {name!r} is {size} bytes; the limit is {_MAX_VALUE}"
     if (size := len(key.encode())) > _MAX_KEY:
-        return f"a key of {size} bytes, of {_MAX_KEY} at most"
+        return f"the ordering key is {size} bytes; the limit is {_MAX_KEY}"
     whole = len(data) + len(key.encode()) + sum(len(n.encode()) + len(v.encode()) for n, v in attributes.items())
     if whole > MAX_BYTES:
-        return f"a message of {whole} bytes, of {MAX_BYTES} at most"
+        return f"the message is {whole} bytes; the limit is {MAX_BYTES}"
     return None

@@ -81,7 +81,7 @@ class ConnectionLife:
         except grpc.aio.AioRpcError as error:
             raise CallFailed(failure_of(error)) from error
         except TimeoutError as error:
-            raise CallFailed(Failure(NOT_SENT, f"no connection within {patience:g} s")) from error
+            raise CallFailed(Failure(NOT_SENT, f"could not connect within {patience:g} s")) from error
         except asyncio.CancelledError as error:  # the channel was closed during the call
             raise CallFailed(Failure("CANCELLED", "the connection was closed")) from error  # noqa: ASYNC104 -- not trio's
 
@@ -156,7 +156,9 @@ async def connect(
     life = ConnectionLife(bridge, await bridge.run(_channel(target, credentials)), name)
     try:
         if not await bridge.run(_ready(life.channel)):
-            raise ConnectionBroken(f"{name}: cannot connect to {target}")
+            raise ConnectionBroken(
+                f"{name}: cannot connect to {target}; check the address and that the server is reachable"
+            )
         yield life
     finally:
         await life.close(close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline

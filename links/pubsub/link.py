@@ -130,7 +130,7 @@ class PubSubLink(Link[bytes]):
     async def until_broken(self) -> NoReturn:
         """Wait for the link to fail and raise the error. Cancellation: has no effect on the link."""
         await self._broken.wait()
-        assert self._over is not None, "set before"  # noqa: S101 -- internal invariant
+        assert self._over is not None, "the error is stored before the event is set"  # noqa: S101 -- internal invariant
         raise self._over
 
     # --- settlement
@@ -141,7 +141,8 @@ class PubSubLink(Link[bytes]):
         Raises `ConnectionBroken`. Cancellation: the results are unknown.
         """
         if self._left.is_set():
-            return [LeaseLost(f"{self._name!r}: the link has ended, and has nacked this one") for _ in settlements]
+            reason = f"the link to {self._name!r} closed before settlement; the message will be redelivered"
+            return [LeaseLost(reason) for _ in settlements]
         acks = [each.received for each in settlements if type(each.plan.verb) is Acknowledge]
         if len(acks) == len(settlements):
             return await self._acknowledge(acks)
@@ -285,7 +286,11 @@ class PubSubLink(Link[bytes]):
                 try:
                     lost += await self._verbs.extend(batch, once=True)
                 except OperationFailed as error:
-                    _log.warning("%s", error)
+                    _log.warning(
+                        "cannot extend the leases of received messages (%s); retrying, but any whose lease expires "
+                        "will be redelivered",
+                        error,
+                    )
         for received in lost:
             self.holdings.lost(received, trio.current_time())
         if lost:

@@ -15,15 +15,15 @@ Kind: TypeAlias = Literal["topic", "subscription"]
 _ID: Final = re.compile(r"(?!goog)[A-Za-z][A-Za-z0-9._~+%-]{2,254}")
 _PROJECT: Final = re.compile(r"[^\s/]+")
 _LEGAL: Final = (
-    "3 to 255 letters, digits and - . _ ~ + %, of which the first is a letter, and it does not begin with goog; or "
-    "projects/PROJECT/{kind}s/NAME"
+    "an ID or projects/PROJECT/{kind}s/ID, where the ID has 3 to 255 characters (letters, digits and -._~+%), "
+    "starts with a letter and does not start with 'goog'"
 )
 
 
 def check_project(project: str) -> str:
     """Return the project ID. Raises `ValueError` if it is empty or contains a slash or whitespace."""
     if not isinstance(project, str) or not _PROJECT.fullmatch(project):
-        raise ValueError(f"project must be a project's id, such as 'my-project', not {project!r}")
+        raise ValueError(f"project must be a Google Cloud project ID, such as 'my-project', not {project!r}")
     return project
 
 
@@ -40,4 +40,4 @@ def resource_name(kind: Kind, name: str, project: str) -> str:
             _, its, _, short = parts
             if _PROJECT.fullmatch(its) and _ID.fullmatch(short):
                 return name
-    raise ValueError(f"the name of a {kind} is {_LEGAL.format(kind=kind)}; not {name!r}")
+    raise ValueError(f"invalid {kind} name {name!r}: use {_LEGAL.format(kind=kind)}")

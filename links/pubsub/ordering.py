@@ -80,7 +80,7 @@ class Lanes(Generic[T]):
             lane = self._lanes.get(self._ready.popleft())
             if lane is not None and lane.ready:
                 lane.in_hand, item = lane.waiting.popitem(last=False)
-                assert not isinstance(item, _Awaited), "the lane is ready"  # noqa: S101 -- internal invariant
+                assert not isinstance(item, _Awaited), "the queue is ready"  # noqa: S101 -- internal invariant
                 self._size -= 1
                 taken.append(item)
         return taken

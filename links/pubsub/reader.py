@@ -126,7 +126,7 @@ class Reader:
                     return error
                 except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program closed its asyncio loop
                     self._life.bridge.mark_closed()
-                    why = f"{self._life.name}: the asyncio loop that it ran on was closed"
+                    why = f"{self._life.name}: disconnected because the asyncio loop that gRPC runs on was closed"
                     return ConnectionBroken(why)  # noqa: ASYNC104 -- as above
                 if self._stopping:
                     return None
@@ -136,10 +136,10 @@ class Reader:
                     failures, served = 0, trio.current_time()
                 else:
                     failures += 1
-                    why = str(failure or "the service ends each stream at once")
+                    why = str(failure or "Pub/Sub closed the stream immediately")
                     self._trouble(why)
                     if trio.current_time() - served > self._outage:
-                        return LinkBroken(f"no stream for {self._outage:g} s: {why}")
+                        return LinkBroken(f"streaming pull has been failing for more than {self._outage:g} s: {why}")
                 await trio.sleep(backoff(failures))
                 await self._again()
                 if self._stopping:  # stopped between streams; a new one would fetch more messages
@@ -154,7 +154,7 @@ class Reader:
             async with asyncio.timeout(_CONNECTED):
                 await until_ready(self._life.channel)
         except TimeoutError:
-            return Failure(NOT_SENT, f"no connection within {_CONNECTED:g} s")
+            return Failure(NOT_SENT, f"could not connect within {_CONNECTED:g} s")
         call = self._life.stream(STREAMING_PULL, request.subscription)
         writing = asyncio.ensure_future(self._write(call, request))
         accepting = asyncio.ensure_future(self._accept(call))

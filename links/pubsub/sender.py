@@ -36,9 +36,9 @@ _ANSWER: Final = 60.0
 """Seconds to wait for a response."""
 
 _WHY_NOT: Final = {
-    "NOT_FOUND": "there is no such topic: create it, or look at the project's name",
+    "NOT_FOUND": "create the topic, or check the topic name and project ID",
     "PERMISSION_DENIED": "grant roles/pubsub.publisher on the topic",
-    "UNAUTHENTICATED": "the credentials are not accepted",
+    "UNAUTHENTICATED": "check that the credentials are valid and have not expired",
 }
 
 
@@ -142,7 +142,7 @@ class Sender:
         try:
             batch.answer(list(await self._request(lane, batch.messages)))
         except ConnectionBroken as error:
-            batch.fail(NotConnected(f"{error}; nothing was sent"))
+            batch.fail(NotConnected(f"{error}; the message was not published"))
         except CallFailed as failed:
             if failed.failure.code != "INVALID_ARGUMENT" or len(batch.messages) == 1:
                 batch.fail(self._error(lane, failed.failure))
@@ -161,7 +161,7 @@ class Sender:
             try:
                 ids += await self._request(lane, [message])
             except ConnectionBroken as error:
-                ids.append(NotConnected(f"{error}; nothing was sent"))
+                ids.append(NotConnected(f"{error}; the message was not published"))
             except CallFailed as failed:
                 ids.append(self._error(lane, failed.failure))
         return ids
@@ -170,20 +170,27 @@ class Sender:
         request = PUBLISH.request(topic=lane.topic, messages=messages)
         answer = await self._life.call(PUBLISH, request, within=_ANSWER, patience=math.inf)
         if len(answer.message_ids) != len(messages):
-            raise CallFailed(Failure("UNKNOWN", f"{len(answer.message_ids)} ids for {len(messages)} messages"))
+            raise CallFailed(
+                Failure("UNKNOWN", f"Pub/Sub returned {len(answer.message_ids)} IDs for {len(messages)} messages")
+            )
         return list(answer.message_ids)
 
     def _error(self, lane: _Lane, failure: Failure) -> LinkError:
         if failure.unheard:
             return self._unknown(lane, str(failure))
         why = _WHY_NOT.get(failure.code)
-        return PublishNotAccepted(f"{lane.topic!r} on {self._life.name}: {failure}{f'; {why}' if why else ''}")
+        return PublishNotAccepted(
+            f"message not published to {lane.topic!r} on {self._life.name}: {failure}{f'; {why}' if why else ''}"
+        )
 
     def _closed(self) -> LinkError:
-        return NotConnected(f"{self._life.name} was closed; nothing was sent")
+        return NotConnected(f"the connection to {self._life.name} was closed; the message was not published")
 
     def _unknown(self, lane: _Lane, why: str) -> LinkError:
-        return LinkBroken(f"{lane.topic!r} on {self._life.name}: {why}; the message may be there or not")
+        return LinkBroken(
+            f"publish to {lane.topic!r} on {self._life.name} was not confirmed: {why}; the message may or may not "
+            "have been published, so publishing it again can create a duplicate"
+        )
 
     def _fail_behind(self, lane: _Lane) -> None:
         for batch in lane.waiting:
@@ -192,5 +199,6 @@ class Sender:
 
     def _behind(self, lane: _Lane) -> LinkError:
         return PublishNotAccepted(
-            f"{lane.topic!r} on {self._life.name}: not sent, since an earlier message of key {lane.key!r} failed"
+            f"message not published to {lane.topic!r} on {self._life.name}: an earlier message with ordering key "
+            f"{lane.key!r} failed; publish the failed messages again in order"
         )

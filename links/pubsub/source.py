@@ -64,11 +64,9 @@ class PubSubSource(Source[bytes]):
     ) -> None:
         least, most = _DEADLINES
         if not least <= positive("ack_deadline", ack_deadline) <= most:
-            raise ValueError(
-                f"ack_deadline must be {least} to {most} seconds, as the service takes it, not {ack_deadline}"
-            )
+            raise ValueError(f"ack_deadline must be {least} to {most} seconds (Pub/Sub's limits), not {ack_deadline}")
         if seconds("max_lease", max_lease) < ack_deadline:
-            raise ValueError(f"max_lease must be {ack_deadline} seconds (the ack_deadline) or more, not {max_lease:g}")
+            raise ValueError(f"max_lease must be at least ack_deadline ({ack_deadline} seconds), not {max_lease:g}")
         self.broker = self._broker = broker
         self.name = name
         self.lease = float(ack_deadline)
@@ -110,8 +108,8 @@ class PubSubSource(Source[bytes]):
         """
         if concurrency * size > self._limit:
             raise ValueError(
-                f"max_outstanding must be {concurrency * size} (concurrency × size) or more, not {self._limit}: "
-                f"{self.name!r}"
+                f"max_outstanding must be at least {concurrency * size} (concurrency × batch size) for "
+                f"{self.name!r}, not {self._limit}; raise it or lower the concurrency"
             )
         return self._limit
 
@@ -229,7 +227,7 @@ class PubSubSource(Source[bytes]):
                 arrived=link.arrived,
                 full=lambda: holdings.full,
                 again=again,
-                trouble=lambda why: link.degraded("to receive messages", why),
+                trouble=lambda why: link.degraded("receiving messages", why),
                 outage=lease,
             )
 
@@ -265,8 +263,8 @@ class PubSubSource(Source[bytes]):
         if known is not None:
             if self._facts.cap not in {None, known.cap} or (known.cap is None and self._facts.cap is not None):
                 _log.warning(
-                    "subscription %r: %r moves a message after %s attempts now, no more after %s",
-                    *(subscription, self.name, known.cap, self._facts.cap),
+                    "%s: the retry limit of Pub/Sub subscription %r was changed from %s to %s; using the new setting",
+                    *(subscription, self.name, self._facts.cap, known.cap or "unlimited"),
                 )
             self._facts = attrs.evolve(self._facts, cap=known.cap)
         elif declared is not None:
@@ -274,7 +272,8 @@ class PubSubSource(Source[bytes]):
         elif not self._unreadable and self._facts.cap is None:
             self._unreadable = True
             _log.warning(
-                "subscription %r: the dead-letter policy of %r may not be read, so Drop always acknowledges: grant "
-                "roles/pubsub.viewer on it, or declare max_attempts and dead_letter",
+                "%s: no permission to read the dead-letter policy of Pub/Sub subscription %r, so Drop deletes a "
+                "message even on its last attempt instead of dead-lettering it; grant roles/pubsub.viewer on the "
+                "subscription, or set max_attempts and dead_letter in the Policy",
                 *(subscription, self.name),
             )

@@ -121,8 +121,9 @@ async def declare(life: ConnectionLife, subscription: str, declared: Declared) -
         raise refusal(
             subscription,
             failed.failure,
-            f"its dead-letter policy, {declared.cap} attempts and then {declared.dead_letter!r}, cannot be set: "
-            "create that topic, and grant roles/pubsub.editor, or set the policy yourself and declare none",
+            f"cannot set the dead-letter policy (max_attempts={declared.cap}, dead_letter={declared.dead_letter!r}). "
+            "Make sure that the topic exists and grant roles/pubsub.editor, or configure the policy in Pub/Sub and "
+            "remove both options from the Policy",
         ) from failed
 
 
@@ -133,11 +134,12 @@ def _policy(declared: Declared) -> object:
 def refusal(name: str, failure: Failure, way_out: str = "") -> LinkRefused | LinkBroken:
     """Return `LinkBroken` for a transient failure, otherwise `LinkRefused` with a remedy."""
     if failure.code in WEATHER:
-        return LinkBroken(f"{name!r}: {failure}")
+        return LinkBroken(f"the request for {name!r} failed transiently: {failure}")
     if not way_out:
         way_out = {
-            "NOT_FOUND": "create it, look at the project's name, or give create_with_topic",
-            "PERMISSION_DENIED": "grant roles/pubsub.subscriber on it",
-            "UNAUTHENTICATED": "the credentials are not accepted",
+            "NOT_FOUND": "check the name and project ID, or create the subscription (create_with_topic= does that)",
+            "PERMISSION_DENIED": "grant roles/pubsub.subscriber on the subscription, and roles/pubsub.editor on the project if you "
+            "use create_with_topic=",
+            "UNAUTHENTICATED": "check that the credentials are valid and have not expired",
         }.get(failure.code, "")
-    return LinkRefused(f"{name!r}: {failure}{f'; {way_out}' if way_out else ''}")
+    return LinkRefused(f"Pub/Sub refused the request for {name!r}: {failure}{f'; {way_out}' if way_out else ''}")

@@ -58,19 +58,22 @@ def test_the_greatest_that_is_taken(letter: OutgoingMessage) -> None:
 
 
 REFUSED: dict[str, tuple[OutgoingMessage, str]] = {
-    "nothing": (OutgoingMessage(b""), "has data, or an attribute"),
-    "nothing but a key": (OutgoingMessage(b"", {"partition-key": b"a"}), "has data, or an attribute"),
-    "101 attributes": (OutgoingMessage(b"b", {str(number): b"" for number in range(101)}), "101 attributes, of 100"),
-    "a name of 257 bytes": (OutgoingMessage(b"b", {"ä" * 128 + "b": b""}), "name of 257 bytes, of 256"),
-    "a value of 1025 bytes": (OutgoingMessage(b"b", {"a": b"b" * 1025}), "'a' of 1025 bytes, of 1024"),
-    "goog": (OutgoingMessage(b"b", {"google": b"b"}), "does not begin with goog"),
-    "no name": (OutgoingMessage(b"b", {"": b"b"}), "is not empty"),
-    "no UTF-8": (OutgoingMessage(b"b", {"a": b"\xff"}), "header 'a' is no UTF-8"),
-    "a key that is no UTF-8": (OutgoingMessage(b"b", {"partition-key": b"\xff"}), "'partition-key' is no UTF-8"),
+    "nothing": (OutgoingMessage(b""), "non-empty body or at least one attribute"),
+    "nothing but a key": (OutgoingMessage(b"", {"partition-key": b"a"}), "non-empty body or at least one attribute"),
+    "101 attributes": (
+        OutgoingMessage(b"b", {str(number): b"" for number in range(101)}),
+        "101 attributes .*; the limit is 100",
+    ),
+    "a name of 257 bytes": (OutgoingMessage(b"b", {"ä" * 128 + "b": b""}), "name .* is 257 bytes; the limit is 256"),
+    "a value of 1025 bytes": (OutgoingMessage(b"b", {"a": b"b" * 1025}), "'a' is 1025 bytes; the limit is 1024"),
+    "goog": (OutgoingMessage(b"b", {"google": b"b"}), "'google' must not .* start with 'goog'"),
+    "no name": (OutgoingMessage(b"b", {"": b"b"}), "must not be empty"),
+    "binary value": (OutgoingMessage(b"b", {"a": b"\xff"}), "header 'a' is not valid UTF-8"),
+    "binary key": (OutgoingMessage(b"b", {"partition-key": b"\xff"}), "'partition-key' is not valid UTF-8"),
     "a surrogate": (OutgoingMessage(b"b", {"\ud800": b""}), "lone surrogate"),
     "a surrogate as key": (OutgoingMessage(b"b", key="\ud800"), "lone surrogate"),
-    "a key of 1025 bytes": (OutgoingMessage(b"b", key="a" * 1025), "key of 1025 bytes, of 1024"),
-    "too large": (OutgoingMessage(b"b" * 10_000_000, {"a": b""}), "10000001 bytes, of 10000000"),
+    "a key of 1025 bytes": (OutgoingMessage(b"b", key="a" * 1025), "key is 1025 bytes; the limit is 1024"),
+    "too large": (OutgoingMessage(b"b" * 10_000_000, {"a": b""}), "10000001 bytes; the limit is 10000000"),
 }
 
 
@@ -105,7 +108,7 @@ def test_names() -> None:
 )  # fmt: skip
 def test_malformed_names(name: Any) -> None:
     """P-1.3: refused when they are made."""
-    with pytest.raises(ValueError, match=r"the name of a topic is 3 to 255 .* projects/PROJECT/topics/NAME; not"):
+    with pytest.raises(ValueError, match=r"invalid topic name .* projects/PROJECT/topics/ID, .* 3 to 255"):
         resource_name("topic", name, "shop")
 
 

@@ -97,7 +97,7 @@ async def test_an_answer_without_ids(embedded: EmbeddedPubSub, address: str, mon
         with monkeypatch.context() as patch:
             patch.setattr(embedded.service.store, "publish", lambda *_: [])
             for key in (None, "k"):
-                with pytest.raises(LinkBroken, match="0 ids for 1 messages; the message may be there or not"):
+                with pytest.raises(LinkBroken, match="0 IDs for 1 messages; the message may or may not have been"):
                     await broker.publisher(name).publish(b"x", key=key)
         assert await broker.publisher(name).publish(b"x", key="k")
 
@@ -134,7 +134,7 @@ async def test_a_key_that_failed_goes_on(
             await trio.testing.wait_all_tasks_blocked()
             go_on.set()
         assert "roles/pubsub.publisher" in errors[b"first"]
-        assert "earlier message of key 'k' failed" in errors[b"behind"]
+        assert "earlier message with ordering key 'k' failed" in errors[b"behind"]
         assert requests == []
         assert await publisher.publish(b"next", key="k")
         assert requests == [[b"next"]]
@@ -182,7 +182,7 @@ async def test_the_connection_ends_while_the_one_that_is_refused_is_looked_for(
         async with trio.open_nursery() as nursery:
             for body in (b"1", b"2"):
                 nursery.start_soon(publish, body)
-    assert told == ["gone; nothing was sent"] * 2
+    assert told == ["gone; the message was not published"] * 2
 
 
 async def test_weather(embedded: EmbeddedPubSub, address: str) -> None:
@@ -192,7 +192,7 @@ async def test_weather(embedded: EmbeddedPubSub, address: str) -> None:
         await make(broker, name)
         publisher = broker.publisher(name)
         embedded.faults.fail("Publish", "UNAVAILABLE", carried_out=True)
-        with pytest.raises(LinkBroken, match="may be there or not"):
+        with pytest.raises(LinkBroken, match="may or may not have been published"):
             await publisher.publish(b"once")
         assert embedded.size(full("subscription", name)) == 1
     with pytest.raises(NotConnected):

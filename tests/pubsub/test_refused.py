@@ -138,7 +138,7 @@ async def test_two_declarations_of_one_subscription(address: str) -> None:
 
 
 BAD_MESSAGES: list[tuple[bytes, dict[str, bytes], str | None, str]] = [
-    (b"", {}, None, "data"),
+    (b"", {}, None, "non-empty body"),
     (b"x", {"goog-x": b"1"}, None, "goog"),
     (b"x", {"": b"1"}, None, "empty"),
     (b"x", {"a": b"v" * 1025}, None, "1025 bytes"),
@@ -163,7 +163,7 @@ async def test_messages_that_the_service_does_not_take(embedded: EmbeddedPubSub,
                     await publisher.publish(body, headers, key=key)
                 await publisher.publish(b"good")
             await handler.sees(len(BAD_MESSAGES))
-        with pytest.raises(PublishNotAccepted, match="no such topic"):
+        with pytest.raises(PublishNotAccepted, match="NOT_FOUND.*create the topic"):
             await broker.publisher(new_name()).publish(b"x")
     assert set(handler.bodies) == {b"good"}
     assert embedded.size(full("subscription", name)) == 0

@@ -71,7 +71,7 @@ async def test_a_policy_that_is_removed_under_us(
         async with open_runtime(Subscription(broker.subscription(name), handler)):
             _config(embedded, name).ClearField("dead_letter_policy")
             embedded.end_streams()
-            await until(lambda: "no more after 5" in caplog.text)
+            await until(lambda: "changed from 5 to unlimited" in caplog.text)
             await broker.publisher(name).publish(b"x")
             await handler.sees(6)
         assert embedded.size(full("subscription", name)) == 0

@@ -109,14 +109,14 @@ class Service:
             await asyncio.sleep(context.time_remaining() or 3600.0)
         fault = self.faults.fault(name)
         if fault is not None and not fault.carried_out:
-            await _abort(context, ServiceError(fault.code, f"{name} fails, as the weather has it"))
+            await _abort(context, ServiceError(fault.code, f"injected fault: {name} failed"))
         try:
             answer = await (method(request) if name == "Pull" else self.bridge.call_trio(self._apply, method, request))
         except ServiceError as error:
             await _abort(context, error)  # noqa: ASYNC120 -- sends this error to the client
             raise AssertionError("unreachable: abort raises") from error
         if fault is not None:
-            await _abort(context, ServiceError(fault.code, f"the answer of {name} is lost, as the weather has it"))
+            await _abort(context, ServiceError(fault.code, f"injected fault: the response to {name} was lost"))
         return answer
 
     def _apply(self, method: Callable[[Any], Any], request: Any) -> Any:
@@ -185,7 +185,7 @@ class Service:
     def _modify(self, asked: Any) -> Any:
         ids, seconds = _checked(asked.ack_ids), asked.ack_deadline_seconds
         if seconds and seconds not in _DEADLINES:
-            raise ServiceError("INVALID_ARGUMENT", f"a deadline of {seconds} s, of 10 to 600, or 0")
+            raise ServiceError("INVALID_ARGUMENT", f"ack_deadline_seconds must be 0 or 10 to 600, not {seconds}")
         kept = self.store.subscription(asked.subscription)
         failed = self._failing(kept.config, ids)
         failed |= kept.modify([each for each in ids if each not in failed], seconds, time.time())
@@ -199,7 +199,7 @@ class Service:
     def _said(self, subscription: str, failed: dict[str, str]) -> Any:
         self._changed(subscription)  # settling may have freed flow control capacity
         if failed:
-            raise ServiceError("INVALID_ARGUMENT", f"{len(failed)} ack ids failed", failed)
+            raise ServiceError("INVALID_ARGUMENT", f"{len(failed)} ack IDs failed", failed)
         return Empty()
 
     async def _pull(self, asked: Any) -> Any:
@@ -244,7 +244,7 @@ class Service:
     async def _stream(self, requests: object, context: Any) -> None:  # noqa: ARG002 -- trio-asyncio cannot iterate it
         fault = self.faults.fault("StreamingPull")
         if fault is not None:
-            await _abort(context, ServiceError(fault.code, "StreamingPull fails, as the weather has it"))
+            await _abort(context, ServiceError(fault.code, "injected fault: StreamingPull failed"))
         try:
             first = await context.read()
             if first is not grpc.aio.EOF:
@@ -256,7 +256,7 @@ class Service:
         name, seconds = first.subscription, first.stream_ack_deadline_seconds
         await self.bridge.call_trio(self.store.subscription, name)
         if seconds not in _DEADLINES:
-            raise ServiceError("INVALID_ARGUMENT", f"a stream's deadline of {seconds} s, of 10 to 600")
+            raise ServiceError("INVALID_ARGUMENT", f"stream_ack_deadline_seconds must be 10 to 600, not {seconds}")
         taker = Taker(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
         await context.send_initial_metadata(())
         event, life = asyncio.Event(), self.faults.stream_life
@@ -273,7 +273,7 @@ class Service:
                     await context.write(response)
                     continue
                 if self._ending[event] or time.time() >= ends:
-                    raise ServiceError("UNAVAILABLE", "the stream has lived long enough")
+                    raise ServiceError("UNAVAILABLE", "injected fault: the server ended the stream")
                 waking = asyncio.get_running_loop().call_later(min(ends - time.time(), 3600.0), event.set)
                 await event.wait()
                 waking.cancel()
@@ -345,9 +345,12 @@ def _received(config: Any, copies: Sequence[Copy]) -> list[Any]:
 
 def _checked(ids: Any) -> list[str]:
     if not ids:
-        raise ServiceError("INVALID_ARGUMENT", "no ack ids")
+        raise ServiceError("INVALID_ARGUMENT", "ack_ids must not be empty")
     if len(ids) > MAX_IDS or sum(map(len, ids)) > _ID_BYTES:
-        raise ServiceError("INVALID_ARGUMENT", f"{len(ids)} ack ids, of {MAX_IDS} or {_ID_BYTES} bytes at most")
+        raise ServiceError(
+            "INVALID_ARGUMENT",
+            f"request with {len(ids)} ack IDs is too large; the limits are {MAX_IDS} IDs and {_ID_BYTES} bytes",
+        )
     return list(ids)
 
 

@@ -39,14 +39,14 @@ class Store:
         """Create a topic from a protobuf `Topic`."""
         _check("topic", topic.name)
         if topic.name in self.topics:
-            raise ServiceError("ALREADY_EXISTS", f"topic {topic.name} exists")
+            raise ServiceError("ALREADY_EXISTS", f"topic {topic.name} already exists")
         self.topics[topic.name] = topic
         return topic
 
     def topic(self, name: str) -> Any:
         """Return a topic, or fail with `NOT_FOUND`."""
         if name not in self.topics:
-            raise ServiceError("NOT_FOUND", f"no topic {name}")
+            raise ServiceError("NOT_FOUND", f"topic {name} does not exist")
         return self.topics[name]
 
     def delete_topic(self, name: str) -> None:
@@ -64,10 +64,10 @@ class Store:
         """Add the messages to each of the topic's subscriptions and return their new IDs."""
         self.topic(name)
         if not 1 <= len(messages) <= _MANY:
-            raise ServiceError("INVALID_ARGUMENT", f"{len(messages)} messages, of 1 to {_MANY}")
+            raise ServiceError("INVALID_ARGUMENT", f"a request must have 1 to {_MANY} messages, not {len(messages)}")
         sizes = [message.ByteSize() for message in messages]
         if sum(sizes) > MAX_BYTES:
-            raise ServiceError("INVALID_ARGUMENT", f"a request of {sum(sizes)} bytes, of {MAX_BYTES} at most")
+            raise ServiceError("INVALID_ARGUMENT", f"the request is {sum(sizes)} bytes; the limit is {MAX_BYTES}")
         for message in messages:
             if why := wrong(message.data, message.attributes, message.ordering_key):
                 raise ServiceError("INVALID_ARGUMENT", why)
@@ -85,10 +85,12 @@ class Store:
         _check("subscription", config.name)
         self.topic(config.topic)
         if config.name in self.subscriptions:
-            raise ServiceError("ALREADY_EXISTS", f"subscription {config.name} exists")
+            raise ServiceError("ALREADY_EXISTS", f"subscription {config.name} already exists")
         config.ack_deadline_seconds = config.ack_deadline_seconds or 10
         if config.ack_deadline_seconds not in _DEADLINES:
-            raise ServiceError("INVALID_ARGUMENT", f"an ack deadline of {config.ack_deadline_seconds} s, of 10 to 600")
+            raise ServiceError(
+                "INVALID_ARGUMENT", f"ack_deadline_seconds must be 10 to 600, not {config.ack_deadline_seconds}"
+            )
         self._check_policy(config)
         self.subscriptions[config.name] = KeptBacklog(
             config, self.timetable, partial(self._move, config.name), partial(self._changed, config.name)
@@ -98,7 +100,7 @@ class Store:
     def subscription(self, name: str) -> KeptBacklog:
         """Return a subscription's backlog, or fail with `NOT_FOUND`."""
         if name not in self.subscriptions:
-            raise ServiceError("NOT_FOUND", f"no subscription {name}")
+            raise ServiceError("NOT_FOUND", f"subscription {name} does not exist")
         return self.subscriptions[name]
 
     def update_subscription(self, changed: Any, paths: Sequence[str]) -> Any:
@@ -108,7 +110,7 @@ class Store:
         config.CopyFrom(kept.config)
         for path in paths:
             if path in {"name", "topic", "enable_message_ordering"} or path not in config.DESCRIPTOR.fields_by_name:
-                raise ServiceError("INVALID_ARGUMENT", f"{path!r} cannot be changed")
+                raise ServiceError("INVALID_ARGUMENT", f"subscription field {path!r} is unknown or cannot be updated")
             config.ClearField(path)
             if config.DESCRIPTOR.fields_by_name[path].message_type is None:
                 setattr(config, path, getattr(changed, path))
@@ -131,7 +133,9 @@ class Store:
         self.topic(policy.dead_letter_topic)
         policy.max_delivery_attempts = policy.max_delivery_attempts or CAP_RANGE[0]
         if policy.max_delivery_attempts not in CAP_RANGE:
-            raise ServiceError("INVALID_ARGUMENT", f"{policy.max_delivery_attempts} delivery attempts, of 5 to 100")
+            raise ServiceError(
+                "INVALID_ARGUMENT", f"max_delivery_attempts must be 5 to 100, not {policy.max_delivery_attempts}"
+            )
 
     def _move(self, name: str, copy: Copy, now: float) -> None:
         """Publish a message to the dead-letter topic. If that topic was deleted, the message is lost."""
