@@ -13,19 +13,19 @@ import trio
 
 from links.abc import Received, Verdict
 from links.errors import OperationFailed
-from links.pubsub.ack_results import Answer, Failure, answers, chunks, verdict
-from links.pubsub.connection import CallFailed, ConnectionLife
-from links.pubsub.outstanding import Held
+from links.pubsub.ack_results import AckResult, Failure, chunks, results_for, verdict
+from links.pubsub.connection import CallFailed, PubSubConnection
+from links.pubsub.outstanding import MessageState
 from links.pubsub.reader import backoff
 from links.pubsub.wire import ACKNOWLEDGE, MODIFY_ACK_DEADLINE
 
 __all__ = ["Verbs"]
 
-_CALL: Final = 10.0
+_CALL_TIMEOUT: Final = 10.0
 """Seconds to wait for the response to one call."""
-_LEAST: Final = 5.0
+_MIN_RETRY_TIME: Final = 5.0
 """Minimum seconds for which an ack or nack is retried, even if the lease is about to expire."""
-_EXACT: Final = 60
+_EXACTLY_ONCE_DEADLINE: Final = 60
 """Minimum ack deadline with exactly-once delivery, in seconds."""
 
 
@@ -39,10 +39,12 @@ class Verbs:
         holds: Returns whether a delivery is still outstanding.
     """
 
-    def __init__(self, life: ConnectionLife, name: str, lease: float, holds: Callable[[Received[bytes]], bool]) -> None:
-        self.exact = False
+    def __init__(
+        self, connection: PubSubConnection, name: str, lease: float, holds: Callable[[Received[bytes]], bool]
+    ) -> None:
+        self.exactly_once = False
         """Whether the subscription has exactly-once delivery."""
-        self._life = life
+        self._connection = connection
         self._name = name
         self._lease = lease
         self._holds = holds
@@ -54,48 +56,52 @@ class Verbs:
 
         Raises `ConnectionBroken`. Cancellation: the results are unknown.
         """
-        return await self._say(batch, None)
+        return await self._settle(batch, None)
 
     async def nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
         """Nack the deliveries. Results, errors and cancellation are as for `acknowledge`."""
         while not self._extending.isdisjoint(batch):
             await self._extended.wait()
-        return await self._say(batch, 0)
+        return await self._settle(batch, 0)
 
-    async def _say(self, batch: Sequence[Received[bytes]], seconds: int | None) -> list[Verdict]:
+    async def _settle(self, batch: Sequence[Received[bytes]], seconds: int | None) -> list[Verdict]:
         verdicts: list[Verdict] = []
         for ids in chunks([received.token.ack_id for received in batch]):
-            verdicts += await self._say_part(batch[len(verdicts) : len(verdicts) + len(ids)], ids, seconds)
+            verdicts += await self._settle_chunk(batch[len(verdicts) : len(verdicts) + len(ids)], ids, seconds)
         return verdicts
 
-    async def _say_part(
-        self, part: Sequence[Received[bytes]], ids: Sequence[str], seconds: int | None
+    async def _settle_chunk(
+        self, chunk: Sequence[Received[bytes]], ids: Sequence[str], seconds: int | None
     ) -> list[Verdict]:
-        failure = await self._repeated(part, ids, seconds)
+        failure = await self._call_with_retries(chunk, ids, seconds)
         if failure is None:
             return [None] * len(ids)
         if failure.malformed and len(ids) > 1:  # bisect to find the malformed ack ID
             half = len(ids) // 2
-            first = await self._say_part(part[:half], ids[:half], seconds)
-            return first + await self._say_part(part[half:], ids[half:], seconds)
+            first = await self._settle_chunk(chunk[:half], ids[:half], seconds)
+            return first + await self._settle_chunk(chunk[half:], ids[half:], seconds)
         return [
-            verdict(answer, failure, unheard=received.token.unheard)
-            for answer, received in zip(answers(ids, failure), part, strict=True)
+            verdict(result, failure, ambiguous=received.token.ambiguous)
+            for result, received in zip(results_for(ids, failure), chunk, strict=True)
         ]
 
-    async def _repeated(
-        self, part: Sequence[Received[bytes]], ids: Sequence[str], seconds: int | None
+    async def _call_with_retries(
+        self, chunk: Sequence[Received[bytes]], ids: Sequence[str], seconds: int | None
     ) -> Failure | None:
         """Retry while the whole call fails transiently and the leases last. Return the final failure, if any."""
-        until = max(min(received.expires or 0.0 for received in part), trio.current_time() + _LEAST)
+        deadline = max(min(received.expires or 0.0 for received in chunk), trio.current_time() + _MIN_RETRY_TIME)
         failures = 0
         while (failure := await self._call(ids, seconds)) is not None:
-            if failure.unheard:
-                for received in part:
-                    received.token.unheard = True
+            if failure.ambiguous:
+                for received in chunk:
+                    received.token.ambiguous = True
             failures += 1
             wait = backoff(failures)
-            if failure.ids or answers(ids[:1], failure) != [Answer.AGAIN] or trio.current_time() + wait > until:
+            if (
+                failure.ids
+                or results_for(ids[:1], failure) != [AckResult.TRY_AGAIN]
+                or trio.current_time() + wait > deadline
+            ):
                 break
             await trio.sleep(wait)
         return failure
@@ -105,14 +111,14 @@ class Verbs:
         try:
             if seconds is None:
                 request = ACKNOWLEDGE.request(subscription=self._name, ack_ids=ids)
-                await self._life.call(ACKNOWLEDGE, request, within=_CALL)
+                await self._connection.call(ACKNOWLEDGE, request, within=_CALL_TIMEOUT)
             else:
                 request = MODIFY_ACK_DEADLINE.request(
                     subscription=self._name, ack_ids=ids, ack_deadline_seconds=seconds
                 )
-                await self._life.call(MODIFY_ACK_DEADLINE, request, within=_CALL)
-        except CallFailed as failed:
-            return failed.failure
+                await self._connection.call(MODIFY_ACK_DEADLINE, request, within=_CALL_TIMEOUT)
+        except CallFailed as error:
+            return error.failure
         return None
 
     async def extend(self, batch: Sequence[Received[bytes]], *, once: bool = False) -> list[Received[bytes]]:
@@ -126,53 +132,59 @@ class Verbs:
         lost: list[Received[bytes]] = []
         self._extending.update(batch)
         try:
-            left = batch
+            remaining = batch
             for ids in chunks([received.token.ack_id for received in batch]):
-                part, left = left[: len(ids)], left[len(ids) :]
-                lost += await self._extend(part, ids, once=once)
-                self._let_go(part)
+                chunk, remaining = remaining[: len(ids)], remaining[len(ids) :]
+                lost += await self._extend(chunk, ids, once=once)
+                self._finish_extending(chunk)
         finally:
-            self._let_go(batch)
+            self._finish_extending(batch)
         return lost
 
-    def _let_go(self, extended: Iterable[Received[bytes]]) -> None:
+    def _finish_extending(self, extended: Iterable[Received[bytes]]) -> None:
         """Wake the nacks that are waiting for these extensions."""
         self._extending.difference_update(extended)
         changed, self._extended = self._extended, trio.Event()
         changed.set()
 
     async def _extend(
-        self, part: Sequence[Received[bytes]], ids: Sequence[str], *, once: bool
+        self, chunk: Sequence[Received[bytes]], ids: Sequence[str], *, once: bool
     ) -> list[Received[bytes]]:
         lost: list[Received[bytes]] = []
         failures = 0
-        seconds = max(int(self._lease), _EXACT if self.exact else 0)
+        seconds = max(int(self._lease), _EXACTLY_ONCE_DEADLINE if self.exactly_once else 0)
         while True:
-            sent = trio.current_time()
+            sent_at = trio.current_time()
             failure = await self._call(ids, seconds)
             if failure is not None and failure.malformed and len(ids) > 1:
                 half = len(ids) // 2
-                lost += await self._extend(part[:half], ids[:half], once=once)
-                return lost + await self._extend(part[half:], ids[half:], once=once)
-            said = answers(ids, failure)
-            for received, ack_id, answer in zip(part, ids, said, strict=True):
-                token: Held = received.token
+                lost += await self._extend(chunk[:half], ids[:half], once=once)
+                return lost + await self._extend(chunk[half:], ids[half:], once=once)
+            results = results_for(ids, failure)
+            for received, ack_id, result in zip(chunk, ids, results, strict=True):
+                token: MessageState = received.token
                 if token.ack_id != ack_id:
                     continue  # redelivered during the call, with a new lease
-                if answer is Answer.DONE:
-                    received.expires = min(sent + self._lease, token.until)
-                    token.heard = True
-                elif answer is Answer.REFUSED:
+                if result is AckResult.DONE:
+                    received.expires = min(sent_at + self._lease, token.lease_limit)
+                    token.confirmed = True
+                elif result is AckResult.REFUSED:
                     lost.append(received)
-            if Answer.FAILED in said:
-                raise OperationFailed(f"ModifyAckDeadline failed for {self._name!r} on {self._life.name}: {failure}")
-            if Answer.AGAIN not in said or once:
+            if AckResult.FAILED in results:
+                raise OperationFailed(
+                    f"ModifyAckDeadline failed for {self._name!r} on {self._connection.name}: {failure}"
+                )
+            if AckResult.TRY_AGAIN not in results or once:
                 return lost
-            self._let_go(part)  # allow nacks during the backoff; the retry skips nacked messages
+            self._finish_extending(chunk)  # allow nacks during the backoff; the retry skips nacked messages
             failures += 1
             await trio.sleep(backoff(failures))
-            again = [index for index, answer in enumerate(said) if answer is Answer.AGAIN and self._holds(part[index])]
-            if not again:
+            retry = [
+                index
+                for index, result in enumerate(results)
+                if result is AckResult.TRY_AGAIN and self._holds(chunk[index])
+            ]
+            if not retry:
                 return lost
-            part, ids = [part[index] for index in again], [ids[index] for index in again]
-            self._extending.update(part)
+            chunk, ids = [chunk[index] for index in retry], [ids[index] for index in retry]
+            self._extending.update(chunk)

@@ -15,25 +15,25 @@ import attrs
 from links.abc import Verdict
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
 
-__all__ = ["MAX_IDS", "NOT_SENT", "WEATHER", "Answer", "Failure", "answers", "chunks", "verdict"]
+__all__ = ["MAX_IDS", "NOT_SENT", "TRANSIENT_CODES", "AckResult", "Failure", "chunks", "results_for", "verdict"]
 
 MAX_IDS: Final = 2_500
 """Maximum number of ack IDs per request."""
 _MAX_BYTES: Final = 480 * 1024
 """Maximum size of the ack IDs per request, including encoding overhead. Pub/Sub's limit is 512 KiB."""
-_PER_ID: Final = 4
+_ID_OVERHEAD: Final = 4
 _PERMANENT: Final = "PERMANENT_FAILURE_"
 _TRANSIENT: Final = "TRANSIENT_FAILURE_"
 NOT_SENT: Final = "NOT_SENT"
 """A status code added by this library: the request was not sent because there was no connection."""
-_UNHEARD: Final = frozenset({"ABORTED", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "UNKNOWN"})
+_AMBIGUOUS_CODES: Final = frozenset({"ABORTED", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "UNKNOWN"})
 """Status codes after which the call may still have taken effect."""
-WEATHER: Final = _UNHEARD | {"DATA_LOSS", NOT_SENT, "RESOURCE_EXHAUSTED"}
+TRANSIENT_CODES: Final = _AMBIGUOUS_CODES | {"DATA_LOSS", NOT_SENT, "RESOURCE_EXHAUSTED"}
 """Status codes after which a retry may succeed."""
 _MALFORMED: Final = "INVALID_ARGUMENT"
 
 
-class Answer(Enum):
+class AckResult(Enum):
     """The result for one ack ID.
 
     Attributes:
@@ -44,7 +44,7 @@ class Answer(Enum):
     """
 
     DONE = "done"
-    AGAIN = "again"
+    TRY_AGAIN = "again"
     REFUSED = "refused"
     FAILED = "failed"
 
@@ -60,13 +60,13 @@ class Failure:
     """
 
     code: str
-    why: str = ""
+    reason: str = ""
     ids: Mapping[str, str] = attrs.Factory(dict[str, str])
 
     @property
-    def unheard(self) -> bool:
+    def ambiguous(self) -> bool:
         """Whether the call may have taken effect despite the error."""
-        return self.code in _UNHEARD and not self.ids
+        return self.code in _AMBIGUOUS_CODES and not self.ids
 
     @property
     def malformed(self) -> bool:
@@ -74,55 +74,55 @@ class Failure:
         return self.code == _MALFORMED and not self.ids
 
     def __str__(self) -> str:
-        return f"{self.code}: {self.why}" if self.why else self.code
+        return f"{self.code}: {self.reason}" if self.reason else self.code
 
 
-def answers(ids: Sequence[str], failure: Failure | None) -> list[Answer]:
+def results_for(ids: Sequence[str], failure: Failure | None) -> list[AckResult]:
     """Return the result for each ack ID, in order. `failure` is None if the call succeeded."""
     if failure is None:
-        return [Answer.DONE] * len(ids)
+        return [AckResult.DONE] * len(ids)
     if failure.ids:
-        return [_of(failure.ids.get(each)) for each in ids]
+        return [_classify(failure.ids.get(ack_id)) for ack_id in ids]
     if failure.malformed and len(ids) == 1:
-        return [Answer.REFUSED]
-    return [Answer.AGAIN if failure.code in WEATHER else Answer.FAILED] * len(ids)
+        return [AckResult.REFUSED]
+    return [AckResult.TRY_AGAIN if failure.code in TRANSIENT_CODES else AckResult.FAILED] * len(ids)
 
 
-def _of(reason: str | None) -> Answer:
+def _classify(reason: str | None) -> AckResult:
     if reason is None:
-        return Answer.DONE
+        return AckResult.DONE
     if reason.startswith(_TRANSIENT):
-        return Answer.AGAIN
-    return Answer.REFUSED if reason.startswith(_PERMANENT) else Answer.FAILED
+        return AckResult.TRY_AGAIN
+    return AckResult.REFUSED if reason.startswith(_PERMANENT) else AckResult.FAILED
 
 
-def verdict(answer: Answer, why: Failure, *, unheard: bool) -> Verdict:
+def verdict(result: AckResult, failure: Failure, *, ambiguous: bool) -> Verdict:
     """Convert a final result to a verdict. `ambiguous` means that a response for this ack ID was lost."""
-    match answer:
-        case Answer.DONE:
+    match result:
+        case AckResult.DONE:
             return None
-        case Answer.REFUSED if unheard:
+        case AckResult.REFUSED if ambiguous:
             return SettlementUnknown(
-                f"the first response was lost and Pub/Sub refused the retry ({why}); either the first request "
+                f"the first response was lost and Pub/Sub refused the retry ({failure}); either the first request "
                 "succeeded or the message will be redelivered"
             )
-        case Answer.REFUSED:
+        case AckResult.REFUSED:
             return LeaseLost(
-                f"Pub/Sub refused the ack ID as expired or invalid ({why}); the message may be redelivered"
+                f"Pub/Sub refused the ack ID as expired or invalid ({failure}); the message may be redelivered"
             )
-        case Answer.AGAIN if unheard and not why.ids:
+        case AckResult.TRY_AGAIN if ambiguous and not failure.ids:
             return SettlementUnknown(
-                f"Pub/Sub did not confirm the request in time ({why}); the message may be redelivered"
+                f"Pub/Sub did not confirm the request in time ({failure}); the message may be redelivered"
             )
         case _:
-            return NotApplied(str(why))
+            return NotApplied(str(failure))
 
 
 def chunks(ids: Sequence[str]) -> Iterator[Sequence[str]]:
     """Split the ack IDs, in order, into the largest chunks that fit in a request."""
     start, size = 0, 0
-    for index, each in enumerate(ids):
-        cost = len(each) + _PER_ID
+    for index, ack_id in enumerate(ids):
+        cost = len(ack_id) + _ID_OVERHEAD
         if index > start and (index - start == MAX_IDS or size + cost > _MAX_BYTES):
             yield ids[start:index]
             start, size = index, 0

@@ -20,25 +20,29 @@ from google.auth.exceptions import GoogleAuthError
 from links.abc import Broker
 from links.errors import ConnectionBroken, LinkRefused
 from links.pubsub.asyncio_bridge import open_bridge
-from links.pubsub.connection import ConnectionLife, connect
+from links.pubsub.connection import PubSubConnection, connect
 from links.pubsub.names import check_project
 from links.pubsub.sender import Sender
+from settlement.aliases import AttributeAlias
 from settlement.groups import alone, raise_bare
 
-__all__ = ["ConnectingBroker"]
+__all__ = ["BaseBroker"]
 
 _log = logging.getLogger("trio_settlement")
 
-_SERVICE: Final = "pubsub.googleapis.com:443"
+_DEFAULT_ENDPOINT: Final = "pubsub.googleapis.com:443"
 _SCOPES: Final = ("https://www.googleapis.com/auth/pubsub",)
-_EMULATOR: Final = "PUBSUB_EMULATOR_HOST"
+_EMULATOR_VARIABLE: Final = "PUBSUB_EMULATOR_HOST"
 _auth = cast("Any", google.auth)
 """google-auth has few type annotations."""
 _TARGET: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s/:@\[\]]+)(:[0-9]{1,5})?")
 
 
-class ConnectingBroker(Broker):
+class BaseBroker(Broker):
     """Manages the connection for one project. See `PubSubBroker` for the arguments."""
+
+    # Released names; see docs/compatibility.md.
+    life = AttributeAlias("connection")
 
     def __init__(
         self, project: str, *, endpoint: str | None = None, credentials: Any = None, emulator: str | None = None
@@ -46,18 +50,18 @@ class ConnectingBroker(Broker):
         self.project = check_project(project)
         if emulator is not None and (endpoint is not None or credentials is not None):
             raise ValueError("emulator= cannot be combined with endpoint= or credentials=; pass one or the other")
-        self._by_environment = emulator is None and endpoint is None and credentials is None
-        if self._by_environment:
-            emulator = os.environ.get(_EMULATOR) or None
-            self._by_environment = emulator is not None
-        self._plain = emulator is not None
+        self._from_environment = emulator is None and endpoint is None and credentials is None
+        if self._from_environment:
+            emulator = os.environ.get(_EMULATOR_VARIABLE) or None
+            self._from_environment = emulator is not None
+        self._plaintext = emulator is not None
         if emulator is not None:
-            self._target = _target(_EMULATOR if self._by_environment else "emulator", emulator, None)
+            self._target = _parse_target(_EMULATOR_VARIABLE if self._from_environment else "emulator", emulator, None)
         else:
-            self._target = _SERVICE if endpoint is None else _target("endpoint", endpoint, ":443")
+            self._target = _DEFAULT_ENDPOINT if endpoint is None else _parse_target("endpoint", endpoint, ":443")
         self._credentials = credentials
         self._declared: dict[str, list[object]] = {}
-        self.life: ConnectionLife
+        self.connection: PubSubConnection
         """The current or most recent connection. Available after `until_up` returns."""
         self.sender: Sender
         """Batches the messages published on `connection`. Available after `until_up` returns."""
@@ -85,16 +89,16 @@ class ConnectingBroker(Broker):
             Waits for links to close and for pending publishes to finish, then closes the channel. Each stage is
             shielded for up to `close_timeout`.
         """
-        if self._by_environment:
+        if self._from_environment:
             _log.info(
                 "%s: connecting to an emulator instead of Google Cloud, because PUBSUB_EMULATOR_HOST is set", self.name
             )
-        credentials = None if self._plain else await trio.to_thread.run_sync(self._authenticated)
+        credentials = None if self._plaintext else await trio.to_thread.run_sync(self._load_credentials)
         async with open_bridge(close_timeout) as bridge:
             try:
                 async with trio.open_nursery() as nursery:
-                    async with connect(bridge, self._target, credentials, self.name, close_timeout) as self.life:
-                        self.sender = Sender(self.life)
+                    async with connect(bridge, self._target, credentials, self.name, close_timeout) as self.connection:
+                        self.sender = Sender(self.connection)
                         nursery.start_soon(self.sender.run)
                         with self.up():
                             task_status.started()
@@ -128,7 +132,7 @@ class ConnectingBroker(Broker):
         finally:
             others.remove(declared)
 
-    def _authenticated(self) -> grpc.ChannelCredentials:
+    def _load_credentials(self) -> grpc.ChannelCredentials:
         """Load the credentials or raise `LinkRefused`. May block on the network, so call it in a thread."""
         try:
             credentials = self._credentials
@@ -146,9 +150,9 @@ class ConnectingBroker(Broker):
         )
 
 
-def _target(argument: str, given: str, port: str | None) -> str:
+def _parse_target(argument: str, address: str, default_port: str | None) -> str:
     """Validate an address and return `host:port`. The port is required if `default_port` is None."""
-    match = _TARGET.fullmatch(given) if isinstance(given, str) else None
-    if match is None or (match[2] is None and port is None):
-        raise ValueError(f"{argument} must be host:port, such as localhost:8085, not {given!r}")
-    return given if match[2] else given + (port or "")
+    match = _TARGET.fullmatch(address) if isinstance(address, str) else None
+    if match is None or (match[2] is None and default_port is None):
+        raise ValueError(f"{argument} must be host:port, such as localhost:8085, not {address!r}")
+    return address if match[2] else address + (default_port or "")

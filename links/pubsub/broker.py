@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from links.pubsub.base_broker import ConnectingBroker
+from links.pubsub.base_broker import BaseBroker
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
@@ -10,7 +10,7 @@ from links.pubsub.source import PubSubSource
 __all__ = ["PubSubBroker"]
 
 
-class PubSubBroker(ConnectingBroker):
+class PubSubBroker(BaseBroker):
     """A broker for the topics and subscriptions of a Google Cloud project.
 
     The constructor does no I/O. `actors.open_runtime` or `actors.connected` opens the connection.

@@ -13,7 +13,7 @@ import attrs
 from links.errors import PublishNotAccepted
 from settlement.delivery import OutgoingMessage, check_message
 
-__all__ = ["ATTEMPT_HEADER", "KEY_HEADER", "MAX_BYTES", "Fields", "fields", "headers_of", "wrong"]
+__all__ = ["ATTEMPT_HEADER", "KEY_HEADER", "MAX_BYTES", "Fields", "encode", "find_violation", "headers_of"]
 
 MAX_BYTES: Final = 10_000_000
 """Maximum size of a message, and of a publish request."""
@@ -27,14 +27,14 @@ KEY_HEADER: Final = "partition-key"
 """The header that supplies the ordering key if the message has no `key`. It is never sent as an attribute."""
 ATTEMPT_HEADER: Final = "pubsub-delivery-attempt"
 """The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts."""
-_SAID_ANEW: Final = (
+_PER_DELIVERY_HEADERS: Final = (
     ATTEMPT_HEADER,
     "googclient_schemaencoding",
     "googclient_schemaname",
     "googclient_schemarevisionid",
 )
 """Headers that describe one delivery (attempt count and topic schema) and must not be republished."""
-_OF_CLIENTS: Final = "googclient_"
+_CLIENT_PREFIX: Final = "googclient_"
 """Google's clients use this prefix for tracing. No other attribute name may start with `goog`."""
 
 
@@ -53,27 +53,27 @@ class Fields:
     ordering_key: str
 
 
-def fields(letter: OutgoingMessage, topic: str) -> Fields:
+def encode(message: OutgoingMessage, topic: str) -> Fields:
     """Convert an outgoing message to Pub/Sub fields. `topic` is used in errors.
 
     Raises `PublishNotAccepted` if a header is not UTF-8 or the message violates a limit (see `find_violation`), and
     `ValueError` if the message has fields of the wrong type.
     """
-    check_message(letter)
-    headers = dict(letter.headers)
-    for name in _SAID_ANEW:  # present if a delivery is being forwarded
+    check_message(message)
+    headers = dict(message.headers)
+    for name in _PER_DELIVERY_HEADERS:  # present if a delivery is being forwarded
         headers.pop(name, None)
-    key = letter.key
-    if (named := headers.pop(KEY_HEADER, None)) is not None and key is None:
-        key = _text(named, f"header {KEY_HEADER!r}", topic)
-    attributes = {name: _text(value, f"header {name!r}", topic) for name, value in headers.items()}
+    key = message.key
+    if (key_header := headers.pop(KEY_HEADER, None)) is not None and key is None:
+        key = _decode(key_header, f"header {KEY_HEADER!r}", topic)
+    attributes = {name: _decode(value, f"header {name!r}", topic) for name, value in headers.items()}
     try:
-        why = wrong(letter.body, attributes, key or "")
+        violation = find_violation(message.body, attributes, key or "")
     except UnicodeEncodeError as error:
-        why = f"{error.object[:40]!r} contains a lone surrogate; header names and keys must be valid Unicode"
-    if why:
-        raise PublishNotAccepted(f"message not published to topic {topic!r}: {why}")
-    return Fields(letter.body, attributes, key or "")
+        violation = f"{error.object[:40]!r} contains a lone surrogate; header names and keys must be valid Unicode"
+    if violation:
+        raise PublishNotAccepted(f"message not published to topic {topic!r}: {violation}")
+    return Fields(message.body, attributes, key or "")
 
 
 def headers_of(attributes: Mapping[str, str], attempt: int) -> Mapping[str, bytes]:
@@ -84,17 +84,17 @@ def headers_of(attributes: Mapping[str, str], attempt: int) -> Mapping[str, byte
     return headers
 
 
-def _text(value: bytes, what: str, topic: str) -> str:
+def _decode(value: bytes, label: str, topic: str) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
         raise PublishNotAccepted(
-            f"message not published to topic {topic!r}: {what} is not valid UTF-8, which Pub/Sub requires; encode "
+            f"message not published to topic {topic!r}: {label} is not valid UTF-8, which Pub/Sub requires; encode "
             "the value, for example as base64"
         ) from None
 
 
-def wrong(data: bytes, attributes: Mapping[str, str], key: str) -> str | None:
+def find_violation(data: bytes, attributes: Mapping[str, str], key: str) -> str | None:
     """Describe the first Pub/Sub limit that a message violates, or return None.
 
     Raises `UnicodeEncodeError` if a string contains a lone surrogate.
@@ -104,7 +104,7 @@ def wrong(data: bytes, attributes: Mapping[str, str], key: str) -> str | None:
     if len(attributes) > _MAX_ATTRIBUTES:
         return f"the message has {len(attributes)} attributes (headers); the limit is {_MAX_ATTRIBUTES}"
     for name, value in attributes.items():
-        if not name or (name.startswith("goog") and not name.startswith(_OF_CLIENTS)):
+        if not name or (name.startswith("goog") and not name.startswith(_CLIENT_PREFIX)):
             return f"attribute (header) name {name!r} must not be empty or start with 'goog'"
         if (size := len(name.encode())) > _MAX_NAME:
             return f"attribute (header) name {name[:40]!r}... is {size} bytes; the limit is {_MAX_NAME}"
@@ -112,7 +112,7 @@ def wrong(data: bytes, attributes: Mapping[str, str], key: str) -> str | None:
             return f"the value of attribute (header) {name!r} is {size} bytes; the limit is {_MAX_VALUE}"
     if (size := len(key.encode())) > _MAX_KEY:
         return f"the ordering key is {size} bytes; the limit is {_MAX_KEY}"
-    whole = len(data) + len(key.encode()) + sum(len(n.encode()) + len(v.encode()) for n, v in attributes.items())
-    if whole > MAX_BYTES:
-        return f"the message is {whole} bytes; the limit is {MAX_BYTES}"
+    total = len(data) + len(key.encode()) + sum(len(n.encode()) + len(v.encode()) for n, v in attributes.items())
+    if total > MAX_BYTES:
+        return f"the message is {total} bytes; the limit is {MAX_BYTES}"
     return None

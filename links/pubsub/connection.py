@@ -21,7 +21,7 @@ from links.pubsub.ack_results import NOT_SENT, Failure
 from links.pubsub.asyncio_bridge import AsyncioBridge
 from links.pubsub.wire import Method, failure_of
 
-__all__ = ["CallFailed", "ConnectionLife", "connect", "routing", "until_ready"]
+__all__ = ["CallFailed", "PubSubConnection", "connect", "routing", "until_ready"]
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
@@ -41,7 +41,7 @@ With exactly-once delivery, response metadata lists every failed ack ID. There c
 
 _READY: Final = grpc.ChannelConnectivity.READY
 
-_CONNECT: Final = 20.0
+_CONNECT_TIMEOUT: Final = 20.0
 """Seconds allowed for the initial connection."""
 
 
@@ -53,7 +53,7 @@ class CallFailed(Exception):
         self.failure = failure
 
 
-class ConnectionLife:
+class PubSubConnection:
     """A gRPC channel to Pub/Sub. `name` identifies the broker in errors."""
 
     def __init__(self, bridge: AsyncioBridge, channel: Any, name: str) -> None:
@@ -61,12 +61,12 @@ class ConnectionLife:
         self.name = name
         self.channel = channel
         self._stubs: dict[Method, Any] = {}
-        self._guests = 0
-        self._left = trio.Event()
-        self.over = trio.Event()
+        self._users = 0
+        self._idle = trio.Event()
+        self.closed = trio.Event()
         """Set when the connection no longer accepts calls."""
 
-    async def call(self, method: Method, request: Any, *, within: float = 30.0, patience: float = 5.0) -> Any:
+    async def call(self, method: Method, request: Any, *, within: float = 30.0, connect_timeout: float = 5.0) -> Any:
         """Make a unary call and return its response.
 
         Waits up to `connect_timeout` seconds for the channel to be ready, then up to `within` seconds for the response.
@@ -74,18 +74,18 @@ class ConnectionLife:
 
         Cancellation: the call may or may not have taken effect.
         """
-        if self.over.is_set():
+        if self.closed.is_set():
             raise ConnectionBroken(f"{self.name}: the connection was closed")
         try:
-            return await self.bridge.run(self._call(method, request, within, patience))
+            return await self.bridge.run(self._call(method, request, within, connect_timeout))
         except grpc.aio.AioRpcError as error:
             raise CallFailed(failure_of(error)) from error
         except TimeoutError as error:
-            raise CallFailed(Failure(NOT_SENT, f"could not connect within {patience:g} s")) from error
+            raise CallFailed(Failure(NOT_SENT, f"could not connect within {connect_timeout:g} s")) from error
         except asyncio.CancelledError as error:  # the channel was closed during the call
             raise CallFailed(Failure("CANCELLED", "the connection was closed")) from error  # noqa: ASYNC104 -- not trio's
 
-    async def _call(self, method: Method, request: Any, within: float, patience: float) -> Any:
+    async def _call(self, method: Method, request: Any, within: float, connect_timeout: float) -> Any:
         """Make the call. Runs on the asyncio loop, as every use of the channel must."""
         if (stub := self._stubs.get(method)) is None:
             stub = self._stubs[method] = self.channel.unary_unary(
@@ -94,11 +94,11 @@ class ConnectionLife:
                 response_deserializer=method.response.FromString,
             )
         if self.channel.get_state() is not _READY:
-            async with asyncio.timeout(None if patience == math.inf else patience):
+            async with asyncio.timeout(None if connect_timeout == math.inf else connect_timeout):
                 await until_ready(self.channel)
-        metadata = routing(method, method.of(request))
+        metadata = routing(method, method.resource_of(request))
         # `wait_for_ready` covers a connection that is lost between the check above and the request
-        return await stub(request, metadata=metadata, timeout=within, wait_for_ready=patience == math.inf)
+        return await stub(request, metadata=metadata, timeout=within, wait_for_ready=connect_timeout == math.inf)
 
     def stream(self, method: Method, resource: str) -> Any:
         """Open a bidirectional stream. Call this on the asyncio loop."""
@@ -110,16 +110,16 @@ class ConnectionLife:
         return stub(metadata=routing(method, resource))
 
     @contextmanager
-    def guest(self) -> Generator[None, None, None]:
+    def keep_open(self) -> Generator[None, None, None]:
         """Make `close` wait for the block to finish, even after cancellation."""
-        self._guests += 1
+        self._users += 1
         try:
             yield
         finally:
-            self._guests -= 1
-            if not self._guests:
-                left, self._left = self._left, trio.Event()
-                left.set()
+            self._users -= 1
+            if not self._users:
+                idle, self._idle = self._idle, trio.Event()
+                idle.set()
 
     async def close(self, close_timeout: float) -> None:
         """Wait for all `keep_open` blocks to finish, then close the channel.
@@ -127,9 +127,9 @@ class ConnectionLife:
         Cancellation: each of the two steps is shielded for up to `close_timeout` seconds.
         """
         with trio.move_on_after(close_timeout, shield=True):
-            while self._guests:
-                await self._left.wait()
-        self.over.set()
+            while self._users:
+                await self._idle.wait()
+        self.closed.set()
         with trio.move_on_after(close_timeout, shield=True), suppress(ConnectionBroken):
             await self.bridge.run(self.channel.close())
 
@@ -148,23 +148,23 @@ async def until_ready(channel: Any) -> None:
 @asynccontextmanager
 async def connect(
     bridge: AsyncioBridge, target: str, credentials: Any, name: str, close_timeout: float
-) -> AsyncGenerator[ConnectionLife, None]:
+) -> AsyncGenerator[PubSubConnection, None]:
     """Open a connection for the block. Without channel `credentials`, it does not use TLS.
 
     Raises `ConnectionBroken` if the server is unreachable. Cancellation: see `PubSubConnection.close`.
     """
-    life = ConnectionLife(bridge, await bridge.run(_channel(target, credentials)), name)
+    connection = PubSubConnection(bridge, await bridge.run(_open_channel(target, credentials)), name)
     try:
-        if not await bridge.run(_ready(life.channel)):
+        if not await bridge.run(_ready(connection.channel)):
             raise ConnectionBroken(
                 f"{name}: cannot connect to {target}; check the address and that the server is reachable"
             )
-        yield life
+        yield connection
     finally:
-        await life.close(close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline
+        await connection.close(close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline
 
 
-async def _channel(target: str, credentials: Any) -> Any:
+async def _open_channel(target: str, credentials: Any) -> Any:
     if credentials is None:
         return grpc.aio.insecure_channel(target, options=_OPTIONS)
     return grpc.aio.secure_channel(target, credentials, options=_OPTIONS)
@@ -173,7 +173,7 @@ async def _channel(target: str, credentials: Any) -> Any:
 async def _ready(channel: Any) -> bool:
     """Wait for the first connection attempt and return whether it succeeded."""
     try:
-        async with asyncio.timeout(_CONNECT):
+        async with asyncio.timeout(_CONNECT_TIMEOUT):
             while (state := channel.get_state(try_to_connect=True)) is not _READY:
                 if state in {grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN}:
                     return False

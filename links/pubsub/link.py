@@ -22,20 +22,20 @@ import trio
 from links.abc import Link, Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
 from links.pubsub.ack_batcher import Verbs
-from links.pubsub.connection import ConnectionLife
-from links.pubsub.outstanding import Held, Holdings
+from links.pubsub.connection import PubSubConnection
+from links.pubsub.outstanding import MessageState, Outstanding
 from links.pubsub.reader import Reader
 from settlement.pubsub import Acknowledge
 
 __all__ = ["PubSubLink"]
 
-_LINGER: Final = 0.05
+_RECEIPT_DELAY: Final = 0.05
 """Seconds to wait before sending receipts. Messages that are settled in this time need none."""
-_AGAIN: Final = 0.5
+_RECEIPT_RETRY_DELAY: Final = 0.5
 """Seconds to wait before retrying a failed receipt."""
-_UNREAD: Final = 1.0
+_STREAM_CLOSE_TIMEOUT: Final = 1.0
 """Maximum seconds that `close` waits for messages still in transit on the stream."""
-_MANY: Final = 1_000
+_PRUNE_THRESHOLD: Final = 1_000
 
 _log = logging.getLogger("trio_settlement")
 
@@ -51,64 +51,64 @@ class PubSubLink(Link[bytes]):
 
     def __init__(
         self,
-        life: ConnectionLife,
+        connection: PubSubConnection,
         name: str,
-        holdings: Holdings,
+        outstanding: Outstanding,
         *,
         lease: float,
         max_lease: float,
         renewal: Callable[[], float],
-        cap: Callable[[], int | None],
+        retry_limit: Callable[[], int | None],
         close_timeout: float,
         reader: Callable[[PubSubLink], Reader],
     ) -> None:
-        self.holdings = holdings
-        self._life = life
+        self.outstanding = outstanding
+        self._connection = connection
         self._name = name
         self._lease = lease
-        self._verbs = Verbs(life, name, lease, holdings.holds)
+        self._batcher = Verbs(connection, name, lease, outstanding.holds)
         self._max_lease = max_lease
         self._renewal = renewal
-        self._cap = cap
-        self._goodbye = close_timeout
+        self._retry_limit = retry_limit
+        self._close_timeout = close_timeout
         self.reader = reader(self)
-        self._unsaid: list[Received[bytes]] = []
+        self._abandoned: list[Received[bytes]] = []
         """Deliveries abandoned without a settlement. `close` nacks those whose lease has not expired."""
         self._changed = trio.lowlevel.ParkingLot()
         """`receive` waits here."""
-        self._to_tend = trio.Event()
-        self._giving_back = trio.Lock()
+        self._buffer_changed = trio.Event()
+        self._nacking_buffer = trio.Lock()
         """Held while buffered messages are being nacked."""
         self._stopped = False
-        self._over: LinkError | None = None
+        self._error: LinkError | None = None
         self._broken = trio.Event()
-        self._left = trio.Event()
+        self._closed = trio.Event()
 
     # --- receiving
 
-    def arrived(self, response: Any) -> None:
+    def on_response(self, response: Any) -> None:
         """Buffer the messages of a streaming pull response. Called in trio's thread."""
         if response.HasField("subscription_properties"):
-            self.learn(
-                exact=response.subscription_properties.exactly_once_delivery_enabled,
+            self.configure(
+                exactly_once=response.subscription_properties.exactly_once_delivery_enabled,
                 ordered=response.subscription_properties.message_ordering_enabled,
             )
-        if fresh := self.holdings.arrived(response.received_messages, trio.current_time()):
-            if not self._verbs.exact:
-                self._confirm(fresh)
-            self._to_tend.set()
+        if fresh := self.outstanding.add(response.received_messages, trio.current_time()):
+            if not self._batcher.exactly_once:
+                self._mark_ready(fresh)
+            self._buffer_changed.set()
 
-    def _confirm(self, fresh: Sequence[Received[bytes]]) -> None:
-        self.holdings.confirmed(fresh)
+    def _mark_ready(self, fresh: Sequence[Received[bytes]]) -> None:
+        self.outstanding.mark_ready(fresh)
         self._changed.unpark_all()
 
-    def learn(self, *, exact: bool, ordered: bool, backoff: float | None = None) -> None:
+    def configure(self, *, exactly_once: bool, ordered: bool, backoff: float | None = None) -> None:
         """Apply the subscription's settings. `backoff` is its maximum retry backoff, or None if unchanged."""
-        self._verbs.exact = exact
+        self._batcher.exactly_once = exactly_once
         if ordered:
-            self.holdings.keep_order(backoff)
+            self.outstanding.enable_ordering(backoff)
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         """Return up to `limit` buffered messages, waiting until at least one is ready.
 
         Raises the `LinkError` that ended the session. Cancellation: no message is taken.
@@ -116,22 +116,22 @@ class PubSubLink(Link[bytes]):
         while True:
             await trio.lowlevel.checkpoint_if_cancelled()
             self.check()
-            if not self._stopped and (taken := self.holdings.take(room, trio.current_time())):
+            if not self._stopped and (taken := self.outstanding.take(limit, trio.current_time())):
                 return taken
-            wakes = self.holdings.wakes()
-            with trio.move_on_at(math.inf if wakes is None else wakes):
+            next_deadline = self.outstanding.next_deadline()
+            with trio.move_on_at(math.inf if next_deadline is None else next_deadline):
                 await self._changed.park()
 
     def check(self) -> None:
         """Raise the error that ended this link session, if any."""
-        if self._over is not None:
-            raise self._over
+        if self._error is not None:
+            raise self._error
 
     async def until_broken(self) -> NoReturn:
         """Wait for the link to fail and raise the error. Cancellation: has no effect on the link."""
         await self._broken.wait()
-        assert self._over is not None, "the error is stored before the event is set"  # noqa: S101 -- internal invariant
-        raise self._over
+        assert self._error is not None, "the error is stored before the event is set"  # noqa: S101 -- internal invariant
+        raise self._error
 
     # --- settlement
 
@@ -140,38 +140,40 @@ class PubSubLink(Link[bytes]):
 
         Raises `ConnectionBroken`. Cancellation: the results are unknown.
         """
-        if self._left.is_set():
+        if self._closed.is_set():
             reason = f"the link to {self._name!r} closed before settlement; the message will be redelivered"
             return [LeaseLost(reason) for _ in settlements]
         acks = [each.received for each in settlements if type(each.plan.verb) is Acknowledge]
         if len(acks) == len(settlements):
             return await self._acknowledge(acks)
         nacks = [each.received for each in settlements if type(each.plan.verb) is not Acknowledge]
-        said: dict[Received[Any], Verdict] = dict(zip(nacks, await self._nack(nacks), strict=True))
+        verdicts: dict[Received[Any], Verdict] = dict(zip(nacks, await self._nack(nacks), strict=True))
         if acks:
-            said.update(zip(acks, await self._acknowledge(acks), strict=True))
-        return [said[each.received] for each in settlements]
+            verdicts.update(zip(acks, await self._acknowledge(acks), strict=True))
+        return [verdicts[each.received] for each in settlements]
 
     async def _acknowledge(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
         for received in batch:
             received.token.acking = True
-        verdicts = await self._verbs.acknowledge(batch)
-        while came := [index for index, received in enumerate(batch) if received.token.again is not None]:
-            for index in came:  # already handled, so acknowledge the redelivery too
-                token: Held = batch[index].token
-                token.ack_id, token.again = token.again.ack_id, None
-            later = await self._verbs.acknowledge([batch[index] for index in came])
-            for index, said in zip(came, later, strict=True):
-                verdicts[index] = said
-        over = batch
+        verdicts = await self._batcher.acknowledge(batch)
+        while redelivered := [index for index, received in enumerate(batch) if received.token.redelivery is not None]:
+            for index in redelivered:  # already handled, so acknowledge the redelivery too
+                token: MessageState = batch[index].token
+                token.ack_id, token.redelivery = token.redelivery.ack_id, None
+            later = await self._batcher.acknowledge([batch[index] for index in redelivered])
+            for index, verdict in zip(redelivered, later, strict=True):
+                verdicts[index] = verdict
+        finished = batch
         if any(verdicts):
-            over = [
-                received for received, said in zip(batch, verdicts, strict=True) if not isinstance(said, NotApplied)
+            finished = [
+                received
+                for received, verdict in zip(batch, verdicts, strict=True)
+                if not isinstance(verdict, NotApplied)
             ]
             for received in batch:
                 received.token.acking = False
-        self.holdings.ended(over, trio.current_time())
-        self._gone()
+        self.outstanding.finish(finished, trio.current_time())
+        self._notify_removed()
         return verdicts
 
     async def _nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
@@ -179,18 +181,20 @@ class PubSubLink(Link[bytes]):
 
         Cancellation: `close` repeats the nack.
         """
-        now, cap = trio.current_time(), self._cap()
+        now, retry_limit = trio.current_time(), self._retry_limit()
         for received in batch:  # a message on its last attempt is dead-lettered, so its key must not wait
-            self.holdings.ended([received], now, again=cap is None or received.token.attempt < cap)
-        self._gone()  # even if the call fails or is cancelled
+            self.outstanding.finish(
+                [received], now, expect_redelivery=retry_limit is None or received.token.attempt < retry_limit
+            )
+        self._notify_removed()  # even if the call fails or is cancelled
         try:
-            verdicts = await self._verbs.nack(batch)
+            verdicts = await self._batcher.nack(batch)
         except trio.Cancelled:
-            self._unsaid += batch
+            self._abandoned += batch
             raise
-        for received, said in zip(batch, verdicts, strict=True):
-            if isinstance(said, NotApplied):
-                self.holdings.back(received)
+        for received, verdict in zip(batch, verdicts, strict=True):
+            if isinstance(verdict, NotApplied):
+                self.outstanding.restore(received)
         return verdicts
 
     # --- leases
@@ -203,88 +207,88 @@ class PubSubLink(Link[bytes]):
         Raises `OperationFailed` or `ConnectionBroken`. Cancellation: the previous expiry times apply.
         """
         now = trio.current_time()
-        self._limit(held, now)
-        ours = [each for each in held if each.token.until > now and self.holdings.holds(each)]
-        lost = [each for each in held if each.token.until <= now or not self.holdings.holds(each)]
-        return lost + await self._verbs.extend(ours)
+        self._start_max_lease(held, now)
+        renewable = [each for each in held if each.token.lease_limit > now and self.outstanding.holds(each)]
+        lost = [each for each in held if each.token.lease_limit <= now or not self.outstanding.holds(each)]
+        return lost + await self._batcher.extend(renewable)
 
-    def _limit(self, held: Sequence[Received[bytes]], now: float) -> None:
+    def _start_max_lease(self, held: Sequence[Received[bytes]], now: float) -> None:
         for received in held:
-            if received.started and received.token.until == math.inf:
+            if received.started and received.token.lease_limit == math.inf:
                 # The lease keeper cancels a handler a tenth of a lease before expiry, so add that margin.
-                received.token.until = now + self._max_lease + self._lease / 10
+                received.token.lease_limit = now + self._max_lease + self._lease / 10
 
     def undo(self, received: Received[bytes]) -> None:
         """Restart `max_lease` for a delivery that stays held after its handler has finished."""
-        token: Held = received.token
-        token.until = trio.current_time() + self._max_lease + self._lease
+        token: MessageState = received.token
+        token.lease_limit = trio.current_time() + self._max_lease + self._lease
 
     def forget(self, received: Received[bytes]) -> None:
         """Abandon a delivery. Pub/Sub redelivers it when its lease expires or `close` nacks it."""
         now = trio.current_time()
-        self.holdings.ended([received], now, again=True)
-        if len(self._unsaid) > _MANY:
-            self._unsaid = [each for each in self._unsaid if (each.expires or 0.0) > now]
-        self._unsaid.append(received)
-        self._gone()
+        self.outstanding.finish([received], now, expect_redelivery=True)
+        if len(self._abandoned) > _PRUNE_THRESHOLD:
+            self._abandoned = [each for each in self._abandoned if (each.expires or 0.0) > now]
+        self._abandoned.append(received)
+        self._notify_removed()
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
         """Nack the deliveries.
 
         Raises `ConnectionBroken`. Cancellation: any that were not nacked are redelivered when their leases expire.
         """
-        for received, said in zip(unsettled, await self._nack(unsettled), strict=True):
-            if isinstance(said, NotApplied):  # the caller will not retry the nack
+        for received, verdict in zip(unsettled, await self._nack(unsettled), strict=True):
+            if isinstance(verdict, NotApplied):  # the caller will not retry the nack
                 self.forget(received)
 
-    def _gone(self) -> None:
+    def _notify_removed(self) -> None:
         """Resume reading if there is capacity, and wake `receive` in case an ordering key became free."""
-        if not self.holdings.full:
-            self.reader.go_on()
-        if self.holdings.ordered:
+        if not self.outstanding.full:
+            self.reader.resume()
+        if self.outstanding.ordered:
             self._changed.unpark_all()
 
     # --- buffered messages
 
-    async def _tend(self) -> NoReturn:
+    async def _maintain_buffer(self) -> NoReturn:
         """Send receipts and extend buffered messages, or nack them after `stop`. Runs until cancelled."""
         renewal = receipts = trio.current_time() + self._renewal()
         while True:
             with trio.move_on_at(min(renewal, receipts)):
-                await self._to_tend.wait()
-            self._to_tend = trio.Event()
+                await self._buffer_changed.wait()
+            self._buffer_changed = trio.Event()
             if self._stopped:
                 renewal = receipts = math.inf
-                async with self._giving_back:
-                    await self._nack(self.holdings.drop_waiting())
+                async with self._nacking_buffer:
+                    await self._nack(self.outstanding.remove_waiting())
                 continue
-            if not self._verbs.exact:
-                await trio.sleep(_LINGER)
-            receipts = math.inf if await self._give_receipts() else trio.current_time() + _AGAIN
+            if not self._batcher.exactly_once:
+                await trio.sleep(_RECEIPT_DELAY)
+            receipts = math.inf if await self._send_receipts() else trio.current_time() + _RECEIPT_RETRY_DELAY
             if trio.current_time() >= renewal:
                 renewal = trio.current_time() + self._renewal()
                 # Skip new arrivals: they would count as confirmed, and `_send_receipts` would never mark them ready.
-                await self._extend_here([each for each in self.holdings.waiting() if each.token.heard])
+                await self._extend_once([each for each in self.outstanding.waiting() if each.token.confirmed])
 
-    async def _give_receipts(self) -> bool:
+    async def _send_receipts(self) -> bool:
         """Send receipts for new messages and return whether Pub/Sub confirmed all of them."""
-        new = self.holdings.unheard()
-        await self._extend_here(new)
-        here = [each for each in new if self.holdings.holds(each)]
-        heard = [each for each in here if each.token.heard]
-        self._confirm(heard if self._verbs.exact else here)
-        return len(heard) == len(here)
+        new = self.outstanding.unconfirmed()
+        await self._extend_once(new)
+        remaining = [each for each in new if self.outstanding.holds(each)]
+        confirmed = [each for each in remaining if each.token.confirmed]
+        self._mark_ready(confirmed if self._batcher.exactly_once else remaining)
+        return len(confirmed) == len(remaining)
 
-    async def _extend_here(self, batch: Sequence[Received[bytes]]) -> None:
+    async def _extend_once(self, batch: Sequence[Received[bytes]]) -> None:
         """Try once to extend the leases, and remove buffered messages whose lease is lost."""
         now = trio.current_time()
-        self._limit(batch, now)
+        self._start_max_lease(batch, now)
         lost = [received for received in batch if (received.expires or 0.0) <= now]
         batch = [received for received in batch if (received.expires or 0.0) > now]
         if batch:
             with trio.move_on_at(min(received.expires or 0.0 for received in batch)):
                 try:
-                    lost += await self._verbs.extend(batch, once=True)
+                    lost += await self._batcher.extend(batch, once=True)
                 except OperationFailed as error:
                     _log.warning(
                         "cannot extend the leases of received messages (%s); retrying, but any whose lease expires "
@@ -292,9 +296,9 @@ class PubSubLink(Link[bytes]):
                         error,
                     )
         for received in lost:
-            self.holdings.lost(received, trio.current_time())
+            self.outstanding.mark_lost(received, trio.current_time())
         if lost:
-            self._gone()
+            self._notify_removed()
 
     # --- lifecycle
 
@@ -303,13 +307,13 @@ class PubSubLink(Link[bytes]):
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read)
-                nursery.start_soon(self._tend)
-                await self._left.wait()
+                nursery.start_soon(self._maintain_buffer)
+                await self._closed.wait()
                 nursery.cancel_scope.cancel()
 
     async def _read(self) -> None:
-        self._over = await self.reader.run()
-        if self._over is not None:
+        self._error = await self.reader.run()
+        if self._error is not None:
             self._broken.set()
             self._changed.unpark_all()
 
@@ -317,20 +321,22 @@ class PubSubLink(Link[bytes]):
         """Stop receiving, and nack the messages that are buffered or still in transit."""
         self._stopped = True
         self.reader.stop()
-        self._to_tend.set()
+        self._buffer_changed.set()
 
-    async def leave(self) -> None:
+    async def close(self) -> None:
         """Nack all remaining messages. Cancellation: shielded for up to the close timeout."""
         self.stop()
         try:
-            with trio.move_on_after(self._goodbye, shield=True):
-                with trio.move_on_after(min(_UNREAD, self._goodbye / 3)):
+            with trio.move_on_after(self._close_timeout, shield=True):
+                with trio.move_on_after(min(_STREAM_CLOSE_TIMEOUT, self._close_timeout / 3)):
                     await self.reader.ended.wait()
-                now, held = trio.current_time(), self.holdings.held
-                unsaid = [each for each in self._unsaid if (each.expires or 0.0) > now and each.delivery.id not in held]
+                now, held = trio.current_time(), self.outstanding.held
+                abandoned = [
+                    each for each in self._abandoned if (each.expires or 0.0) > now and each.delivery.id not in held
+                ]
                 with suppress(ConnectionBroken):  # the leases expire instead
-                    await self._nack([*held.values(), *unsaid])
-                async with self._giving_back:
+                    await self._nack([*held.values(), *abandoned])
+                async with self._nacking_buffer:
                     pass  # wait for any nack that `_maintain_buffer` has started
         finally:
-            self._left.set()
+            self._closed.set()

@@ -14,7 +14,7 @@ Kind: TypeAlias = Literal["topic", "subscription"]
 
 _ID: Final = re.compile(r"(?!goog)[A-Za-z][A-Za-z0-9._~+%-]{2,254}")
 _PROJECT: Final = re.compile(r"[^\s/]+")
-_LEGAL: Final = (
+_NAME_RULES: Final = (
     "an ID or projects/PROJECT/{kind}s/ID, where the ID has 3 to 255 characters (letters, digits and -._~+%), "
     "starts with a letter and does not start with 'goog'"
 )
@@ -37,7 +37,7 @@ def resource_name(kind: Kind, name: str, project: str) -> str:
             return f"projects/{project}/{kind}s/{name}"
         parts = name.split("/")
         if len(parts) == 4 and (parts[0], parts[2]) == ("projects", f"{kind}s"):  # noqa: PLR2004 -- unpacked below
-            _, its, _, short = parts
-            if _PROJECT.fullmatch(its) and _ID.fullmatch(short):
+            _, project_id, _, resource_id = parts
+            if _PROJECT.fullmatch(project_id) and _ID.fullmatch(resource_id):
                 return name
-    raise ValueError(f"invalid {kind} name {name!r}: use {_LEGAL.format(kind=kind)}")
+    raise ValueError(f"invalid {kind} name {name!r}: use {_NAME_RULES.format(kind=kind)}")

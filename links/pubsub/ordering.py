@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeVar
 
 import attrs
 
-__all__ = ["ORDER_WAIT", "Lanes"]
+__all__ = ["ORDER_WAIT", "OrderingQueues"]
 
 T = TypeVar("T")
 
@@ -22,28 +22,30 @@ ORDER_WAIT: Final = 60.0
 
 
 @attrs.frozen
-class _Awaited:
+class _Placeholder:
     """Reserves the queue position of an expected redelivery until `deadline`."""
 
-    until: float
+    deadline: float
 
 
 @attrs.define(eq=False)
-class _Lane(Generic[T]):
+class _KeyQueue(Generic[T]):
     """The messages of one ordering key."""
 
-    waiting: OrderedDict[str, T | _Awaited] = attrs.Factory(OrderedDict[str, "T | _Awaited"])
+    waiting: OrderedDict[str, T | _Placeholder] = attrs.Factory(OrderedDict[str, "T | _Placeholder"])
     """Keyed by message ID, in delivery order."""
-    in_hand: str | None = None
+    in_flight: str | None = None
 
     @property
     def ready(self) -> bool:
         return (
-            self.in_hand is None and bool(self.waiting) and not isinstance(next(iter(self.waiting.values())), _Awaited)
+            self.in_flight is None
+            and bool(self.waiting)
+            and not isinstance(next(iter(self.waiting.values())), _Placeholder)
         )
 
 
-class Lanes(Generic[T]):
+class OrderingQueues(Generic[T]):
     """One queue per ordering key.
 
     Times are seconds on any monotonic clock. `wait` is how long a key waits for an expected redelivery.
@@ -51,10 +53,10 @@ class Lanes(Generic[T]):
 
     def __init__(self, wait: float = ORDER_WAIT) -> None:
         self.wait = wait
-        self._lanes: dict[str, _Lane[T]] = {}
+        self._queues: dict[str, _KeyQueue[T]] = {}
         self._ready = deque[str]()
         """Keys that may have a message ready, oldest first."""
-        self._awaiting: list[tuple[float, str]] = []
+        self._deadlines: list[tuple[float, str]] = []
         """A heap of placeholder deadlines and their keys. Entries remain after the redelivery arrives."""
         self._size = 0
 
@@ -62,88 +64,92 @@ class Lanes(Generic[T]):
         """Return the number of queued messages."""
         return self._size
 
-    def arrived(self, key: str, message: str, item: T) -> T | None:
+    def add(self, key: str, message_id: str, item: T) -> T | None:
         """Queue a message. If an earlier delivery of it is queued, replace and return that delivery."""
-        lane = self._lanes.setdefault(key, _Lane())
-        before = self._put(lane, message, item)
-        if message == lane.in_hand:  # redelivered after a lost lease, so it precedes the queued messages
-            lane.waiting.move_to_end(message, last=False)
-        self._look(key, lane)
-        return before
+        queue = self._queues.setdefault(key, _KeyQueue())
+        previous = self._put(queue, message_id, item)
+        if message_id == queue.in_flight:  # redelivered after a lost lease, so it precedes the queued messages
+            queue.waiting.move_to_end(message_id, last=False)
+        self._refresh(key, queue)
+        return previous
 
-    def take(self, room: int, now: float) -> list[T]:
+    def take(self, limit: int, now: float) -> list[T]:
         """Return up to `limit` messages, at most one per key, and mark them in flight."""
-        while self._awaiting and self._awaiting[0][0] <= now:
-            self._go_on(heapq.heappop(self._awaiting)[1], now)
+        while self._deadlines and self._deadlines[0][0] <= now:
+            self._expire_placeholders(heapq.heappop(self._deadlines)[1], now)
         taken: list[T] = []
-        while self._ready and len(taken) < room:
-            lane = self._lanes.get(self._ready.popleft())
-            if lane is not None and lane.ready:
-                lane.in_hand, item = lane.waiting.popitem(last=False)
-                assert not isinstance(item, _Awaited), "the queue is ready"  # noqa: S101 -- internal invariant
+        while self._ready and len(taken) < limit:
+            queue = self._queues.get(self._ready.popleft())
+            if queue is not None and queue.ready:
+                queue.in_flight, item = queue.waiting.popitem(last=False)
+                assert not isinstance(item, _Placeholder), "the queue is ready"  # noqa: S101 -- internal invariant
                 self._size -= 1
                 taken.append(item)
         return taken
 
-    def ended(self, key: str, message: str, now: float, *, again: bool) -> None:
+    def finish(self, key: str, message_id: str, now: float, *, expect_redelivery: bool) -> None:
         """Release the key of an in-flight message. With `expect_redelivery`, the key waits for that message."""
-        lane = self._lanes.get(key)
-        if lane is None or lane.in_hand != message:
+        queue = self._queues.get(key)
+        if queue is None or queue.in_flight != message_id:
             return
-        lane.in_hand = None
-        if again and message not in lane.waiting:
-            self._await(key, lane, message, now)
-            lane.waiting.move_to_end(message, last=False)
-        self._look(key, lane)
+        queue.in_flight = None
+        if expect_redelivery and message_id not in queue.waiting:
+            self._add_placeholder(key, queue, message_id, now)
+            queue.waiting.move_to_end(message_id, last=False)
+        self._refresh(key, queue)
 
-    def lost(self, key: str, message: str, now: float) -> T | None:
+    def mark_lost(self, key: str, message_id: str, now: float) -> T | None:
         """Replace a message whose lease was lost with a placeholder. Return it, or None if it was not queued."""
-        lane = self._lanes.get(key)
-        item = lane.waiting.get(message) if lane is not None else None
-        if lane is None or item is None or isinstance(item, _Awaited):
+        queue = self._queues.get(key)
+        item = queue.waiting.get(message_id) if queue is not None else None
+        if queue is None or item is None or isinstance(item, _Placeholder):
             return None
-        self._await(key, lane, message, now)
+        self._add_placeholder(key, queue, message_id, now)
         return item
 
     def waiting(self) -> list[T]:
         """Return all queued messages, grouped by key and in order."""
-        lanes = self._lanes.values()
-        return [item for lane in lanes for item in lane.waiting.values() if not isinstance(item, _Awaited)]
+        queues = self._queues.values()
+        return [item for queue in queues for item in queue.waiting.values() if not isinstance(item, _Placeholder)]
 
-    def behind(self) -> list[T]:
+    def blocked(self) -> list[T]:
         """Return the queued messages whose key is waiting for a redelivery."""
-        if not self._awaiting:
+        if not self._deadlines:
             return []
-        lanes = [lane for lane in self._lanes.values() if lane.in_hand is None and not lane.ready]
-        return [item for lane in lanes for item in lane.waiting.values() if not isinstance(item, _Awaited)]
+        queues = [queue for queue in self._queues.values() if queue.in_flight is None and not queue.ready]
+        return [item for queue in queues for item in queue.waiting.values() if not isinstance(item, _Placeholder)]
 
-    def wakes(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Return the earliest placeholder deadline, at which `take` must be called again, or None."""
-        return self._awaiting[0][0] if self._awaiting else None
+        return self._deadlines[0][0] if self._deadlines else None
 
-    def _await(self, key: str, lane: _Lane[T], message: str, now: float) -> None:
-        self._put(lane, message, _Awaited(now + self.wait))
-        heapq.heappush(self._awaiting, (now + self.wait, key))
+    def _add_placeholder(self, key: str, queue: _KeyQueue[T], message_id: str, now: float) -> None:
+        self._put(queue, message_id, _Placeholder(now + self.wait))
+        heapq.heappush(self._deadlines, (now + self.wait, key))
 
-    def _put(self, lane: _Lane[T], message: str, item: T | _Awaited) -> T | None:
+    def _put(self, queue: _KeyQueue[T], message_id: str, item: T | _Placeholder) -> T | None:
         """Replace the message's entry or append a new one. Return the replaced message, if any."""
-        before = lane.waiting.get(message)
-        lane.waiting[message] = item
-        self._size += (not isinstance(item, _Awaited)) - (before is not None and not isinstance(before, _Awaited))
-        return None if isinstance(before, _Awaited) else before
+        previous = queue.waiting.get(message_id)
+        queue.waiting[message_id] = item
+        self._size += (not isinstance(item, _Placeholder)) - (
+            previous is not None and not isinstance(previous, _Placeholder)
+        )
+        return None if isinstance(previous, _Placeholder) else previous
 
-    def _go_on(self, key: str, now: float) -> None:
-        lane = self._lanes.get(key)
-        if lane is None:
+    def _expire_placeholders(self, key: str, now: float) -> None:
+        queue = self._queues.get(key)
+        if queue is None:
             return
         for each in [
-            message for message, item in lane.waiting.items() if isinstance(item, _Awaited) and item.until <= now
+            message_id
+            for message_id, item in queue.waiting.items()
+            if isinstance(item, _Placeholder) and item.deadline <= now
         ]:
-            del lane.waiting[each]
-        self._look(key, lane)
+            del queue.waiting[each]
+        self._refresh(key, queue)
 
-    def _look(self, key: str, lane: _Lane[T]) -> None:
-        if lane.ready:
+    def _refresh(self, key: str, queue: _KeyQueue[T]) -> None:
+        if queue.ready:
             self._ready.append(key)
-        elif not lane.waiting and lane.in_hand is None:
-            del self._lanes[key]
+        elif not queue.waiting and queue.in_flight is None:
+            del self._queues[key]

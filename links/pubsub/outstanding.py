@@ -16,15 +16,15 @@ import attrs
 
 from links.abc import Received
 from links.pubsub.codec import headers_of
-from links.pubsub.ordering import ORDER_WAIT, Lanes
+from links.pubsub.ordering import ORDER_WAIT, OrderingQueues
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, new_delivery
 
-__all__ = ["Held", "Holdings"]
+__all__ = ["MessageState", "Outstanding"]
 
 
 @attrs.define(eq=False, weakref_slot=False)
-class Held:
+class MessageState:
     """The link's state for one message, stored as `Received.token`.
 
     Attributes:
@@ -43,16 +43,16 @@ class Held:
     ack_id: str
     size: int
     attempt: int
-    until: float = math.inf
-    heard: bool = False
+    lease_limit: float = math.inf
+    confirmed: bool = False
     ready: bool = False
     taken: bool = False
     acking: bool = False
-    unheard: bool = False
-    again: Any = None
+    ambiguous: bool = False
+    redelivery: Any = None
 
 
-class Holdings:
+class Outstanding:
     """The unsettled messages of one link.
 
     Args:
@@ -70,97 +70,108 @@ class Holdings:
         """Their total size in bytes."""
         self._source = source
         self._lease = lease
-        self._messages = messages
-        self._bytes = size
+        self._max_messages = messages
+        self._max_bytes = size
         self._retry_header = retry_header
         self._ready = deque[Received[bytes]]()
-        self._lanes: Lanes[Received[bytes]] | None = None
+        self._queues: OrderingQueues[Received[bytes]] | None = None
 
     # --- adding messages
 
-    def arrived(self, messages: Iterable[Any], now: float) -> list[Received[bytes]]:
+    def add(self, messages: Iterable[Any], now: float) -> list[Received[bytes]]:
         """Add received messages and return the new ones, which the caller later passes to `mark_ready`."""
         expires = now + self._lease
         held, source = self.held, self._source
         fresh: list[Received[bytes]] = []
         for each in messages:
             message = each.message
-            name = message.message_id
-            before = held.get(name)
-            if before is not None and before.token.taken:
-                _came_again(before, each, expires)
+            message_id = message.message_id
+            previous = held.get(message_id)
+            if previous is not None and previous.token.taken:
+                _record_redelivery(previous, each, expires)
                 continue
             body = message.data
             size = len(body)
-            counted = each.delivery_attempt
-            headers, tries = NO_HEADERS, counted or 1
-            if counted or message.attributes:
-                headers = headers_of(message.attributes, counted)
+            delivery_attempt = each.delivery_attempt
+            headers, attempts = NO_HEADERS, delivery_attempt or 1
+            if delivery_attempt or message.attributes:
+                headers = headers_of(message.attributes, delivery_attempt)
                 size += sum(map(len, headers)) + sum(map(len, headers.values()))
-                if not counted:
-                    tries = attempt(header_count(headers, self._retry_header), None)
+                if not delivery_attempt:
+                    attempts = attempt(header_count(headers, self._retry_header), None)
             key = message.ordering_key or None
-            delivery = new_delivery(body, body, headers, tries, counted - 1 if counted else None, source, name, key)
-            if before is not None:
-                before.delivery, before.expires = delivery, expires
-                before.token.ack_id, before.token.attempt = each.ack_id, tries
+            delivery = new_delivery(
+                body,
+                body,
+                headers,
+                attempts,
+                delivery_attempt - 1 if delivery_attempt else None,
+                source,
+                message_id,
+                key,
+            )
+            if previous is not None:
+                previous.delivery, previous.expires = delivery, expires
+                previous.token.ack_id, previous.token.attempt = each.ack_id, attempts
                 continue
-            held[name] = received = Received(delivery, Held(each.ack_id, size, tries), expires)
+            held[message_id] = received = Received(delivery, MessageState(each.ack_id, size, attempts), expires)
             self.size += size
             fresh.append(received)
         return fresh
 
-    def confirmed(self, fresh: Iterable[Received[bytes]]) -> None:
+    def mark_ready(self, fresh: Iterable[Received[bytes]]) -> None:
         """Make the messages available to `take`. Idempotent."""
         for received in fresh:
             if received.token.ready:
                 continue
             received.token.ready = True
             delivery = received.delivery
-            if self._lanes is None or delivery.key is None:
+            if self._queues is None or delivery.key is None:
                 self._ready.append(received)
             else:
-                self._lanes.arrived(delivery.key, delivery.id, received)
+                self._queues.add(delivery.key, delivery.id, received)
 
-    def keep_order(self, backoff: float | None = None) -> None:
+    def enable_ordering(self, backoff: float | None = None) -> None:
         """Allow only one in-flight message per ordering key from now on.
 
         `backoff` is the subscription's maximum retry backoff in seconds, or None if unchanged.
         """
-        if self._lanes is None:
-            self._lanes = Lanes()
+        if self._queues is None:
+            self._queues = OrderingQueues()
         if backoff is not None:
-            self._lanes.wait = backoff + ORDER_WAIT
+            self._queues.wait = backoff + ORDER_WAIT
 
     # --- taking and removing messages
 
-    def take(self, room: int, now: float) -> list[Received[bytes]]:
+    def take(self, limit: int, now: float) -> list[Received[bytes]]:
         """Return up to `limit` ready messages and mark them in flight."""
         ready = self._ready
-        taken = [ready.popleft() for _ in range(min(room, len(ready)))]
-        if self._lanes is not None and len(taken) < room:
-            taken += self._lanes.take(room - len(taken), now)
+        taken = [ready.popleft() for _ in range(min(limit, len(ready)))]
+        if self._queues is not None and len(taken) < limit:
+            taken += self._queues.take(limit - len(taken), now)
         for received in taken:
             received.token.taken = True
         return taken
 
-    def wakes(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Return the time at which `take` must be called again even if nothing arrives, or None."""
-        return None if self._lanes is None else self._lanes.wakes()
+        return None if self._queues is None else self._queues.next_deadline()
 
     def waiting(self) -> list[Received[bytes]]:
         """Return the buffered messages, which `take` has not returned yet."""
         return [received for received in self.held.values() if not received.token.taken]
 
-    def unheard(self) -> list[Received[bytes]]:
+    def unconfirmed(self) -> list[Received[bytes]]:
         """Return the messages that still need a receipt."""
-        return [received for received in self.held.values() if not received.token.heard and not received.token.acking]
+        return [
+            received for received in self.held.values() if not received.token.confirmed and not received.token.acking
+        ]
 
     def holds(self, received: Received[bytes]) -> bool:
         """Return whether this delivery is still outstanding."""
         return self.held.get(received.delivery.id) is received
 
-    def ended(self, batch: Iterable[Received[bytes]], now: float, *, again: bool = False) -> None:
+    def finish(self, batch: Iterable[Received[bytes]], now: float, *, expect_redelivery: bool = False) -> None:
         """Remove in-flight messages. With `expect_redelivery`, their ordering keys wait for them to return."""
         held = self.held
         for received in batch:
@@ -168,10 +179,10 @@ class Holdings:
             if held.get(delivery.id) is received:
                 del held[delivery.id]
                 self.size -= received.token.size
-                if self._lanes is not None and delivery.key is not None:
-                    self._lanes.ended(delivery.key, delivery.id, now, again=again)
+                if self._queues is not None and delivery.key is not None:
+                    self._queues.finish(delivery.key, delivery.id, now, expect_redelivery=expect_redelivery)
 
-    def lost(self, received: Received[bytes], now: float) -> None:
+    def mark_lost(self, received: Received[bytes], now: float) -> None:
         """Remove a buffered message whose lease was lost. In-flight messages are left to the lease keeper."""
         delivery = received.delivery
         if received.token.taken or not self.holds(received):
@@ -180,21 +191,21 @@ class Holdings:
         self.size -= received.token.size
         if received in self._ready:
             self._ready.remove(received)
-        elif self._lanes is not None and delivery.key is not None:
-            self._lanes.lost(delivery.key, delivery.id, now)
+        elif self._queues is not None and delivery.key is not None:
+            self._queues.mark_lost(delivery.key, delivery.id, now)
 
-    def back(self, received: Received[bytes]) -> None:
+    def restore(self, received: Received[bytes]) -> None:
         """Track a message again after its nack failed."""
         if received.delivery.id not in self.held:
             self.held[received.delivery.id] = received
             self.size += received.token.size
 
-    def drop_waiting(self) -> list[Received[bytes]]:
+    def remove_waiting(self) -> list[Received[bytes]]:
         """Remove and return all buffered messages."""
         waiting = self.waiting()
         self._ready.clear()
-        if self._lanes is not None:
-            self._lanes = Lanes(self._lanes.wait)
+        if self._queues is not None:
+            self._queues = OrderingQueues(self._queues.wait)
         for received in waiting:
             del self.held[received.delivery.id]
             self.size -= received.token.size
@@ -205,7 +216,7 @@ class Holdings:
     @property
     def ordered(self) -> bool:
         """Whether each ordering key is limited to one in-flight message."""
-        return self._lanes is not None
+        return self._queues is not None
 
     @property
     def full(self) -> bool:
@@ -215,18 +226,18 @@ class Holdings:
         message would expire. Messages blocked by an expected redelivery do not count, or the redelivery could never be
         read.
         """
-        if len(self.held) < self._messages and self.size < self._bytes:
+        if len(self.held) < self._max_messages and self.size < self._max_bytes:
             return False
-        behind: list[Received[bytes]] = [] if self._lanes is None else self._lanes.behind()
-        size = self.size - sum(received.token.size for received in behind)
-        return len(self.held) - len(behind) >= self._messages or size >= self._bytes
+        blocked: list[Received[bytes]] = [] if self._queues is None else self._queues.blocked()
+        size = self.size - sum(received.token.size for received in blocked)
+        return len(self.held) - len(blocked) >= self._max_messages or size >= self._max_bytes
 
 
-def _came_again(before: Received[bytes], each: Any, expires: float) -> None:
+def _record_redelivery(previous: Received[bytes], redelivery: Any, expires: float) -> None:
     """Record the redelivery of a message that is in flight."""
-    token: Held = before.token
+    token: MessageState = previous.token
     if token.acking:
-        token.again = each
+        token.redelivery = redelivery
         return
-    token.ack_id, before.expires = each.ack_id, expires
-    token.attempt = max(token.attempt, each.delivery_attempt)
+    token.ack_id, previous.expires = redelivery.ack_id, expires
+    token.attempt = max(token.attempt, redelivery.delivery_attempt)

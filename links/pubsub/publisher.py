@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from links.abc import Publisher
-from links.pubsub.base_broker import ConnectingBroker
-from links.pubsub.codec import fields
+from links.pubsub.base_broker import BaseBroker
+from links.pubsub.codec import encode
 from links.pubsub.wire import raw
 from settlement.delivery import NO_HEADERS, OutgoingMessage
 
@@ -28,7 +28,7 @@ class PubSubPublisher(Publisher):
         topic: The topic's full resource name.
     """
 
-    def __init__(self, broker: ConnectingBroker, name: str, topic: str) -> None:
+    def __init__(self, broker: BaseBroker, name: str, topic: str) -> None:
         self.broker = self._broker = broker
         self.name = name
         self.topic = topic
@@ -78,8 +78,8 @@ class PubSubPublisher(Publisher):
         Cancellation:
             The message may or may not be published.
         """
-        parts = fields(message, self.name)
+        parts = encode(message, self.name)
         encoded = _MESSAGE(data=parts.data, attributes=parts.attributes, ordering_key=parts.ordering_key)
         await self._broker.until_up()
-        with self._broker.life.guest():
+        with self._broker.connection.keep_open():
             return await self._broker.sender.publish(self.topic, encoded)

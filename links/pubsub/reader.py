@@ -21,22 +21,22 @@ import trio
 
 from links.errors import ConnectionBroken, LinkBroken, LinkError
 from links.pubsub.ack_results import NOT_SENT, Failure
-from links.pubsub.connection import ConnectionLife, until_ready
-from links.pubsub.topology import refusal
+from links.pubsub.connection import PubSubConnection, until_ready
+from links.pubsub.topology import link_error
 from links.pubsub.wire import STREAMING_PULL, failure_of
 
 __all__ = ["Reader", "backoff"]
 
 _HEARTBEAT: Final = 30.0
 """Seconds between heartbeats. Pub/Sub ends a stream that sends none."""
-_CONNECTED: Final = 5.0
+_CONNECT_TIMEOUT: Final = 5.0
 """Seconds to wait for a connection before counting a failure."""
-_LASTS: Final = 1.0
+_HEALTHY_AFTER: Final = 1.0
 """Seconds after which a stream counts as healthy even if it has delivered nothing."""
-_REFUSAL: Final = 0.01
+_STATUS_WAIT: Final = 0.01
 """Seconds to wait after the initial metadata, in case an error status follows."""
 
-_NO: Final = frozenset(
+_PERMANENT_CODES: Final = frozenset(
     {
         "FAILED_PRECONDITION",
         "INVALID_ARGUMENT",
@@ -71,77 +71,81 @@ class Reader:
 
     def __init__(
         self,
-        life: ConnectionLife,
+        connection: PubSubConnection,
         name: str,
         request: Callable[[], Any],
         *,
-        arrived: Callable[[Any], None],
+        on_response: Callable[[Any], None],
         full: Callable[[], bool],
-        again: Callable[[], Awaitable[None]],
-        trouble: Callable[[str | None], None],
-        outage: float,
+        before_reopen: Callable[[], Awaitable[None]],
+        on_degraded: Callable[[str | None], None],
+        max_outage: float,
     ) -> None:
         self.opened = trio.Event()
         """Set when Pub/Sub has accepted or refused the first stream."""
         self.ended = trio.Event()
         """Set when the last stream has ended."""
-        self._life = life
+        self._connection = connection
         self._name = name
         self._request = request
-        self._arrived = arrived
+        self._on_response = on_response
         self._full = full
-        self._again = again
-        self._trouble = trouble
-        self._outage = outage
+        self._before_reopen = before_reopen
+        self._on_degraded = on_degraded
+        self._max_outage = max_outage
         self._stopping = False
-        self._served = math.inf
+        self._accepted_at = math.inf
         """When Pub/Sub accepted the current stream."""
-        self._useful = False
+        self._has_delivered = False
         """Whether the current stream has delivered a response."""
         self._paused = False
-        self._room = asyncio.Event()
+        self._resumed = asyncio.Event()
         self._stop = asyncio.Event()
 
     def stop(self) -> None:
         """Half-close the stream, so that only messages already in transit arrive."""
         self._stopping = True
-        self._life.bridge.notify_asyncio(self._stop.set)
-        self.go_on()
+        self._connection.bridge.notify_asyncio(self._stop.set)
+        self.resume()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume reading if it is paused."""
         if self._paused:
             self._paused = False
-            self._life.bridge.notify_asyncio(self._room.set)
+            self._connection.bridge.notify_asyncio(self._resumed.set)
 
     async def run(self) -> LinkError | None:
         """Read until stopped, or return the error that ends the link session. Cancellation: aborts the stream."""
-        failures, served = 0, trio.current_time()
+        failures, last_healthy = 0, trio.current_time()
         try:
             while True:
-                self._served, self._useful = math.inf, False
+                self._accepted_at, self._has_delivered = math.inf, False
                 try:
-                    failure = await self._life.bridge.run(self._read(self._request()))
+                    failure = await self._connection.bridge.run(self._read(self._request()))
                 except ConnectionBroken as error:
                     return error
                 except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program closed its asyncio loop
-                    self._life.bridge.mark_closed()
-                    why = f"{self._life.name}: disconnected because the asyncio loop that gRPC runs on was closed"
-                    return ConnectionBroken(why)  # noqa: ASYNC104 -- as above
+                    self._connection.bridge.mark_closed()
+                    reason = (
+                        f"{self._connection.name}: disconnected because the asyncio loop that gRPC runs on was closed"
+                    )
+                    return ConnectionBroken(reason)  # noqa: ASYNC104 -- as above
                 if self._stopping:
                     return None
-                if failure is not None and failure.code in _NO:
-                    return refusal(self._name, failure)
-                if self._useful or trio.current_time() - self._served > _LASTS:
-                    failures, served = 0, trio.current_time()
+                if failure is not None and failure.code in _PERMANENT_CODES:
+                    return link_error(self._name, failure)
+                if self._has_delivered or trio.current_time() - self._accepted_at > _HEALTHY_AFTER:
+                    failures, last_healthy = 0, trio.current_time()
                 else:
                     failures += 1
-                    why = str(failure or "Pub/Sub closed the stream immediately")
-                    self._trouble(why)
-                    if trio.current_time() - served > self._outage:
-                        return LinkBroken(f"streaming pull has been failing for more than {self._outage:g} s: {why}")
+                    reason = str(failure or "Pub/Sub closed the stream immediately")
+                    self._on_degraded(reason)
+                    if trio.current_time() - last_healthy > self._max_outage:
+                        return LinkBroken(
+                            f"streaming pull has been failing for more than {self._max_outage:g} s: {reason}"
+                        )
                 await trio.sleep(backoff(failures))
-                await self._again()
+                await self._before_reopen()
                 if self._stopping:  # stopped between streams; a new one would fetch more messages
                     return None
         finally:
@@ -151,20 +155,20 @@ class Reader:
     async def _read(self, request: Any) -> Failure | None:
         """Read one stream to its end and return the failure, if any. Runs on the asyncio loop."""
         try:
-            async with asyncio.timeout(_CONNECTED):
-                await until_ready(self._life.channel)
+            async with asyncio.timeout(_CONNECT_TIMEOUT):
+                await until_ready(self._connection.channel)
         except TimeoutError:
-            return Failure(NOT_SENT, f"could not connect within {_CONNECTED:g} s")
-        call = self._life.stream(STREAMING_PULL, request.subscription)
+            return Failure(NOT_SENT, f"could not connect within {_CONNECT_TIMEOUT:g} s")
+        call = self._connection.stream(STREAMING_PULL, request.subscription)
         writing = asyncio.ensure_future(self._write(call, request))
         accepting = asyncio.ensure_future(self._accept(call))
         try:
             while (response := await call.read()) is not grpc.aio.EOF:
-                paused = await self._life.bridge.call_trio(self._deliver, response)
+                paused = await self._connection.bridge.call_trio(self._deliver, response)
                 while paused:
-                    await self._room.wait()
-                    self._room.clear()
-                    paused = await self._life.bridge.call_trio(self._pause_if_full)
+                    await self._resumed.wait()
+                    self._resumed.clear()
+                    paused = await self._connection.bridge.call_trio(self._pause_if_full)
         except grpc.aio.AioRpcError as error:
             return failure_of(error)
         except asyncio.CancelledError:
@@ -181,27 +185,27 @@ class Reader:
     async def _accept(self, call: Any) -> None:
         """Detect that Pub/Sub accepted the stream. Initial metadata is not enough, because refusals send it too."""
         await call.initial_metadata()
-        await asyncio.sleep(_REFUSAL)
+        await asyncio.sleep(_STATUS_WAIT)
         if not call.done():
-            await self._life.bridge.call_trio(self._serves)
-            await asyncio.sleep(_LASTS)
-            await self._life.bridge.call_trio(self._trouble, None)
+            await self._connection.bridge.call_trio(self._mark_accepted)
+            await asyncio.sleep(_HEALTHY_AFTER)
+            await self._connection.bridge.call_trio(self._on_degraded, None)
 
     def _deliver(self, response: Any) -> bool:
         """Pass a response to the link, and return whether reading must pause."""
-        if not self._useful:
-            self._useful = True
-            self._serves()
-            self._trouble(None)
-        self._arrived(response)
+        if not self._has_delivered:
+            self._has_delivered = True
+            self._mark_accepted()
+            self._on_degraded(None)
+        self._on_response(response)
         return self._pause_if_full()
 
     def _pause_if_full(self) -> bool:
         self._paused = self._full() and not self._stopping
         return self._paused
 
-    def _serves(self) -> None:
-        self._served = min(self._served, trio.current_time())
+    def _mark_accepted(self) -> None:
+        self._accepted_at = min(self._accepted_at, trio.current_time())
         self.opened.set()
 
     async def _write(self, call: Any, request: Any) -> None:

@@ -19,23 +19,23 @@ import trio
 from links.errors import ConnectionBroken, LinkBroken, LinkError, NotConnected, PublishNotAccepted
 from links.pubsub.ack_results import Failure
 from links.pubsub.codec import MAX_BYTES
-from links.pubsub.connection import CallFailed, ConnectionLife
+from links.pubsub.connection import CallFailed, PubSubConnection
 from links.pubsub.wire import PUBLISH
 
 __all__ = ["Sender"]
 
-_MOST: Final = 1_000
+_MAX_BATCH_MESSAGES: Final = 1_000
 """Pub/Sub's limit on messages per request."""
-_ROOM: Final = MAX_BYTES - 2_000
+_MAX_BATCH_BYTES: Final = MAX_BYTES - 2_000
 """Maximum size of the messages in a request. The remainder is reserved for the topic name."""
-_EACH: Final = 16
+_MESSAGE_OVERHEAD: Final = 16
 """Upper bound on the encoding overhead per message, in bytes."""
-_REQUESTS: Final = 4
+_MAX_CONCURRENT_REQUESTS: Final = 4
 """Maximum concurrent requests per topic for messages without an ordering key."""
-_ANSWER: Final = 60.0
+_RESPONSE_TIMEOUT: Final = 60.0
 """Seconds to wait for a response."""
 
-_WHY_NOT: Final = {
+_REMEDIES: Final = {
     "NOT_FOUND": "create the topic, or check the topic name and project ID",
     "PERMISSION_DENIED": "grant roles/pubsub.publisher on the topic",
     "UNAUTHENTICATED": "check that the credentials are valid and have not expired",
@@ -48,37 +48,37 @@ class _Batch:
 
     messages: list[Any] = attrs.Factory(list[Any])
     size: int = 0
-    answered: trio.Event = attrs.Factory(trio.Event)
-    ids: list[str | LinkError] = attrs.Factory(list[str | LinkError])
+    done: trio.Event = attrs.Factory(trio.Event)
+    results: list[str | LinkError] = attrs.Factory(list[str | LinkError])
     """The message ID or error for each message, once `done` is set."""
 
     def fits(self, size: int) -> bool:
-        return len(self.messages) < _MOST and self.size + size <= _ROOM
+        return len(self.messages) < _MAX_BATCH_MESSAGES and self.size + size <= _MAX_BATCH_BYTES
 
     def fail(self, error: LinkError) -> None:
-        self.answer([error] * len(self.messages))
+        self.complete([error] * len(self.messages))
 
-    def answer(self, ids: list[str | LinkError]) -> None:
-        self.ids = ids
-        self.answered.set()
+    def complete(self, results: list[str | LinkError]) -> None:
+        self.results = results
+        self.done.set()
 
 
 @attrs.define(eq=False)
-class _Lane:
+class _SendQueue:
     """The pending batches of one topic and ordering key. `key` is empty for unordered messages."""
 
     topic: str
     key: str
     waiting: deque[_Batch] = attrs.Factory(deque[_Batch])
-    busy: int = 0
+    senders: int = 0
 
 
 class Sender:
     """Sends the publish requests of one connection."""
 
-    def __init__(self, life: ConnectionLife) -> None:
-        self._life = life
-        self._lanes: dict[tuple[str, str], _Lane] = {}
+    def __init__(self, connection: PubSubConnection) -> None:
+        self._connection = connection
+        self._queues: dict[tuple[str, str], _SendQueue] = {}
         self._nursery: trio.Nursery
         self._opened = trio.Event()
 
@@ -87,11 +87,11 @@ class Sender:
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as self._nursery:
                 self._opened.set()
-                await self._life.over.wait()
+                await self._connection.closed.wait()
                 self._nursery.cancel_scope.cancel()
-        for lane in self._lanes.values():
-            while lane.waiting:
-                lane.waiting.popleft().fail(self._closed())
+        for queue in self._queues.values():
+            while queue.waiting:
+                queue.waiting.popleft().fail(self._closed_error())
 
     async def publish(self, topic: str, message: Any) -> str:
         """Publish a protobuf message and return its ID.
@@ -101,104 +101,105 @@ class Sender:
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._opened.is_set():  # an unnecessary checkpoint would double the cost of this method
             await self._opened.wait()
-        if self._life.over.is_set():
-            raise self._closed()
-        key, size = message.ordering_key, message.ByteSize() + _EACH
-        if (lane := self._lanes.get((topic, key))) is None:
-            lane = self._lanes[topic, key] = _Lane(topic, key)
-        if not lane.waiting or not lane.waiting[-1].fits(size):
-            lane.waiting.append(_Batch())
-        batch = lane.waiting[-1]
+        if self._connection.closed.is_set():
+            raise self._closed_error()
+        key, size = message.ordering_key, message.ByteSize() + _MESSAGE_OVERHEAD
+        if (queue := self._queues.get((topic, key))) is None:
+            queue = self._queues[topic, key] = _SendQueue(topic, key)
+        if not queue.waiting or not queue.waiting[-1].fits(size):
+            queue.waiting.append(_Batch())
+        batch = queue.waiting[-1]
         index = len(batch.messages)
         batch.messages.append(message)
         batch.size += size
-        if lane.busy < (1 if key else _REQUESTS):
-            lane.busy += 1
-            self._nursery.start_soon(self._send_all, lane)
-        await batch.answered.wait()
-        answer = batch.ids[index]
-        if isinstance(answer, LinkError):
-            raise type(answer)(*answer.args) from answer.__cause__  # each caller needs a separate exception
-        return answer
+        if queue.senders < (1 if key else _MAX_CONCURRENT_REQUESTS):
+            queue.senders += 1
+            self._nursery.start_soon(self._send_all, queue)
+        await batch.done.wait()
+        result = batch.results[index]
+        if isinstance(result, LinkError):
+            raise type(result)(*result.args) from result.__cause__  # each caller needs a separate exception
+        return result
 
-    async def _send_all(self, lane: _Lane) -> None:
+    async def _send_all(self, queue: _SendQueue) -> None:
         """Send batches until the queue is empty."""
         try:
-            while lane.waiting:
-                batch = lane.waiting.popleft()
+            while queue.waiting:
+                batch = queue.waiting.popleft()
                 try:
-                    await self._send(lane, batch)
+                    await self._send(queue, batch)
                 finally:
-                    if not batch.answered.is_set():
-                        batch.fail(self._unknown(lane, "the connection was closed"))
-                if lane.key and isinstance(batch.ids[-1], LinkError):
-                    self._fail_behind(lane)
+                    if not batch.done.is_set():
+                        batch.fail(self._unconfirmed_error(queue, "the connection was closed"))
+                if queue.key and isinstance(batch.results[-1], LinkError):
+                    self._fail_queued(queue)
         finally:
-            lane.busy -= 1
-            if not lane.busy and not lane.waiting:
-                self._lanes.pop((lane.topic, lane.key), None)
+            queue.senders -= 1
+            if not queue.senders and not queue.waiting:
+                self._queues.pop((queue.topic, queue.key), None)
 
-    async def _send(self, lane: _Lane, batch: _Batch) -> None:
+    async def _send(self, queue: _SendQueue, batch: _Batch) -> None:
         try:
-            batch.answer(list(await self._request(lane, batch.messages)))
+            batch.complete(list(await self._request(queue, batch.messages)))
         except ConnectionBroken as error:
             batch.fail(NotConnected(f"{error}; the message was not published"))
         except CallFailed as failed:
             if failed.failure.code != "INVALID_ARGUMENT" or len(batch.messages) == 1:
-                batch.fail(self._error(lane, failed.failure))
+                batch.fail(self._error(queue, failed.failure))
             else:
-                batch.answer(await self._one_by_one(lane, batch.messages))
+                batch.complete(await self._send_individually(queue, batch.messages))
 
-    async def _one_by_one(self, lane: _Lane, messages: list[Any]) -> list[str | LinkError]:
+    async def _send_individually(self, queue: _SendQueue, messages: list[Any]) -> list[str | LinkError]:
         """Resend a refused batch one message at a time, so that only invalid messages fail (on a schema, for
         example).
         """
-        ids: list[str | LinkError] = []
+        results: list[str | LinkError] = []
         for message in messages:
-            if lane.key and ids and isinstance(ids[-1], LinkError):
-                ids.append(self._behind(lane))
+            if queue.key and results and isinstance(results[-1], LinkError):
+                results.append(self._ordering_error(queue))
                 continue
             try:
-                ids += await self._request(lane, [message])
+                results += await self._request(queue, [message])
             except ConnectionBroken as error:
-                ids.append(NotConnected(f"{error}; the message was not published"))
+                results.append(NotConnected(f"{error}; the message was not published"))
             except CallFailed as failed:
-                ids.append(self._error(lane, failed.failure))
-        return ids
+                results.append(self._error(queue, failed.failure))
+        return results
 
-    async def _request(self, lane: _Lane, messages: list[Any]) -> list[str]:
-        request = PUBLISH.request(topic=lane.topic, messages=messages)
-        answer = await self._life.call(PUBLISH, request, within=_ANSWER, patience=math.inf)
-        if len(answer.message_ids) != len(messages):
+    async def _request(self, queue: _SendQueue, messages: list[Any]) -> list[str]:
+        request = PUBLISH.request(topic=queue.topic, messages=messages)
+        response = await self._connection.call(PUBLISH, request, within=_RESPONSE_TIMEOUT, connect_timeout=math.inf)
+        if len(response.message_ids) != len(messages):
             raise CallFailed(
-                Failure("UNKNOWN", f"Pub/Sub returned {len(answer.message_ids)} IDs for {len(messages)} messages")
+                Failure("UNKNOWN", f"Pub/Sub returned {len(response.message_ids)} IDs for {len(messages)} messages")
             )
-        return list(answer.message_ids)
+        return list(response.message_ids)
 
-    def _error(self, lane: _Lane, failure: Failure) -> LinkError:
-        if failure.unheard:
-            return self._unknown(lane, str(failure))
-        why = _WHY_NOT.get(failure.code)
+    def _error(self, queue: _SendQueue, failure: Failure) -> LinkError:
+        if failure.ambiguous:
+            return self._unconfirmed_error(queue, str(failure))
+        remedy = _REMEDIES.get(failure.code)
         return PublishNotAccepted(
-            f"message not published to {lane.topic!r} on {self._life.name}: {failure}{f'; {why}' if why else ''}"
+            f"message not published to {queue.topic!r} on {self._connection.name}: "
+            f"{failure}{f'; {remedy}' if remedy else ''}"
         )
 
-    def _closed(self) -> LinkError:
-        return NotConnected(f"the connection to {self._life.name} was closed; the message was not published")
+    def _closed_error(self) -> LinkError:
+        return NotConnected(f"the connection to {self._connection.name} was closed; the message was not published")
 
-    def _unknown(self, lane: _Lane, why: str) -> LinkError:
+    def _unconfirmed_error(self, queue: _SendQueue, reason: str) -> LinkError:
         return LinkBroken(
-            f"publish to {lane.topic!r} on {self._life.name} was not confirmed: {why}; the message may or may not "
-            "have been published, so publishing it again can create a duplicate"
+            f"publish to {queue.topic!r} on {self._connection.name} was not confirmed: {reason}; the message may or "
+            "may not have been published, so publishing it again can create a duplicate"
         )
 
-    def _fail_behind(self, lane: _Lane) -> None:
-        for batch in lane.waiting:
-            batch.fail(self._behind(lane))
-        lane.waiting.clear()
+    def _fail_queued(self, queue: _SendQueue) -> None:
+        for batch in queue.waiting:
+            batch.fail(self._ordering_error(queue))
+        queue.waiting.clear()
 
-    def _behind(self, lane: _Lane) -> LinkError:
+    def _ordering_error(self, queue: _SendQueue) -> LinkError:
         return PublishNotAccepted(
-            f"message not published to {lane.topic!r} on {self._life.name}: an earlier message with ordering key "
-            f"{lane.key!r} failed; publish the failed messages again in order"
+            f"message not published to {queue.topic!r} on {self._connection.name}: an earlier message with ordering "
+            f"key {queue.key!r} failed; publish the failed messages again in order"
         )

@@ -13,13 +13,19 @@ import trio
 
 from links.abc import Link, Lost, Source
 from links.errors import LinkError, LinkRefused
-from links.pubsub.base_broker import ConnectingBroker
-from links.pubsub.connection import ConnectionLife
+from links.pubsub.base_broker import BaseBroker
+from links.pubsub.connection import PubSubConnection
 from links.pubsub.link import PubSubLink
 from links.pubsub.names import resource_name
-from links.pubsub.outstanding import Holdings
+from links.pubsub.outstanding import Outstanding
 from links.pubsub.reader import Reader
-from links.pubsub.topology import Declared, Known, declare, look, make
+from links.pubsub.topology import (
+    DeadLetterPolicy,
+    SubscriptionSettings,
+    create_missing,
+    read_settings,
+    set_dead_letter_policy,
+)
 from links.pubsub.wire import STREAMING_PULL
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
@@ -35,7 +41,7 @@ _log = logging.getLogger("trio_settlement")
 
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
-_OPENS: Final = 0.5
+_REFUSAL_WAIT: Final = 0.5
 """Seconds that `attach` waits for a refusal. Most servers do not confirm a stream until they have a message."""
 
 
@@ -53,7 +59,7 @@ class PubSubSource(Source[bytes]):
 
     def __init__(
         self,
-        broker: ConnectingBroker,
+        broker: BaseBroker,
         name: str,
         *,
         create_with_topic: str | None = None,
@@ -62,9 +68,11 @@ class PubSubSource(Source[bytes]):
         max_lease: float = 3600.0,
         ack_deadline: int = 60,
     ) -> None:
-        least, most = _DEADLINES
-        if not least <= positive("ack_deadline", ack_deadline) <= most:
-            raise ValueError(f"ack_deadline must be {least} to {most} seconds (Pub/Sub's limits), not {ack_deadline}")
+        minimum, maximum = _DEADLINES
+        if not minimum <= positive("ack_deadline", ack_deadline) <= maximum:
+            raise ValueError(
+                f"ack_deadline must be {minimum} to {maximum} seconds (Pub/Sub's limits), not {ack_deadline}"
+            )
         if seconds("max_lease", max_lease) < ack_deadline:
             raise ValueError(f"max_lease must be at least ack_deadline ({ack_deadline} seconds), not {max_lease:g}")
         self.broker = self._broker = broker
@@ -72,10 +80,10 @@ class PubSubSource(Source[bytes]):
         self.lease = float(ack_deadline)
         self.subscription = resource_name("subscription", name, broker.project)
         self._topic = None if create_with_topic is None else resource_name("topic", create_with_topic, broker.project)
-        self._limit = positive("max_outstanding", max_outstanding)
-        self._bytes = positive("max_bytes", max_bytes)
+        self._max_outstanding = positive("max_outstanding", max_outstanding)
+        self._max_bytes = positive("max_bytes", max_bytes)
         self._facts = Facts(name, None, max_lease)
-        self._unreadable = False
+        self._warned_unreadable = False
 
     def __repr__(self) -> str:
         return f"<PubSubSource {self.name!r} on {self.broker.name}>"
@@ -106,12 +114,12 @@ class PubSubSource(Source[bytes]):
         Raises:
             ValueError: `max_outstanding` is less than `concurrency * size`.
         """
-        if concurrency * size > self._limit:
+        if concurrency * size > self._max_outstanding:
             raise ValueError(
                 f"max_outstanding must be at least {concurrency * size} (concurrency × batch size) for "
-                f"{self.name!r}, not {self._limit}; raise it or lower the concurrency"
+                f"{self.name!r}, not {self._max_outstanding}; raise it or lower the concurrency"
             )
-        return self._limit
+        return self._max_outstanding
 
     def check(self, policy: Policy) -> None:
         """Check that Pub/Sub can enforce a policy.
@@ -124,12 +132,12 @@ class PubSubSource(Source[bytes]):
                 `dead_letter` is not a topic name.
         """
         check(self._facts, policy)
-        self._declared(policy)
+        self._dead_letter_policy(policy)
 
-    def _declared(self, policy: Policy) -> Declared | None:
+    def _dead_letter_policy(self, policy: Policy) -> DeadLetterPolicy | None:
         if policy.max_attempts is None or not isinstance(policy.dead_letter, str):
             return None
-        return Declared(policy.max_attempts, resource_name("topic", policy.dead_letter, self._broker.project))
+        return DeadLetterPolicy(policy.max_attempts, resource_name("topic", policy.dead_letter, self._broker.project))
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
         """Turn an outcome into a settlement plan, using the subscription's last known retry limit.
@@ -181,96 +189,110 @@ class PubSubSource(Source[bytes]):
             Closing the link is shielded for up to `close_timeout`.
         """
         await self._broker.until_up()
-        life, declared = self._broker.life, self._declared(policy)
-        with life.guest(), self._broker.declares(self.subscription, declared):
-            known = await self._prepared(life, declared, subscription)
-            link = self._link(life, limit, close_timeout, subscription)
-            if known is not None:
-                link.learn(exact=known.exact, ordered=known.ordered, backoff=known.backoff)
+        connection, declared = self._broker.connection, self._dead_letter_policy(policy)
+        with connection.keep_open(), self._broker.declares(self.subscription, declared):
+            settings = await self._prepare(connection, declared, subscription)
+            link = self._link(connection, limit, close_timeout, subscription)
+            if settings is not None:
+                link.configure(exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff)
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(link.run)  # noqa: ASYNC113 -- `reader.opened` signals the start
                     try:
-                        with trio.move_on_after(_OPENS):
+                        with trio.move_on_after(_REFUSAL_WAIT):
                             await link.reader.opened.wait()
                         link.check()
                         yield link
                     finally:
-                        await link.leave()  # noqa: ASYNC102 -- it shields itself, with a deadline
+                        await link.close()  # noqa: ASYNC102 -- it shields itself, with a deadline
             except BaseExceptionGroup as group:
                 raise_bare(alone(group))
 
-    def _link(self, life: ConnectionLife, limit: int, close_timeout: float, subscription: str) -> PubSubLink:
-        lease, most = self.lease or 0.0, self._facts.max_lease
-        holdings = Holdings(self.name, lease=lease, messages=limit, size=self._bytes, retry_header=RETRY_HEADER)
-        first = STREAMING_PULL.request(
+    def _link(self, connection: PubSubConnection, limit: int, close_timeout: float, subscription: str) -> PubSubLink:
+        lease, max_lease = self.lease or 0.0, self._facts.max_lease
+        outstanding = Outstanding(
+            self.name, lease=lease, messages=limit, size=self._max_bytes, retry_header=RETRY_HEADER
+        )
+        initial_request = STREAMING_PULL.request(
             subscription=self.subscription,
             stream_ack_deadline_seconds=int(lease),
             max_outstanding_messages=limit,
-            max_outstanding_bytes=self._bytes,
+            max_outstanding_bytes=self._max_bytes,
         )
 
         def reader(link: PubSubLink) -> Reader:
-            async def again() -> None:
+            async def before_reopen() -> None:
                 try:
-                    known = await look(life, self.subscription)
+                    settings = await read_settings(connection, self.subscription)
                 except LinkError:
                     return  # the next stream reports the error if it persists
-                self._learn(known, subscription)
-                if known is not None:
-                    link.learn(exact=known.exact, ordered=known.ordered, backoff=known.backoff)
+                self._update_retry_limit(settings, subscription)
+                if settings is not None:
+                    link.configure(
+                        exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff
+                    )
 
             return Reader(
-                life,
+                connection,
                 self.subscription,
-                lambda: first,
-                arrived=link.arrived,
-                full=lambda: holdings.full,
-                again=again,
-                trouble=lambda why: link.degraded("receiving messages", why),
-                outage=lease,
+                lambda: initial_request,
+                on_response=link.on_response,
+                full=lambda: outstanding.full,
+                before_reopen=before_reopen,
+                on_degraded=lambda reason: link.degraded("receiving messages", reason),
+                max_outage=lease,
             )
 
         return PubSubLink(
-            life,
+            connection,
             self.subscription,
-            holdings,
+            outstanding,
             lease=lease,
-            max_lease=most,
+            max_lease=max_lease,
             renewal=lambda: self.renewal() / 3,  # a message must stay leased until the lease keeper's next renewal
-            cap=lambda: self._facts.cap,
+            retry_limit=lambda: self._facts.cap,
             close_timeout=close_timeout,
             reader=reader,
         )
 
-    async def _prepared(self, life: ConnectionLife, declared: Declared | None, subscription: str) -> Known | None:
+    async def _prepare(
+        self, connection: PubSubConnection, declared: DeadLetterPolicy | None, subscription: str
+    ) -> SubscriptionSettings | None:
         """Create and configure resources as requested. Return the settings, or None if reading them is denied."""
         try:
             if self._topic is not None:
-                await make(life, self.subscription, self._topic, declared, int(self.lease or 0))
-            known = await look(life, self.subscription)
-            if declared is not None and (known is None or Declared(known.cap or 0, known.dead_letter) != declared):
-                await declare(life, self.subscription, declared)
-                if known is not None:
-                    known = attrs.evolve(known, cap=declared.cap, dead_letter=declared.dead_letter)
+                await create_missing(connection, self.subscription, self._topic, declared, int(self.lease or 0))
+            settings = await read_settings(connection, self.subscription)
+            if declared is not None and (
+                settings is None or DeadLetterPolicy(settings.max_attempts or 0, settings.dead_letter) != declared
+            ):
+                await set_dead_letter_policy(connection, self.subscription, declared)
+                if settings is not None:
+                    settings = attrs.evolve(
+                        settings, max_attempts=declared.max_attempts, dead_letter=declared.dead_letter
+                    )
         except LinkRefused as error:
             raise LinkRefused(f"subscription {subscription!r} on {self.broker.name}: {error}") from error
-        self._learn(known, subscription, declared)
-        return known
+        self._update_retry_limit(settings, subscription, declared)
+        return settings
 
-    def _learn(self, known: Known | None, subscription: str, declared: Declared | None = None) -> None:
+    def _update_retry_limit(
+        self, settings: SubscriptionSettings | None, subscription: str, declared: DeadLetterPolicy | None = None
+    ) -> None:
         """Record the subscription's retry limit, and warn if it has changed or cannot be read."""
-        if known is not None:
-            if self._facts.cap not in {None, known.cap} or (known.cap is None and self._facts.cap is not None):
+        if settings is not None:
+            if self._facts.cap not in {None, settings.max_attempts} or (
+                settings.max_attempts is None and self._facts.cap is not None
+            ):
                 _log.warning(
                     "%s: the retry limit of Pub/Sub subscription %r was changed from %s to %s; using the new setting",
-                    *(subscription, self.name, self._facts.cap, known.cap or "unlimited"),
+                    *(subscription, self.name, self._facts.cap, settings.max_attempts or "unlimited"),
                 )
-            self._facts = attrs.evolve(self._facts, cap=known.cap)
+            self._facts = attrs.evolve(self._facts, cap=settings.max_attempts)
         elif declared is not None:
-            self._facts = attrs.evolve(self._facts, cap=declared.cap)
-        elif not self._unreadable and self._facts.cap is None:
-            self._unreadable = True
+            self._facts = attrs.evolve(self._facts, cap=declared.max_attempts)
+        elif not self._warned_unreadable and self._facts.cap is None:
+            self._warned_unreadable = True
             _log.warning(
                 "%s: no permission to read the dead-letter policy of Pub/Sub subscription %r, so Drop deletes a "
                 "message even on its last attempt instead of dead-lettering it; grant roles/pubsub.viewer on the "

@@ -64,12 +64,12 @@ class Method:
     request: Any
     response: Any
     resource: str
-    of: Callable[[Any], str]
+    resource_of: Callable[[Any], str]
 
 
 def _method(service: str, name: str, resource: str, response: Any, request: str | None = None) -> Method:
-    asked = raw(request or f"{name}Request")
-    return Method(f"/google.pubsub.v1.{service}/{name}", asked, response, resource, attrgetter(resource))
+    request_type = raw(request or f"{name}Request")
+    return Method(f"/google.pubsub.v1.{service}/{name}", request_type, response, resource, attrgetter(resource))
 
 
 PUBLISH: Final = _method("Publisher", "Publish", "topic", raw("PublishResponse"))

@@ -6,16 +6,16 @@ import pytest
 
 from links.pubsub import source
 from tests.support.pubsub_clock import fast_clock
-from tests.support.pubsub_fixtures import address, embedded, emulator, service, service_given
+from tests.support.pubsub_fixtures import address, embedded, emulator, emulator_or_none, service
 
-__all__ = ["address", "embedded", "emulator", "fast_clock", "service", "service_given"]
+__all__ = ["address", "embedded", "emulator", "emulator_or_none", "fast_clock", "service"]
 
 
 @pytest.fixture(autouse=True)
 def quick_attach_on_emulator(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The emulator does not confirm an idle stream, so each attach would wait the whole time for a refusal."""
     if "emulator" in request.node.name:
-        monkeypatch.setattr(source, "_OPENS", 0.02)
+        monkeypatch.setattr(source, "_REFUSAL_WAIT", 0.02)
 
 
 @pytest.fixture(params=["trio-asyncio", "thread"] if sys.version_info < (3, 14) else ["thread"])

@@ -1,4 +1,4 @@
-"""What an answer of Pub/Sub says of each acknowledgement, and how many go into a call."""
+"""Per-ID results of ack calls, and the splitting of ack IDs into requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
-from links.pubsub.ack_results import MAX_IDS, Answer, Failure, answers, chunks, verdict
+from links.pubsub.ack_results import MAX_IDS, AckResult, Failure, chunks, results_for, verdict
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
@@ -18,84 +18,86 @@ PERMANENT = "PERMANENT_FAILURE_INVALID_ACK_ID"
 TRANSIENT = "TRANSIENT_FAILURE_UNORDERED_ACK_ID"
 
 
-def test_a_call_that_succeeds() -> None:
-    """P-4.1, P-4.2."""
-    assert answers(["a", "b"], None) == [Answer.DONE, Answer.DONE]
+def test_successful_call_succeeds_for_every_id() -> None:
+    assert results_for(["a", "b"], None) == [AckResult.DONE, AckResult.DONE]
 
 
-def test_ids_that_a_failure_does_not_name_were_done() -> None:
-    """P-4.1; Google's own client takes them for failed."""
+def test_ids_not_listed_in_a_failure_succeeded() -> None:
+    """Google's client differs: it treats them as failed."""
     failure = Failure("INVALID_ARGUMENT", ids={"b": PERMANENT, "c": TRANSIENT, "d": "SOMETHING_NEW"})
-    assert answers(["a", "b", "c", "d"], failure) == [Answer.DONE, Answer.REFUSED, Answer.AGAIN, Answer.FAILED]
+    assert results_for(["a", "b", "c", "d"], failure) == [
+        AckResult.DONE,
+        AckResult.REFUSED,
+        AckResult.TRY_AGAIN,
+        AckResult.FAILED,
+    ]
 
 
 @pytest.mark.parametrize(
-    ("code", "expected", "unheard"),
+    ("code", "expected", "ambiguous"),
     [
-        ("UNAVAILABLE", Answer.AGAIN, True),
-        ("DEADLINE_EXCEEDED", Answer.AGAIN, True),
-        ("INTERNAL", Answer.AGAIN, True),
-        ("UNKNOWN", Answer.AGAIN, True),
-        ("ABORTED", Answer.AGAIN, True),
-        ("RESOURCE_EXHAUSTED", Answer.AGAIN, False),
-        ("CANCELLED", Answer.AGAIN, True),
-        ("PERMISSION_DENIED", Answer.FAILED, False),
-        ("NOT_FOUND", Answer.FAILED, False),
-        ("INVALID_ARGUMENT", Answer.FAILED, False),
-        ("UNAUTHENTICATED", Answer.FAILED, False),
+        ("UNAVAILABLE", AckResult.TRY_AGAIN, True),
+        ("DEADLINE_EXCEEDED", AckResult.TRY_AGAIN, True),
+        ("INTERNAL", AckResult.TRY_AGAIN, True),
+        ("UNKNOWN", AckResult.TRY_AGAIN, True),
+        ("ABORTED", AckResult.TRY_AGAIN, True),
+        ("RESOURCE_EXHAUSTED", AckResult.TRY_AGAIN, False),
+        ("CANCELLED", AckResult.TRY_AGAIN, True),
+        ("PERMISSION_DENIED", AckResult.FAILED, False),
+        ("NOT_FOUND", AckResult.FAILED, False),
+        ("INVALID_ARGUMENT", AckResult.FAILED, False),
+        ("UNAUTHENTICATED", AckResult.FAILED, False),
     ],
 )
-def test_a_failure_that_names_no_id(code: str, expected: Answer, unheard: bool) -> None:
-    """DESIGN 6: by its code; may it have been done all the same?"""
+def test_failure_without_ids_is_classified_by_status_code(code: str, expected: AckResult, ambiguous: bool) -> None:
     failure = Failure(code)
-    assert answers(["a", "b"], failure) == [expected, expected]
-    assert failure.unheard is unheard
+    assert results_for(["a", "b"], failure) == [expected, expected]
+    assert failure.ambiguous is ambiguous
 
 
-def test_a_single_id_that_is_called_malformed() -> None:
-    """The service does not name it, but there is no other."""
-    assert answers(["a"], Failure("INVALID_ARGUMENT")) == [Answer.REFUSED]
+def test_invalid_argument_for_a_single_id_is_a_refusal() -> None:
+    assert results_for(["a"], Failure("INVALID_ARGUMENT")) == [AckResult.REFUSED]
 
 
-def test_a_failure_that_names_ids_was_heard() -> None:
-    """Whatever its code is."""
-    assert not Failure("INTERNAL", ids={"a": TRANSIENT}).unheard
+def test_failure_that_lists_ids_is_not_ambiguous() -> None:
+    assert not Failure("INTERNAL", ids={"a": TRANSIENT}).ambiguous
 
 
 @pytest.mark.parametrize(
-    ("answer", "unheard", "expected"),
+    ("result", "ambiguous", "expected"),
     [
-        (Answer.DONE, False, None),
-        (Answer.DONE, True, None),
-        (Answer.REFUSED, False, LeaseLost),
-        (Answer.REFUSED, True, SettlementUnknown),
-        (Answer.AGAIN, False, NotApplied),
-        (Answer.AGAIN, True, SettlementUnknown),
-        (Answer.FAILED, False, NotApplied),
-        (Answer.FAILED, True, NotApplied),
+        (AckResult.DONE, False, None),
+        (AckResult.DONE, True, None),
+        (AckResult.REFUSED, False, LeaseLost),
+        (AckResult.REFUSED, True, SettlementUnknown),
+        (AckResult.TRY_AGAIN, False, NotApplied),
+        (AckResult.TRY_AGAIN, True, SettlementUnknown),
+        (AckResult.FAILED, False, NotApplied),
+        (AckResult.FAILED, True, NotApplied),
     ],
 )
-def test_verdicts(answer: Answer, unheard: bool, expected: type | None) -> None:
-    """DESIGN 6: a permanent failure of a retried ack whose first reply was lost is unknown."""
-    given_up = verdict(answer, Failure("INVALID_ARGUMENT", "no such id"), unheard=unheard)
-    assert (type(given_up) if given_up is not None else None) is expected
-    assert given_up is None or "INVALID_ARGUMENT: no such id" in str(given_up)
+def test_verdict_depends_on_the_result_and_on_lost_responses(
+    result: AckResult, ambiguous: bool, expected: type | None
+) -> None:
+    """If the first response was lost, a refused retry may mean that the first ack succeeded."""
+    actual = verdict(result, Failure("INVALID_ARGUMENT", "no such id"), ambiguous=ambiguous)
+    assert (type(actual) if actual is not None else None) is expected
+    assert actual is None or "INVALID_ARGUMENT: no such id" in str(actual)
 
 
 @settings(max_examples=sized(fast=10, full=40, long=400))
 @given(st.lists(st.sampled_from(["a", "b" * 180, "c" * 20_000, "d" * 600_000]), max_size=60), st.integers(1, 3_000))
-def test_chunks(some: list[str], many: int) -> None:
-    """The service takes 2,500 ids, and 512 KiB, by one call; an id is never cut, and none is left out."""
-    ids = [*some, *["e" * 170] * many]
-    made = [list(each) for each in chunks(ids)]
-    assert [each for chunk in made for each in chunk] == ids
-    for chunk in made:
+def test_chunks_keep_all_ids_and_respect_request_limits(mixed_ids: list[str], count: int) -> None:
+    """Pub/Sub accepts 2,500 IDs and 512 KiB per request."""
+    ids = [*mixed_ids, *["e" * 170] * count]
+    result = [list(each) for each in chunks(ids)]
+    assert [each for chunk in result for each in chunk] == ids
+    for chunk in result:
         assert len(chunk) <= MAX_IDS
         assert len(chunk) == 1 or sum(len(each) + 4 for each in chunk) <= 512 * 1024
-    for first, second in pairwise(made):  # none is smaller than it must be
+    for first, second in pairwise(result):  # each chunk is as large as possible
         assert len(first) == MAX_IDS or sum(len(each) + 4 for each in [*first, second[0]]) > 480 * 1024
 
 
-def test_no_ids_no_call() -> None:
-    """Nothing is sent."""
+def test_no_ids_produce_no_chunks() -> None:
     assert list(chunks([])) == []

@@ -17,12 +17,12 @@ from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken
 from links.pubsub import EmbeddedPubSub, PubSubBroker, link
 from links.pubsub.asyncio_bridge import open_bridge
-from links.pubsub.embedded.backlog import KeptBacklog
-from links.pubsub.embedded.scheduler import Timetable
-from links.pubsub.outstanding import Holdings
+from links.pubsub.embedded.backlog import Backlog
+from links.pubsub.embedded.scheduler import Scheduler
+from links.pubsub.outstanding import Outstanding
 from settlement import Retry
 from tests.faults.schedule import sized
-from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
 
 pytestmark = pytest.mark.pubsub
 
@@ -160,18 +160,18 @@ async def test_state_is_touched_only_by_the_thread_that_owns_it(
         monkeypatch.setattr(owner, method, lambda *args: threads.add(threading.get_ident()) or original(*args))
 
     for method in ("add", "take", "modify", "acknowledge"):
-        watch(KeptBacklog, method)
-    watch(Timetable, "tick")
-    watch(Holdings, "arrived")
+        watch(Backlog, method)
+    watch(Scheduler, "tick")
+    watch(Outstanding, "add")
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler({b"a": [Retry()]})
     async with broker.connect():
-        broker.life.bridge.loop.set_debug(bridge_mode == "thread")
+        broker.connection.bridge.loop.set_debug(bridge_mode == "thread")
         backoff = {"nanos": 100_000_000}
-        await make(broker, name, retry_policy={"minimum_backoff": backoff, "maximum_backoff": backoff})
+        await create_subscription(broker, name, retry_policy={"minimum_backoff": backoff, "maximum_backoff": backoff})
         async with open_runtime(Subscription(broker.subscription(name, max_outstanding=1), handler)):
             for body in (b"a", b"b"):
                 await broker.publisher(name).publish(body)
-                await until(lambda: embedded.size(full("subscription", name)) == 0)
+                await until(lambda: embedded.size(full_name("subscription", name)) == 0)
                 embedded.end_streams()
     assert handler.bodies == [b"a", b"a", b"b"]
     assert threads == {threading.get_ident()}
@@ -189,17 +189,17 @@ async def test_subscriptions_need_no_threads_and_close_without_a_timeout(
     bridge_mode: str, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A close that waited for one of its timeouts would hang here."""
-    monkeypatch.setattr(link, "_UNREAD", math.inf)
+    monkeypatch.setattr(link, "_STREAM_CLOSE_TIMEOUT", math.inf)
     before = threading.active_count()
     handler, names = Handler(), [new_name() for _ in range(sized(fast=20, full=20, long=100))]
     broker = PubSubBroker(PROJECT, emulator=address)
     async with broker.connect():
         for name in names:
-            await make(broker, name)
+            await create_subscription(broker, name)
             await broker.publisher(name).publish(name.encode())
         subscriptions = [Subscription(broker.subscription(name), handler) for name in names]
         async with open_runtime(*subscriptions, close_timeout=6 * WAIT) as runtime:
-            await handler.sees(len(names))
+            await handler.wait_for_calls(len(names))
             assert threading.active_count() - before <= 4
             runtime.drain()
             with trio.fail_after(WAIT):

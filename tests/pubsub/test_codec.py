@@ -1,4 +1,4 @@
-"""What a message of Pub/Sub can carry, and what it is called there."""
+"""Message encoding, Pub/Sub's message limits, and resource names."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from links.errors import PublishNotAccepted
-from links.pubsub.codec import fields, headers_of
+from links.pubsub.codec import encode, headers_of
 from links.pubsub.names import check_project, resource_name
 from settlement.delivery import OutgoingMessage
 from tests.faults.schedule import sized
@@ -22,26 +22,27 @@ NAMES = TEXTS.filter(lambda name: name and not name.startswith("goog") and name 
 
 @settings(max_examples=sized(fast=10, full=40, long=400))
 @given(body=st.binary(min_size=1, max_size=50), headers=st.dictionaries(NAMES, TEXTS), key=st.none() | TEXTS)
-def test_headers_come_back_as_they_went(body: bytes, headers: dict[str, str], key: str | None) -> None:
-    """P-6.1, K-110."""
+def test_headers_survive_a_round_trip(body: bytes, headers: dict[str, str], key: str | None) -> None:
     sent = {name: value.encode() for name, value in headers.items()}
-    made = fields(OutgoingMessage(body, sent, key), "orders")
-    assert (made.data, made.ordering_key) == (body, key or "")
-    assert headers_of(made.attributes, 0) == sent
-    assert headers_of(made.attributes, 7) == {**sent, "pubsub-delivery-attempt": b"7"}
+    encoded = encode(OutgoingMessage(body, sent, key), "orders")
+    assert (encoded.data, encoded.ordering_key) == (body, key or "")
+    assert headers_of(encoded.attributes, 0) == sent
+    assert headers_of(encoded.attributes, 7) == {**sent, "pubsub-delivery-attempt": b"7"}
 
 
 @pytest.mark.parametrize(
     ("key", "header", "expected"), [("a", b"b", "a"), (None, b"b", "b"), ("", b"b", ""), (None, None, "")]
 )
-def test_the_ordering_key(key: str | None, header: bytes | None, expected: str) -> None:
-    """P-6.1: the letter's own, else that of the header, which is no attribute."""
+def test_key_takes_precedence_over_the_partition_key_header(
+    key: str | None, header: bytes | None, expected: str
+) -> None:
+    """The header is never sent as an attribute."""
     headers = {"x": b"1"} if header is None else {"x": b"1", "partition-key": header}
-    made = fields(OutgoingMessage(b"body", headers, key), "orders")
-    assert (made.ordering_key, made.attributes) == (expected, {"x": "1"})
+    encoded = encode(OutgoingMessage(b"body", headers, key), "orders")
+    assert (encoded.ordering_key, encoded.attributes) == (expected, {"x": "1"})
 
 
-GREATEST: list[OutgoingMessage] = [
+AT_LIMIT: list[OutgoingMessage] = [
     OutgoingMessage(b"", {"only": b""}),
     OutgoingMessage(b"b", {str(number): b"" for number in range(100)}),
     OutgoingMessage(b"b", {"ä" * 128: b""}),
@@ -51,10 +52,10 @@ GREATEST: list[OutgoingMessage] = [
 ]
 
 
-@pytest.mark.parametrize("letter", GREATEST, ids=range(len(GREATEST)))
-def test_the_greatest_that_is_taken(letter: OutgoingMessage) -> None:
-    """The quotas of Pub/Sub, counted in bytes."""
-    assert fields(letter, "orders").data == letter.body
+@pytest.mark.parametrize("message", AT_LIMIT, ids=range(len(AT_LIMIT)))
+def test_message_at_a_limit_is_accepted(message: OutgoingMessage) -> None:
+    """Limits are measured in bytes, not characters."""
+    assert encode(message, "orders").data == message.body
 
 
 REFUSED: dict[str, tuple[OutgoingMessage, str]] = {
@@ -78,22 +79,20 @@ REFUSED: dict[str, tuple[OutgoingMessage, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_the_service_would_refuse(name: str) -> None:
-    """P-6.4, P-6.5, K-120: nothing is sent, and the error names the topic and the limit."""
-    letter, why = REFUSED[name]
-    with pytest.raises(PublishNotAccepted, match=why) as caught:
-        fields(letter, "orders")
+def test_invalid_message_error_names_the_topic_and_the_limit(name: str) -> None:
+    message, reason = REFUSED[name]
+    with pytest.raises(PublishNotAccepted, match=reason) as caught:
+        encode(message, "orders")
     assert "'orders'" in str(caught.value)
 
 
-def test_what_googles_clients_add_is_passed_on_and_what_the_service_adds_is_not() -> None:
-    """A dead letter has the headers of its delivery, and the service takes it."""
+def test_forwarding_keeps_tracing_headers_and_removes_per_delivery_headers() -> None:
+    """A dead letter inherits the delivery's headers, and Pub/Sub must accept it."""
     headers = {"googclient_traceparent": b"00-1", "googclient_schemaencoding": b"JSON", "pubsub-delivery-attempt": b"5"}
-    assert fields(OutgoingMessage(b"x", headers), "dead").attributes == {"googclient_traceparent": "00-1"}
+    assert encode(OutgoingMessage(b"x", headers), "dead").attributes == {"googclient_traceparent": "00-1"}
 
 
-def test_names() -> None:
-    """P-1.1: a short id, or a full name."""
+def test_ids_and_resource_names_are_accepted() -> None:
     assert resource_name("topic", "Google", "shop") == "projects/shop/topics/Google"
     assert resource_name("topic", "orders", "shop") == "projects/shop/topics/orders"
     assert resource_name("subscription", "o-._~+%9", "a.b:c") == "projects/a.b:c/subscriptions/o-._~+%9"
@@ -106,15 +105,13 @@ def test_names() -> None:
     ["", "ab", "1ab", "-ab", "a b c", "goog-x", "a" * 256, "orders\n", "projects/p/topics/ab", "x/orders", "ä" * 5,
      "projects/p/subscriptions/orders", "projects//topics/orders", "projects/p/topics/orders/x", None, 7],
 )  # fmt: skip
-def test_malformed_names(name: Any) -> None:
-    """P-1.3: refused when they are made."""
+def test_malformed_name_is_rejected(name: Any) -> None:
     with pytest.raises(ValueError, match=r"invalid topic name .* projects/PROJECT/topics/ID, .* 3 to 255"):
         resource_name("topic", name, "shop")
 
 
 @pytest.mark.parametrize("project", ["", "a/b", "a b", "a\n", None])
-def test_malformed_projects(project: Any) -> None:
-    """The same."""
+def test_malformed_project_is_rejected(project: Any) -> None:
     with pytest.raises(ValueError, match="project must be"):
         check_project(project)
     assert check_project("shop") == "shop"

@@ -10,13 +10,13 @@ from links.abc import Broker
 from links.pubsub import PubSubBroker, PubSubSource
 from links.testing import CHECKS, Capabilities, Check, Harness, RetryLimitSupport
 from tests.support.pubsub_clock import SPEED, FastClock
-from tests.support.pubsub_fixtures import PROJECT, make
+from tests.support.pubsub_fixtures import PROJECT, create_subscription
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
-CAN = Capabilities(
+CAPABILITIES = Capabilities(
     lease=10.0,
-    counts=False,  # but under a dead-letter policy
+    counts=False,  # Pub/Sub counts attempts only with a dead-letter policy
     counts_redeliveries=False,
     caps=RetryLimitSupport.BOTH,
     least_cap=5,
@@ -31,14 +31,14 @@ CAN = Capabilities(
 
 @attrs.define
 class PubSubHarness(Harness):
-    """Topics with a subscription each."""
+    """Creates one topic and one subscription per queue name."""
 
     address: str
     ordered: bool = False
-    """The subscriptions keep the order of each key."""
-    exact: bool = False
-    """They deliver exactly once."""
-    capabilities: Capabilities = CAN
+    """Whether the subscriptions have message ordering."""
+    exactly_once: bool = False
+    """Whether the subscriptions have exactly-once delivery."""
+    capabilities: Capabilities = CAPABILITIES
 
     def broker(self) -> PubSubBroker:
         return PubSubBroker(PROJECT, emulator=self.address)
@@ -50,19 +50,21 @@ class PubSubHarness(Harness):
     async def prepare(self, name: str) -> None:
         broker = self.broker()
         async with broker.connect():
-            await make(broker, name, enable_message_ordering=self.ordered, enable_exactly_once_delivery=self.exact)
+            await create_subscription(
+                broker, name, enable_message_ordering=self.ordered, enable_exactly_once_delivery=self.exactly_once
+            )
 
 
-EXACT = attrs.evolve(CAN, refuses_late=True, patience=75.0)
+EXACTLY_ONCE_CAPABILITIES = attrs.evolve(CAPABILITIES, refuses_late=True, patience=75.0)
 LEASE_CHECKS = [check for check in CHECKS if {"L-3", "L-4"} & {*check.rules}]
 EXACTLY_ONCE = pytest.param("exactly once", marks=pytest.mark.long)
 
 
 def harness(address: str, kind: str, *, clock_speed: float = 1.0) -> PubSubHarness:
-    exact = kind == "exactly once"
-    can = EXACT if exact else CAN
-    can = attrs.evolve(can, patience=max(can.patience, CAN.patience * clock_speed))
-    return PubSubHarness(address, ordered=kind == "ordered", exact=exact, capabilities=can)
+    exactly_once = kind == "exactly once"
+    capabilities = EXACTLY_ONCE_CAPABILITIES if exactly_once else CAPABILITIES
+    capabilities = attrs.evolve(capabilities, patience=max(capabilities.patience, CAPABILITIES.patience * clock_speed))
+    return PubSubHarness(address, ordered=kind == "ordered", exactly_once=exactly_once, capabilities=capabilities)
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=str)
@@ -80,7 +82,7 @@ async def test_the_embedded_service_conforms(address: str, kind: str, check: Che
 async def test_the_loop_in_a_thread_conforms(
     bridge_mode: str, address: str, check: Check, fast_clock: FastClock
 ) -> None:
-    """The checks of the link always run; those of the runtime above it run under --long."""
+    """Link checks always run. Runtime checks run only with --long."""
     await check(harness(address, "plain", clock_speed=SPEED))
 
 

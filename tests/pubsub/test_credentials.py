@@ -1,4 +1,4 @@
-"""The way to Google: TLS, and the Application Default Credentials; on loopback, where we are the token server, too."""
+"""TLS and credential loading, with a generated service account and a token server on loopback."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from links.pubsub.embedded.service import Service
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
-TOKEN = "a-token-of-ours"  # noqa: S105 -- of a test
+TOKEN = "test-token"  # noqa: S105 -- not a real credential
 PROGRAM = """
 import sys, trio
 from actors import connected
@@ -35,15 +35,15 @@ from links.pubsub.wire import CREATE_TOPIC
 async def main():
     broker = PubSubBroker("shop", endpoint=sys.argv[1])
     async with connected(broker):
-        await broker.life.call(CREATE_TOPIC, CREATE_TOPIC.request(name="projects/shop/topics/orders"))
+        await broker.connection.call(CREATE_TOPIC, CREATE_TOPIC.request(name="projects/shop/topics/orders"))
         print("published as", await broker.publisher("orders").publish(b"a lamp"))
 
 trio.run(main)
 """
 
 
-class Noting(grpc.GenericRpcHandler):
-    """Remembers who called."""
+class AuthRecorder(grpc.GenericRpcHandler):
+    """Records the authorization header of each call."""
 
     def __init__(self, service: Service) -> None:
         self.authorizations = set[Any]()
@@ -60,16 +60,16 @@ def authority() -> trustme.CA:
 
 
 @pytest.fixture
-async def secured(authority: trustme.CA) -> AsyncGenerator[tuple[str, Noting], None]:
-    """An embedded service behind TLS."""
+async def tls_server(authority: trustme.CA) -> AsyncGenerator[tuple[str, AuthRecorder], None]:
+    """Serve the embedded service over TLS."""
     certificate = authority.issue_cert("localhost")
     (chain, *_), key = certificate.cert_chain_pems, certificate.private_key_pem
     service = Service(Faults())
-    noting = Noting(service)
+    recorder = AuthRecorder(service)
 
     async def start() -> tuple[Any, int]:
         server = grpc.aio.server()
-        server.add_generic_rpc_handlers([noting])
+        server.add_generic_rpc_handlers([recorder])
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key.bytes(), chain.bytes())]))
         await server.start()
         return server, port
@@ -77,29 +77,29 @@ async def secured(authority: trustme.CA) -> AsyncGenerator[tuple[str, Noting], N
     async with open_bridge(5.0) as bridge:
         service.bridge = bridge
         server, port = await bridge.run(start())
-        yield f"localhost:{port}", noting
+        yield f"localhost:{port}", recorder
         await bridge.run(server.stop(None))
 
 
 @pytest.fixture
 def account(tmp_path: Path) -> Generator[Path, None, None]:
-    """The file of a service account, whose token server is ours."""
+    """Write a service account file that points to a local token server."""
 
-    class Tokens(BaseHTTPRequestHandler):
+    class TokenHandler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             self.send_response(200)
             self.end_headers()
             self.wfile.write(json.dumps({"access_token": TOKEN, "expires_in": 3600}).encode())
 
-        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- its name is given
+        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- the base class names it
             pass
 
     key = rsa.generate_private_key(65537, 2048).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    with ThreadingHTTPServer(("127.0.0.1", 0), Tokens) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), TokenHandler) as server:
         Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
-        known = {
+        account_info = {
             "type": "service_account",
             "project_id": "shop",
             "private_key": key.decode(),
@@ -107,16 +107,16 @@ def account(tmp_path: Path) -> Generator[Path, None, None]:
             "token_uri": f"http://127.0.0.1:{server.server_port}/token",
         }
         path = tmp_path / "account.json"
-        path.write_text(json.dumps(known))
+        path.write_text(json.dumps(account_info))
         yield path
         server.shutdown()
 
 
 async def test_application_default_credentials_over_tls(
-    secured: tuple[str, Noting], authority: trustme.CA, account: Path, tmp_path: Path
+    tls_server: tuple[str, AuthRecorder], authority: trustme.CA, account: Path, tmp_path: Path
 ) -> None:
-    """A process finds its credentials in the environment, gets a token, and sends it with each call."""
-    target, noting = secured
+    """The process loads the account named in its environment, fetches a token and sends it with each call."""
+    target, recorder = tls_server
     roots = tmp_path / "roots.pem"
     authority.cert_pem.write_to_path(str(roots))
     environment = {
@@ -135,4 +135,4 @@ async def test_application_default_credentials_over_tls(
             env=environment,
         )
     assert re.fullmatch(rb"published as \d+\n", done.stdout), done.stderr.decode()
-    assert noting.authorizations == {f"Bearer {TOKEN}"}
+    assert recorder.authorizations == {f"Bearer {TOKEN}"}

@@ -1,4 +1,4 @@
-"""Weather on Pub/Sub: streams that end, a service that is away or mute, answers that are lost; what the books say."""
+"""Fault injection on Pub/Sub: streams that end, a stopped or unresponsive service, and lost responses."""
 
 from __future__ import annotations
 
@@ -15,41 +15,49 @@ from actors import Runtime, Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.ack_results import Failure
 from links.pubsub.asyncio_bridge import AsyncioBridge
-from links.pubsub.connection import ConnectionLife
+from links.pubsub.connection import PubSubConnection
 from links.pubsub.reader import Reader, backoff
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, publish_numbers, restarting, until
+from tests.support.pubsub_fixtures import (
+    PROJECT,
+    Handler,
+    create_subscription,
+    full_name,
+    new_name,
+    publish_numbers,
+    restarting,
+    until,
+)
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
 
-async def test_a_service_that_takes_its_time_for_a_connection(address: str) -> None:
-    """As one far away does, or one that has just been started: the first attempt is waited for."""
+async def test_connect_waits_for_a_slow_handshake(address: str) -> None:
+    """A distant or newly started server must not cause a second connection attempt."""
     host, port = address.split(":")
     async with faulty_network(host, int(port)) as network:
         network.freeze_to_client()
         async with trio.open_nursery() as nursery:
 
-            async def answers_late() -> None:
+            async def respond_late() -> None:
                 await until(lambda: network.connections)
                 await trio.sleep(1.0)  # five times gRPC's first reconnect delay
                 network.thaw()
 
-            nursery.start_soon(answers_late)
+            nursery.start_soon(respond_late)
             async with PubSubBroker(PROJECT, emulator=f"{host}:{network.port}").connect():
                 assert network.connections == 1
 
 
-async def test_streams_that_end_touch_nothing_that_is_in_hand(
+async def test_ending_streams_does_not_affect_running_handlers_or_delays(
     embedded: EmbeddedPubSub, address: str, fast_clock: FastClock, bridge_mode: str
 ) -> None:
-    """DESIGN 4: the service ends the stream again and again, while handlers run and messages are held."""
-    life, handling, holding = 2.0, 5.0, 12.0
+    lifetime, handling, holding = 2.0, 5.0, 12.0
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    embedded.faults.stream_life = life
+    embedded.faults.stream_lifetime = lifetime
     calls = dict[bytes, list[float]]()
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
@@ -61,7 +69,7 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(
         return Ack()
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         source = broker.subscription(name, ack_deadline=10)
         async with open_runtime(Subscription(source, handle, name="kept", concurrency=20)) as runtime:
             rounds = sized(fast=2, full=2, long=5)
@@ -71,8 +79,8 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(
                     await broker.publisher(name).publish(b"held %d" % each)
                     await until(lambda: runtime.ledger("kept").in_flight > 0)
                 await trio.sleep(handling if number < rounds - 1 else 0.0)
-            wanted = rounds * 10
-            await until(lambda: runtime.ledger("kept").acked == wanted)
+            expected = rounds * 10
+            await until(lambda: runtime.ledger("kept").acked == expected)
             ledger, statistics = runtime.ledger("kept"), runtime.statistics()["kept"]
     assert (ledger.superseded, ledger.unsettled, ledger.unknown) == (0, 0, 0)
     assert statistics.restarts == 0
@@ -82,69 +90,71 @@ async def test_streams_that_end_touch_nothing_that_is_in_hand(
             assert times[1] - times[0] >= holding
 
 
-async def test_a_service_that_starts_again(embedded: EmbeddedPubSub, bridge_mode: str) -> None:
-    """It is away while handlers answer: they are not called again, and what they said is said when it is back."""
+async def test_acks_are_sent_after_a_service_restart(embedded: EmbeddedPubSub, bridge_mode: str) -> None:
+    """The handlers finish during the outage and are not called again."""
     async with restarting(embedded) as (address, service):
         broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-        calls, away = 0, trio.Event()
+        calls, stopped = 0, trio.Event()
 
         async def handle(_: Delivery[bytes]) -> None:
             nonlocal calls
             calls += 1
-            await away.wait()
+            await stopped.wait()
 
         async with broker.connect():
-            await make(broker, name)
-            async with open_runtime(Subscription(broker.subscription(name), handle, name="back", concurrency=9)) as it:
+            await create_subscription(broker, name)
+            async with open_runtime(
+                Subscription(broker.subscription(name), handle, name="back", concurrency=9)
+            ) as runtime:
                 await publish_numbers(broker, name, 9)
                 await until(lambda: calls == 9)
-                await service.away()
-                away.set()
-                await until(lambda: broker.life.channel.get_state().name == "TRANSIENT_FAILURE")
-                assert it.ledger("back").acked == 0
-                service.back()
-                await until(lambda: it.ledger("back").acked == 9)
+                await service.stop()
+                stopped.set()
+                await until(lambda: broker.connection.channel.get_state().name == "TRANSIENT_FAILURE")
+                assert runtime.ledger("back").acked == 0
+                service.restart()
+                await until(lambda: runtime.ledger("back").acked == 9)
                 await broker.publisher(name).publish(b"after")
-                await until(lambda: it.ledger("back").acked == 10)
-            assert it.ledger("back").balanced
-        assert embedded.size(full("subscription", name)) == 0
+                await until(lambda: runtime.ledger("back").acked == 10)
+            assert runtime.ledger("back").balanced
+        assert embedded.size(full_name("subscription", name)) == 0
         assert calls == 10
 
 
-@pytest.mark.parametrize("exact", [False, True], ids=["best effort", "exactly once"])
-async def test_an_answer_that_is_lost(embedded: EmbeddedPubSub, address: str, exact: bool) -> None:
-    """DESIGN 6: the call is made again. Under exactly-once delivery the second one is refused, and nobody knows.
+@pytest.mark.parametrize("exactly_once", [False, True], ids=["best effort", "exactly once"])
+async def test_ack_is_retried_after_a_lost_response(embedded: EmbeddedPubSub, address: str, exactly_once: bool) -> None:
+    """With exactly-once delivery the retry is refused, so the final status is unknown.
 
-    That answer names 200 ids, which is more than gRPC reads without being told to.
+    The refusal lists 200 ack IDs, which exceeds gRPC's default metadata limit.
     """
     broker, name, count = PubSubBroker(PROJECT, emulator=address), new_name(), 200
-    all_here, calls = trio.Event(), 0
+    all_started, calls = trio.Event(), 0
 
     async def handle(delivery: Delivery[bytes]) -> None:
         nonlocal calls
         calls += 1
-        await all_here.wait()
+        await all_started.wait()
         assert delivery.attempt == 1
 
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=exact)
+        await create_subscription(broker, name, enable_exactly_once_delivery=exactly_once)
         queue = Subscription(broker.subscription(name), handle, name="lost", concurrency=count)
         async with open_runtime(queue) as runtime:
             await publish_numbers(broker, name, count)
             await until(lambda: calls == count)
             embedded.faults.fail("Acknowledge", carried_out=True)
-            all_here.set()
+            all_started.set()
             await until(lambda: runtime.ledger("lost").in_flight == 0)
             ledger = runtime.ledger("lost")
-    assert (ledger.acked, ledger.unknown) == ((0, count) if exact else (count, 0))
+    assert (ledger.acked, ledger.unknown) == ((0, count) if exactly_once else (count, 0))
     assert calls == count
-    assert embedded.size(full("subscription", name)) == 0
+    assert embedded.size(full_name("subscription", name)) == 0
 
 
-async def test_one_that_fails_for_now_behind_a_lost_answer_is_said_again(
+async def test_transient_ack_id_failure_after_a_lost_response_is_retried(
     embedded: EmbeddedPubSub, address: str
 ) -> None:
-    """Exactly-once delivery: the service says that it was not acknowledged, so it is known."""
+    """The second response shows that the message was not acknowledged, so the result is no longer ambiguous."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
 
     async def handle(delivery: Delivery[bytes]) -> None:
@@ -153,90 +163,93 @@ async def test_one_that_fails_for_now_behind_a_lost_answer_is_said_again(
         assert delivery.attempt == 1
 
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=True)
+        await create_subscription(broker, name, enable_exactly_once_delivery=True)
         async with open_runtime(Subscription(broker.subscription(name), handle, name="twice")) as runtime:
             await broker.publisher(name).publish(b"x")
             await until(lambda: runtime.ledger("twice").acked == 1)
-    assert embedded.size(full("subscription", name)) == 0
+    assert embedded.size(full_name("subscription", name)) == 0
 
 
-async def test_streams_that_end_at_once_are_tried_less_and_less_often(
+async def test_short_lived_streams_are_reopened_with_backoff(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And the statistics say so; when streams last again all is well."""
+    """The subscription is reported as degraded until a stream works again."""
     failures = list[int]()
-    monkeypatch.setattr("links.pubsub.reader._LASTS", math.inf)
+    monkeypatch.setattr("links.pubsub.reader._HEALTHY_AFTER", math.inf)
     monkeypatch.setattr("links.pubsub.reader.backoff", lambda count: failures.append(count) or 0.01)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         async with open_runtime(Subscription(broker.subscription(name), handler, name="short")) as runtime:
-            embedded.faults.stream_life = 0.02
+            embedded.faults.stream_lifetime = 0.02
             embedded.end_streams()
             await until(lambda: len(failures) >= 4)
             assert failures[:4] == [1, 2, 3, 4]
             assert 0.1 <= backoff(1) <= backoff(2) <= backoff(3) <= backoff(4)
             await until(lambda: runtime.statistics()["short"].degraded)
-            embedded.faults.stream_life = None
+            embedded.faults.stream_lifetime = None
             await broker.publisher(name).publish(b"x")
-            await handler.sees(1)
+            await handler.wait_for_calls(1)
             assert not runtime.statistics()["short"].degraded
 
 
-async def test_what_fails_for_now_is_said_again(embedded: EmbeddedPubSub, address: str) -> None:
-    """Exactly-once delivery: TRANSIENT failures of single ids; the handler is not called again."""
+async def test_transient_ack_id_failures_are_retried_without_calling_the_handler_again(
+    embedded: EmbeddedPubSub, address: str
+) -> None:
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=True)
-        async with open_runtime(Subscription(broker.subscription(name), handler, name="again", concurrency=4)) as run:
+        await create_subscription(broker, name, enable_exactly_once_delivery=True)
+        async with open_runtime(
+            Subscription(broker.subscription(name), handler, name="again", concurrency=4)
+        ) as runtime:
             await broker.publisher(name).publish(b"0")
-            await handler.sees(1)
+            await handler.wait_for_calls(1)
             embedded.faults.transient = 3
             for number in range(1, 4):
                 await broker.publisher(name).publish(b"%d" % number)
-            await until(lambda: run.ledger("again").acked == 4)
+            await until(lambda: runtime.ledger("again").acked == 4)
     assert sorted(handler.bodies) == [b"0", b"1", b"2", b"3"]
-    assert embedded.size(full("subscription", name)) == 0
+    assert embedded.size(full_name("subscription", name)) == 0
 
 
-async def test_an_ack_id_that_is_refused(embedded: EmbeddedPubSub, address: str) -> None:
-    """P-4.1, K-121: exactly-once delivery, and somebody else has it by now: *superseded*, one line in the log."""
+async def test_refused_ack_id_is_recorded_as_superseded(embedded: EmbeddedPubSub, address: str) -> None:
+    """The handler simulates another consumer that acknowledges the message first."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     taken = trio.Event()
 
     async def handle(delivery: Delivery[bytes]) -> None:
         assert delivery.attempt == 1
-        kept = embedded.service.store.subscription(full("subscription", name))
-        kept.acknowledge([copy.ack_id for copy in kept._copies.values()], time.time())
+        backlog = embedded.service.store.subscription(full_name("subscription", name))
+        backlog.acknowledge([entry.ack_id for entry in backlog._entries.values()], time.time())
         taken.set()
 
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=True)
+        await create_subscription(broker, name, enable_exactly_once_delivery=True)
         async with open_runtime(Subscription(broker.subscription(name), handle, name="gone")) as runtime:
             await broker.publisher(name).publish(b"x")
             await taken.wait()
             await until(lambda: runtime.ledger("gone").superseded == 1)
 
 
-async def test_a_mute_service_does_not_hold_up_the_end(
+async def test_unresponsive_service_does_not_block_shutdown(
     embedded: EmbeddedPubSub, address: str, fast_clock: FastClock, bridge_mode: str
 ) -> None:
     """Settlements are pending at cancellation: the close timeout ends the wait, and they are *unknown*."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     runtimes = list[Runtime]()
-    answered, count = 0, sized(fast=200, full=200, long=1000)
+    handled, count = 0, sized(fast=200, full=200, long=1000)
 
     async def handle(delivery: Delivery[bytes]) -> None:
-        nonlocal answered
-        answered += 1
+        nonlocal handled
+        handled += 1
         await trio.lowlevel.checkpoint()
         assert delivery.body
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await publish_numbers(broker, name, count)
         embedded.faults.mute |= {"Acknowledge", "ModifyAckDeadline"}
-        began = 0.0
+        started = 0.0
         with trio.CancelScope() as scope:
             async with open_runtime(
                 Subscription(broker.subscription(name), handle, name="mute", concurrency=100),
@@ -244,61 +257,63 @@ async def test_a_mute_service_does_not_hold_up_the_end(
                 close_timeout=0.3,
             ) as runtime:
                 runtimes.append(runtime)
-                await until(lambda: answered == count)
+                await until(lambda: handled == count)
                 with trio.fail_after(20):  # a busy loop would never let trio be idle
                     await trio.testing.wait_all_tasks_blocked(0.002)
-                began = trio.current_time()
+                started = trio.current_time()
                 scope.cancel()
-        took = trio.current_time() - began
+        elapsed = trio.current_time() - started
         ledger = runtimes[0].ledger("mute")
-    assert took < 5.0  # on the injected clock
+    assert elapsed < 5.0  # on the injected clock
     assert ledger.received == count
     assert ledger.unknown + ledger.unsettled == count
     assert ledger.unknown > 0
     assert ledger.balanced
 
 
-async def test_the_drain_of_a_busy_subscription(embedded: EmbeddedPubSub, address: str, bridge_mode: str) -> None:
-    """20 handlers run and 50 messages wait: the finished are acknowledged, the rest is with somebody else at once."""
+async def test_drain_nacks_waiting_messages_and_lets_running_handlers_finish(
+    embedded: EmbeddedPubSub, address: str, bridge_mode: str
+) -> None:
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    second, go_on = Handler(), trio.Event()
+    second, proceed = Handler(), trio.Event()
 
     async def first(_: Delivery[bytes]) -> None:
-        await go_on.wait()
+        await proceed.wait()
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await publish_numbers(broker, name, 70)
         async with open_runtime(Subscription(broker.subscription(name), first, concurrency=20, name="one")) as one:
             await until(lambda: one.ledger("one").received == 70)
             async with open_runtime(Subscription(broker.subscription(name), second, concurrency=20)):
                 one.drain()
-                await second.sees(50)  # while the 20 run, and before the grace is over
-                go_on.set()
+                await second.wait_for_calls(50)  # while 20 handlers still run, within the grace period
+                proceed.set()
                 await one.finished()
     ledger = one.ledger("one")
     assert (ledger.acked, ledger.unsettled, ledger.received) == (20, 50, 70)
     assert len(second.seen) == 50
-    assert embedded.size(full("subscription", name)) == 0
+    assert embedded.size(full_name("subscription", name)) == 0
 
 
-async def test_nothing_is_lost_by_a_cancel(embedded: EmbeddedPubSub, address: str, bridge_mode: str) -> None:
-    """The user cancels: out within the goodbye, and what was in hand is nacked in it, long before its lease ends."""
+async def test_cancellation_nacks_all_outstanding_messages(
+    embedded: EmbeddedPubSub, address: str, bridge_mode: str
+) -> None:
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    handler = Handler(takes=60.0)
+    handler = Handler(duration=60.0)
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await publish_numbers(broker, name, 30)
         with trio.CancelScope() as scope:
             async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=5), close_timeout=9.0):
-                await handler.sees(5)
+                await handler.wait_for_calls(5)
                 scope.cancel()
-        await until(lambda: embedded.unsettled(full("subscription", name)) == 0)
-        assert embedded.size(full("subscription", name)) == 30
+        await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0)
+        assert embedded.size(full_name("subscription", name)) == 30
 
 
-async def test_no_stream_is_opened_behind_a_drain() -> None:
-    """It comes between two streams: the next one would bring messages that are nacked, each with a try counted."""
+async def test_no_stream_is_opened_after_stop() -> None:
+    """A new stream would fetch messages only to nack them, which uses up a delivery attempt for each."""
     streams = 0
 
     class Unavailable(AsyncioBridge):
@@ -314,32 +329,34 @@ async def test_no_stream_is_opened_behind_a_drain() -> None:
         reader.stop()
 
     reader = Reader(
-        ConnectionLife(Unavailable(), None, "away"),
+        PubSubConnection(Unavailable(), None, "away"),
         "orders",
         lambda: None,
-        arrived=lambda _: None,
+        on_response=lambda _: None,
         full=lambda: False,
-        again=drained,
-        trouble=lambda _: None,
-        outage=60.0,
+        before_reopen=drained,
+        on_degraded=lambda _: None,
+        max_outage=60.0,
     )
     assert await reader.run() is None
     assert streams == 1
 
 
-async def test_exactly_once_delivery_is_switched_on_and_off_under_us(embedded: EmbeddedPubSub, address: str) -> None:
-    """What has just arrived waits for its receipt, or does not; each message is handed over, and once."""
-    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=0.02)
+async def test_toggling_exactly_once_delivery_delivers_each_message_once(
+    embedded: EmbeddedPubSub, address: str
+) -> None:
+    """The setting decides whether a new message waits for its receipt to be confirmed."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(duration=0.02)
     async with broker.connect():
-        await make(broker, name)
-        kept = embedded.service.store.subscription(full("subscription", name))
+        await create_subscription(broker, name)
+        backlog = embedded.service.store.subscription(full_name("subscription", name))
         async with open_runtime(
             Subscription(broker.subscription(name), handler, name="switch", concurrency=3)
         ) as runtime:
             for number in range(30):
                 if number % 5 == 0:
-                    kept.config.enable_exactly_once_delivery = not kept.config.enable_exactly_once_delivery
-                    embedded.end_streams()  # the next one says so
+                    backlog.config.enable_exactly_once_delivery = not backlog.config.enable_exactly_once_delivery
+                    embedded.end_streams()  # the next stream reports the new setting
                 await broker.publisher(name).publish(b"%d" % number)
                 await trio.sleep(0.005)
             await until(lambda: runtime.ledger("switch").acked == 30)

@@ -1,4 +1,4 @@
-"""Google's own client gets along with the embedded service as with Google's emulator: the same checks pass on both."""
+"""Google's client behaves the same against the embedded service as against Google's emulator."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from google.api_core.exceptions import AlreadyExists, InvalidArgument, NotFound
 from google.cloud import pubsub_v1
 from google.cloud.pubsub_v1.subscriber.exceptions import AcknowledgeError, AcknowledgeStatus
 
-from tests.support.pubsub_fixtures import full, new_name
+from tests.support.pubsub_fixtures import full_name, new_name
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
 WAIT = 20.0
-"""Seconds within which something that must happen has happened."""
+"""Timeout in seconds for events that must happen."""
 
 
-class Google:
-    """Its clients, of one service."""
+class GoogleClients:
+    """Google's publisher and subscriber clients, connected to `PUBSUB_EMULATOR_HOST`."""
 
     def __init__(self) -> None:
         options = pubsub_v1.types.PublisherOptions(enable_message_ordering=True)
         self.publisher: Any = pubsub_v1.PublisherClient(publisher_options=options)
         self.subscriber: Any = pubsub_v1.SubscriberClient()
 
-    def make(self, **options: Any) -> str:
-        """A topic and a subscription of one name."""
+    def create_subscription(self, **options: Any) -> str:
+        """Create a topic and a subscription with the same new name, and return the name."""
         name = new_name()
-        self.publisher.create_topic(name=full("topic", name))
-        request = {"name": full("subscription", name), "topic": full("topic", name), **options}
+        self.publisher.create_topic(name=full_name("topic", name))
+        request = {"name": full_name("subscription", name), "topic": full_name("topic", name), **options}
         self.subscriber.create_subscription(request=request)
         return name
 
     def publish(self, name: str, body: bytes, **attributes: str) -> str:
-        return str(self.publisher.publish(full("topic", name), body, **attributes).result(WAIT))
+        return str(self.publisher.publish(full_name("topic", name), body, **attributes).result(WAIT))
 
     @contextmanager
     def pulling(self, name: str, callback: Callable[[Any], None]) -> Generator[None, None, None]:
-        future = self.subscriber.subscribe(full("subscription", name), callback=callback)
+        future = self.subscriber.subscribe(full_name("subscription", name), callback=callback)
         try:
             yield
             assert not future.done(), future.exception()
@@ -56,29 +56,28 @@ class Google:
 
 
 @pytest.fixture
-def in_thread(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, Callable[[Google], None]], Any]:
-    """Run a check with Google's clients, beside the service's loop."""
+def in_thread(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, Callable[[GoogleClients], None]], Any]:
+    """Run a check in a worker thread, so that Google's blocking clients do not stall the embedded service."""
 
-    async def run(address: str, check: Callable[[Google], None]) -> None:
+    async def run(address: str, check: Callable[[GoogleClients], None]) -> None:
         monkeypatch.setenv("PUBSUB_EMULATOR_HOST", address)
 
-        def checked() -> None:
-            google = Google()
+        def run_check() -> None:
+            google = GoogleClients()
             try:
                 check(google)
             finally:
                 google.close()
 
-        await trio.to_thread.run_sync(checked)
+        await trio.to_thread.run_sync(run_check)
 
     return run
 
 
-async def test_a_round_trip(service: str, in_thread: Any) -> None:
-    """What it publishes it gets, with attributes; a nack brings a message again, an acknowledgement does not."""
+async def test_message_is_redelivered_after_a_nack_but_not_after_an_ack(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        name, seen = google.make(), queue.Queue[Any]()
+    def check(google: GoogleClients) -> None:
+        name, seen = google.create_subscription(), queue.Queue[Any]()
         with google.pulling(name, seen.put):
             number = google.publish(name, b"one", colour="blue")
             first = seen.get(timeout=WAIT)
@@ -96,11 +95,10 @@ async def test_a_round_trip(service: str, in_thread: Any) -> None:
     await in_thread(service, check)
 
 
-async def test_many_messages(service: str, in_thread: Any) -> None:
-    """100 messages, each once."""
+async def test_each_of_many_messages_is_delivered_once(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        name, seen = google.make(), queue.Queue[bytes]()
+    def check(google: GoogleClients) -> None:
+        name, seen = google.create_subscription(), queue.Queue[bytes]()
 
         def callback(message: Any) -> None:
             seen.put(message.data)
@@ -108,7 +106,7 @@ async def test_many_messages(service: str, in_thread: Any) -> None:
 
         with google.pulling(name, callback):
             bodies = [b"%d" % number for number in range(100)]
-            for future in [google.publisher.publish(full("topic", name), body) for body in bodies]:
+            for future in [google.publisher.publish(full_name("topic", name), body) for body in bodies]:
                 future.result(WAIT)
             assert sorted(seen.get(timeout=WAIT) for _ in bodies) == sorted(bodies)
         assert seen.empty()
@@ -116,18 +114,17 @@ async def test_many_messages(service: str, in_thread: Any) -> None:
     await in_thread(service, check)
 
 
-async def test_an_ordering_key(service: str, in_thread: Any) -> None:
-    """Messages of one key come in their order."""
+async def test_messages_with_one_key_arrive_in_order(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        name, seen = google.make(enable_message_ordering=True), queue.Queue[bytes]()
+    def check(google: GoogleClients) -> None:
+        name, seen = google.create_subscription(enable_message_ordering=True), queue.Queue[bytes]()
 
         def callback(message: Any) -> None:
             seen.put(message.data)
             message.ack()
 
         bodies = [b"%d" % number for number in range(20)]
-        for future in [google.publisher.publish(full("topic", name), body, ordering_key="k") for body in bodies]:
+        for future in [google.publisher.publish(full_name("topic", name), body, ordering_key="k") for body in bodies]:
             future.result(WAIT)
         with google.pulling(name, callback):
             assert [seen.get(timeout=WAIT) for _ in bodies] == bodies
@@ -135,11 +132,10 @@ async def test_an_ordering_key(service: str, in_thread: Any) -> None:
     await in_thread(service, check)
 
 
-async def test_exactly_once(service: str, in_thread: Any) -> None:
-    """An acknowledgement is confirmed, and a second one of the same id is refused."""
+async def test_exactly_once_confirms_the_first_ack_and_refuses_the_second(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        name, seen = google.make(enable_exactly_once_delivery=True), queue.Queue[Any]()
+    def check(google: GoogleClients) -> None:
+        name, seen = google.create_subscription(enable_exactly_once_delivery=True), queue.Queue[Any]()
         with google.pulling(name, seen.put):
             google.publish(name, b"once")
             message = seen.get(timeout=WAIT)
@@ -151,25 +147,24 @@ async def test_exactly_once(service: str, in_thread: Any) -> None:
     await in_thread(service, check)
 
 
-async def test_a_dead_letter(service: str, in_thread: Any) -> None:
-    """K-32, as the client sees it: after five nacks the message is on the dead-letter topic, and says where from."""
+async def test_message_is_dead_lettered_with_source_attributes_after_five_nacks(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        dead, seen, buried = google.make(), queue.Queue[int](), queue.Queue[Any]()
-        policy = {"dead_letter_topic": full("topic", dead), "max_delivery_attempts": 5}
-        name = google.make(dead_letter_policy=policy)
+    def check(google: GoogleClients) -> None:
+        dead, seen, dead_letters = google.create_subscription(), queue.Queue[int](), queue.Queue[Any]()
+        policy = {"dead_letter_topic": full_name("topic", dead), "max_delivery_attempts": 5}
+        name = google.create_subscription(dead_letter_policy=policy)
 
-        def refuse(message: Any) -> None:
+        def nack(message: Any) -> None:
             seen.put(message.delivery_attempt)
             message.nack()
 
-        def bury(message: Any) -> None:
+        def collect(message: Any) -> None:
             message.ack()
-            buried.put(message)
+            dead_letters.put(message)
 
-        with google.pulling(name, refuse), google.pulling(dead, bury):
+        with google.pulling(name, nack), google.pulling(dead, collect):
             google.publish(name, b"poison", colour="red")
-            message = buried.get(timeout=WAIT)
+            message = dead_letters.get(timeout=WAIT)
         assert [seen.get(timeout=WAIT) for _ in range(5)] == [1, 2, 3, 4, 5]
         assert seen.empty()
         assert message.attributes["colour"] == "red"
@@ -179,59 +174,60 @@ async def test_a_dead_letter(service: str, in_thread: Any) -> None:
     await in_thread(service, check)
 
 
-async def test_refusals(service: str, in_thread: Any) -> None:
-    """What is not there, is there already, or may not be so."""
+async def test_missing_duplicate_and_invalid_resources_raise_the_expected_errors(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        name = google.make()
+    def check(google: GoogleClients) -> None:
+        name = google.create_subscription()
         with pytest.raises(AlreadyExists):
-            google.publisher.create_topic(name=full("topic", name))
+            google.publisher.create_topic(name=full_name("topic", name))
         with pytest.raises(AlreadyExists):
-            google.subscriber.create_subscription(name=full("subscription", name), topic=full("topic", name))
+            google.subscriber.create_subscription(name=full_name("subscription", name), topic=full_name("topic", name))
         with pytest.raises(NotFound):
             google.publish(new_name(), b"x")
         with pytest.raises(NotFound):
-            google.subscriber.get_subscription(subscription=full("subscription", new_name()))
+            google.subscriber.get_subscription(subscription=full_name("subscription", new_name()))
         with pytest.raises(InvalidArgument):
-            google.publisher.create_topic(name=full("topic", "1"))
+            google.publisher.create_topic(name=full_name("topic", "1"))
         with pytest.raises(InvalidArgument):
             google.publish(name, b"")
-        missing = google.subscriber.subscribe(full("subscription", new_name()), callback=print)
+        missing = google.subscriber.subscribe(full_name("subscription", new_name()), callback=print)
         with pytest.raises(NotFound):
             missing.result(WAIT)
 
     await in_thread(service, check)
 
 
-async def test_a_pull(service: str, in_thread: Any) -> None:
-    """By single calls: pull, extend, acknowledge, change, delete."""
+async def test_unary_pull_settlement_and_admin_calls_work(service: str, in_thread: Any) -> None:
 
-    def check(google: Google) -> None:
-        name = google.make(ack_deadline_seconds=10)
-        where = full("subscription", name)
+    def check(google: GoogleClients) -> None:
+        name = google.create_subscription(ack_deadline_seconds=10)
+        subscription = full_name("subscription", name)
         google.publish(name, b"one")
-        (received,) = google.subscriber.pull(subscription=where, max_messages=5).received_messages
-        google.subscriber.modify_ack_deadline(subscription=where, ack_ids=[received.ack_id], ack_deadline_seconds=0)
-        (again,) = google.subscriber.pull(subscription=where, max_messages=5).received_messages
+        (received,) = google.subscriber.pull(subscription=subscription, max_messages=5).received_messages
+        google.subscriber.modify_ack_deadline(
+            subscription=subscription, ack_ids=[received.ack_id], ack_deadline_seconds=0
+        )
+        (again,) = google.subscriber.pull(subscription=subscription, max_messages=5).received_messages
         assert again.message.data == b"one"
-        google.subscriber.acknowledge(subscription=where, ack_ids=[again.ack_id])
+        google.subscriber.acknowledge(subscription=subscription, ack_ids=[again.ack_id])
         changed = google.subscriber.update_subscription(
-            subscription={"name": where, "ack_deadline_seconds": 30}, update_mask={"paths": ["ack_deadline_seconds"]}
+            subscription={"name": subscription, "ack_deadline_seconds": 30},
+            update_mask={"paths": ["ack_deadline_seconds"]},
         )
         assert changed.ack_deadline_seconds == 30
-        assert list(google.publisher.list_topic_subscriptions(topic=full("topic", name))) == [where]
-        google.subscriber.delete_subscription(subscription=where)
-        google.publisher.delete_topic(topic=full("topic", name))
+        assert list(google.publisher.list_topic_subscriptions(topic=full_name("topic", name))) == [subscription]
+        google.subscriber.delete_subscription(subscription=subscription)
+        google.publisher.delete_topic(topic=full_name("topic", name))
         with pytest.raises(NotFound):
-            google.publisher.get_topic(topic=full("topic", name))
+            google.publisher.get_topic(topic=full_name("topic", name))
 
     await in_thread(service, check)
 
 
 @pytest.mark.parametrize("exactly_once", [False, True])
-async def test_the_embedded_service_takes_nacks_and_acks_on_the_stream(address, in_thread, exactly_once):
+async def test_embedded_service_accepts_nacks_and_acks_on_the_stream(address, in_thread, exactly_once):
     def check(google):
-        name = google.make(enable_exactly_once_delivery=exactly_once, enable_message_ordering=True)
+        name = google.create_subscription(enable_exactly_once_delivery=exactly_once, enable_message_ordering=True)
         requests = queue.SimpleQueue()
 
         def send(**fields):
@@ -239,7 +235,7 @@ async def test_the_embedded_service_takes_nacks_and_acks_on_the_stream(address, 
 
         google.publish(name, b"first", ordering_key="key")
         google.publish(name, b"second", ordering_key="key")
-        send(subscription=full("subscription", name), stream_ack_deadline_seconds=600, max_outstanding_messages=1)
+        send(subscription=full_name("subscription", name), stream_ack_deadline_seconds=600, max_outstanding_messages=1)
         stream = google.subscriber.streaming_pull(requests=iter(requests.get, None), timeout=60)
         confirmed = []
 

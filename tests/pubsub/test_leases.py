@@ -1,4 +1,4 @@
-"""Leases on Pub/Sub: kept while a handler runs or a message is held, and no longer than `max_lease`."""
+"""Leases are renewed while a handler runs or a retry is delayed, up to `max_lease`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from links.pubsub.wire import UPDATE_SUBSCRIPTION, raw
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers, pytest.mark.slow]
 
 
 async def slow_handler_and_hold(service: str, seconds: float) -> None:
-    """K-118: a handler that outlasts the deadline is called once; a hold of 1.2 deadlines does not end early."""
+    """Check that a handler and a `RetryAfter` delay can both outlast the ack deadline without a redelivery."""
     broker, name = PubSubBroker(PROJECT, emulator=service), new_name()
     seen = list[tuple[bytes, float]]()
 
@@ -34,7 +34,7 @@ async def slow_handler_and_hold(service: str, seconds: float) -> None:
         return RetryAfter(12.0) if len([body for body, _ in seen if body == b"held"]) == 1 else Ack()
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         source = broker.subscription(name, ack_deadline=10)
         async with open_runtime(Subscription(source, handle, name="slow", concurrency=2)) as runtime:
             for body in (b"slow", b"held"):
@@ -47,18 +47,18 @@ async def slow_handler_and_hold(service: str, seconds: float) -> None:
 
 
 async def shortened_deadline(service: str) -> None:
-    """Ours is the stream's: a handler of 1.3 of the subscription's new deadlines is called once."""
-    broker, name, handler = PubSubBroker(PROJECT, emulator=service), new_name(), Handler(takes=13.0)
+    """Check that the stream's ack deadline still applies after the subscription's deadline is shortened."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=service), new_name(), Handler(duration=13.0)
     async with broker.connect():
-        await make(broker, name, ack_deadline_seconds=60)
+        await create_subscription(broker, name, ack_deadline_seconds=60)
         async with open_runtime(
             Subscription(broker.subscription(name), handler, name="slow", concurrency=4)
         ) as runtime:
             await broker.publisher(name).publish(b"a")
-            await handler.sees(1)
-            changed = raw("Subscription")(name=full("subscription", name), ack_deadline_seconds=10)
+            await handler.wait_for_calls(1)
+            changed = raw("Subscription")(name=full_name("subscription", name), ack_deadline_seconds=10)
             mask = FieldMask(paths=["ack_deadline_seconds"])
-            await broker.life.call(
+            await broker.connection.call(
                 UPDATE_SUBSCRIPTION, UPDATE_SUBSCRIPTION.request(subscription=changed, update_mask=mask)
             )
             await broker.publisher(name).publish(b"b")
@@ -66,45 +66,47 @@ async def shortened_deadline(service: str) -> None:
     assert handler.bodies == [b"a", b"b"]
 
 
-async def test_a_slow_handler_is_called_once_and_a_hold_is_kept(address: str, fast_clock: FastClock) -> None:
+async def test_leases_are_renewed_for_slow_handlers_and_long_delays(address: str, fast_clock: FastClock) -> None:
     await slow_handler_and_hold(address, 25.0)
 
 
-async def test_the_subscriptions_deadline_is_shortened(address: str, fast_clock: FastClock) -> None:
+async def test_shortening_the_subscription_deadline_causes_no_redelivery(address: str, fast_clock: FastClock) -> None:
     await shortened_deadline(address)
 
 
-async def test_leases_on_the_emulator(emulator: str) -> None:
+async def test_leases_are_renewed_on_the_emulator(emulator: str) -> None:
     """Both scenarios run concurrently, because the emulator runs in real time."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slow_handler_and_hold, emulator, sized(fast=13, full=13, long=25))
         nursery.start_soon(shortened_deadline, emulator)
 
 
-async def test_max_lease_ends_a_handler(embedded: EmbeddedPubSub, address: str, fast_clock: FastClock) -> None:
-    """P-5.2: beyond `max_lease` its scope is cancelled, it is superseded, and the message comes when its lease ends."""
+async def test_handler_is_cancelled_after_max_lease(
+    embedded: EmbeddedPubSub, address: str, fast_clock: FastClock
+) -> None:
+    """The delivery is superseded, and the message is redelivered when its lease expires."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    began = list[float]()
+    started = list[float]()
     ended = list[float]()
 
     async def handle(delivery: Delivery[bytes]) -> None:
         assert delivery.body == b"endless"
-        began.append(trio.current_time())
-        if len(began) == 1:
+        started.append(trio.current_time())
+        if len(started) == 1:
             try:
                 await trio.sleep_forever()
             finally:
                 ended.append(trio.current_time())
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         source = broker.subscription(name, ack_deadline=10, max_lease=12.0)
         async with open_runtime(Subscription(source, handle, name="endless")) as runtime:
             await broker.publisher(name).publish(b"endless")
             await until(lambda: runtime.ledger("endless").acked == 1)
             assert runtime.ledger("endless").superseded == 1
-    assert 11.0 < ended[0] - began[0] < 18.5  # give or take the time between two extensions
-    assert embedded.size(full("subscription", name)) == 0
+    assert 11.0 < ended[0] - started[0] < 18.5  # accurate to one renewal interval
+    assert embedded.size(full_name("subscription", name)) == 0
 
 
 CHILD = """
@@ -126,13 +128,13 @@ trio.run(main)
 """
 
 
-async def test_a_process_that_is_killed_during_a_hold_loses_the_delay_alone(
+async def test_message_is_redelivered_if_the_process_is_killed_during_a_delay(
     address: str, fast_clock: FastClock
 ) -> None:
-    """P-2.7, K-122: kill -9; the message comes to somebody else when its lease ends."""
+    """Only the delay is lost: another consumer receives the message when its lease expires."""
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await broker.publisher(name).publish(b"kept")
         child = await trio.lowlevel.open_process(
             [sys.executable, "-c", CHILD, PROJECT, address, name], stdout=subprocess.PIPE
@@ -147,5 +149,5 @@ async def test_a_process_that_is_killed_during_a_hold_loses_the_delay_alone(
                 await fast_clock.at_normal_speed(child.wait)()
                 await child.stdout.aclose()
         async with open_runtime(Subscription(broker.subscription(name), handler)):
-            await handler.sees(1)
+            await handler.wait_for_calls(1)
     assert handler.bodies == [b"kept"]

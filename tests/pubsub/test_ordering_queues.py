@@ -1,4 +1,4 @@
-"""Ordering keys on Pub/Sub: one message of a key is in hand, and the later ones wait for it."""
+"""`OrderingQueues` keeps one message per key in flight and queues the rest."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from links.pubsub.ordering import Lanes
+from links.pubsub.ordering import OrderingQueues
 from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
@@ -17,177 +17,173 @@ pytestmark = pytest.mark.pubsub
 WAIT = 60.0
 
 
-def lanes(*messages: str) -> Lanes[str]:
-    """Messages such as "a1", of the key "a"."""
-    made: Lanes[str] = Lanes(WAIT)
+def make_queues(*messages: str) -> OrderingQueues[str]:
+    """Queue messages whose first character is their key, such as "a1"."""
+    queues: OrderingQueues[str] = OrderingQueues(WAIT)
     for each in messages:
-        made.arrived(each[0], each, each)
-    return made
+        queues.add(each[0], each, each)
+    return queues
 
 
-def test_keys_are_in_hand_side_by_side_and_each_in_its_order() -> None:
-    """P-5.5: one of a key at a time."""
-    made = lanes("a1", "a2", "b1", "a3")
-    assert made.take(9, 0.0) == ["a1", "b1"]
-    assert made.take(9, 0.0) == []
-    made.ended("b", "b1", 0.0, again=False)
-    made.ended("a", "a1", 0.0, again=False)
-    assert made.take(9, 0.0) == ["a2"]
-    assert (len(made), made.waiting(), made.wakes()) == (1, ["a3"], None)
+def test_each_key_has_one_message_in_flight() -> None:
+    queues = make_queues("a1", "a2", "b1", "a3")
+    assert queues.take(9, 0.0) == ["a1", "b1"]
+    assert queues.take(9, 0.0) == []
+    queues.finish("b", "b1", 0.0, expect_redelivery=False)
+    queues.finish("a", "a1", 0.0, expect_redelivery=False)
+    assert queues.take(9, 0.0) == ["a2"]
+    assert (len(queues), queues.waiting(), queues.next_deadline()) == (1, ["a3"], None)
 
 
-def test_no_more_than_there_is_room_for() -> None:
-    """The others keep their turn."""
-    made = lanes("a1", "b1", "c1")
-    assert (made.take(0, 0.0), made.take(2, 0.0), made.take(2, 0.0)) == ([], ["a1", "b1"], ["c1"])
+def test_take_respects_the_limit_and_keeps_the_order_of_keys() -> None:
+    queues = make_queues("a1", "b1", "c1")
+    assert (queues.take(0, 0.0), queues.take(2, 0.0), queues.take(2, 0.0)) == ([], ["a1", "b1"], ["c1"])
 
 
-def test_the_later_ones_wait_for_one_that_was_nacked() -> None:
-    """DESIGN 6: it comes again in front of them; their new copies stand in the places of the old ones."""
-    made = lanes("a1", "a2", "a3")
-    assert made.take(1, 0.0) == ["a1"]
-    made.ended("a", "a1", 0.0, again=True)
-    assert made.take(1, 1.0) == []
-    assert made.arrived("a", "a2", "a2 again") == "a2"
-    assert made.arrived("a", "a1", "a1 again") is None
-    assert made.arrived("a", "a4", "a4") is None
+def test_later_messages_wait_for_a_nacked_message() -> None:
+    """Redeliveries keep the queue positions of the deliveries that they replace."""
+    queues = make_queues("a1", "a2", "a3")
+    assert queues.take(1, 0.0) == ["a1"]
+    queues.finish("a", "a1", 0.0, expect_redelivery=True)
+    assert queues.take(1, 1.0) == []
+    assert queues.add("a", "a2", "a2 again") == "a2"
+    assert queues.add("a", "a1", "a1 again") is None
+    assert queues.add("a", "a4", "a4") is None
     for expected in ("a1 again", "a2 again", "a3", "a4"):
-        assert made.take(1, 2.0) == [expected]
-        made.ended("a", expected[:2], 2.0, again=False)
-    assert len(made) == 0
+        assert queues.take(1, 2.0) == [expected]
+        queues.finish("a", expected[:2], 2.0, expect_redelivery=False)
+    assert len(queues) == 0
 
 
-def test_the_key_goes_on_without_one_that_does_not_come() -> None:
-    """DESIGN 6: a key never stops for good; it was dead-lettered, or its retry policy is longer than the wait."""
-    made = lanes("a1", "a2")
-    assert made.take(1, 0.0) == ["a1"]
-    made.ended("a", "a1", 5.0, again=True)
-    assert made.wakes() == 5.0 + WAIT
-    assert made.take(1, 64.9) == []
-    assert made.take(1, 65.0) == ["a2"]
-    assert made.wakes() is None
+def test_key_continues_if_the_redelivery_does_not_arrive() -> None:
+    """The message may have been dead-lettered, or its backoff may be longer than the wait."""
+    queues = make_queues("a1", "a2")
+    assert queues.take(1, 0.0) == ["a1"]
+    queues.finish("a", "a1", 5.0, expect_redelivery=True)
+    assert queues.next_deadline() == 5.0 + WAIT
+    assert queues.take(1, 64.9) == []
+    assert queues.take(1, 65.0) == ["a2"]
+    assert queues.next_deadline() is None
 
 
-def test_it_comes_again_while_it_is_in_hand() -> None:
-    """Its lease was lost: it is next, whether its handler has ended well or not."""
-    for again in (True, False):
-        made = lanes("a1", "a2")
-        assert made.take(1, 0.0) == ["a1"]
-        made.arrived("a", "a1", "a1 again")
-        assert made.take(1, 0.0) == []
-        made.ended("a", "a1", 0.0, again=again)
-        assert made.take(1, 0.0) == ["a1 again"]
+def test_redelivery_of_an_in_flight_message_is_taken_next() -> None:
+    """This happens after a lost lease, and applies whether the handler acks or nacks."""
+    for expect_redelivery in (True, False):
+        queues = make_queues("a1", "a2")
+        assert queues.take(1, 0.0) == ["a1"]
+        queues.add("a", "a1", "a1 again")
+        assert queues.take(1, 0.0) == []
+        queues.finish("a", "a1", 0.0, expect_redelivery=expect_redelivery)
+        assert queues.take(1, 0.0) == ["a1 again"]
 
 
-def test_the_lease_of_one_that_waits_is_lost() -> None:
-    """It keeps its place, and is not handed over before it has come again."""
-    made = lanes("a1", "a2", "a3")
-    assert made.lost("a", "a2", 0.0) == "a2"
-    assert (made.lost("a", "a2", 0.0), made.lost("b", "b1", 0.0), len(made)) == (None, None, 2)
-    assert made.take(1, 1.0) == ["a1"]
-    made.ended("a", "a1", 1.0, again=False)
-    assert made.take(1, 1.0) == []
-    made.arrived("a", "a2", "a2 again")
-    assert made.take(1, 1.0) == ["a2 again"]
+def test_queued_message_with_a_lost_lease_keeps_its_position() -> None:
+    queues = make_queues("a1", "a2", "a3")
+    assert queues.mark_lost("a", "a2", 0.0) == "a2"
+    assert (queues.mark_lost("a", "a2", 0.0), queues.mark_lost("b", "b1", 0.0), len(queues)) == (None, None, 2)
+    assert queues.take(1, 1.0) == ["a1"]
+    queues.finish("a", "a1", 1.0, expect_redelivery=False)
+    assert queues.take(1, 1.0) == []
+    queues.add("a", "a2", "a2 again")
+    assert queues.take(1, 1.0) == ["a2 again"]
 
 
-def test_one_in_the_middle_that_does_not_come_stops_nobody() -> None:
-    """Also where its time was over before it stood in front."""
-    made = lanes("a1", "a2", "a3")
-    assert made.take(1, 0.0) == ["a1"]
-    assert made.lost("a", "a2", 0.0) == "a2"
-    assert made.take(1, WAIT) == []
-    made.ended("a", "a1", WAIT + 1, again=False)
-    assert made.take(1, WAIT + 1) == ["a3"]
+def test_placeholder_expires_in_the_middle_of_a_queue() -> None:
+    queues = make_queues("a1", "a2", "a3")
+    assert queues.take(1, 0.0) == ["a1"]
+    assert queues.mark_lost("a", "a2", 0.0) == "a2"
+    assert queues.take(1, WAIT) == []
+    queues.finish("a", "a1", WAIT + 1, expect_redelivery=False)
+    assert queues.take(1, WAIT + 1) == ["a3"]
 
 
-class Machine(RuleBasedStateMachine):
-    """A service that sends a key's messages in order, and after a nack or a lost lease that one and all later ones."""
+class OrderingMachine(RuleBasedStateMachine):
+    """Models Pub/Sub: after a nack or a lost lease, that message and all later ones of its key are redelivered."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.lanes: Lanes[tuple[str, int]] = Lanes(WAIT)
+        self.queues: OrderingQueues[tuple[str, int]] = OrderingQueues(WAIT)
         self.now = 0.0
         self.published: defaultdict[str, int] = defaultdict(int)
-        self.to_come: list[tuple[str, int]] = []
-        """What the service sends, in order."""
-        self.there: set[tuple[str, int]] = set()
-        """What was received and not taken, and is not lost."""
+        self.unsent: list[tuple[str, int]] = []
+        """Messages that the service has yet to send, in order."""
+        self.queued: set[tuple[str, int]] = set()
+        """Messages that were received and are neither taken nor lost."""
         self.in_flight: dict[str, int] = {}
         self.awaited: dict[str, tuple[int, float]] = {}
         self.seen: list[tuple[str, int]] = []
-        self.trouble = False
+        self.redelivered = False
 
     @rule(key=st.sampled_from("abc"))
     def publish(self, key: str) -> None:
         self.published[key] += 1
-        self.to_come.append((key, self.published[key]))
+        self.unsent.append((key, self.published[key]))
 
-    @precondition(lambda self: self.to_come)
+    @precondition(lambda self: self.unsent)
     @rule()
     def receive(self) -> None:
-        key, number = self.to_come.pop(0)
-        self.lanes.arrived(key, str(number), (key, number))
-        self.there.add((key, number))
+        key, number = self.unsent.pop(0)
+        self.queues.add(key, str(number), (key, number))
+        self.queued.add((key, number))
         if self.awaited.get(key, (0,))[0] == number:
             del self.awaited[key]
 
-    @rule(room=st.integers(0, 4))
-    def take(self, room: int) -> None:
-        for key, number in self.lanes.take(room, self.now):
+    @rule(limit=st.integers(0, 4))
+    def take(self, limit: int) -> None:
+        for key, number in self.queues.take(limit, self.now):
             assert key not in self.in_flight
             assert key not in self.awaited or self.now >= self.awaited.pop(key)[1]
             self.in_flight[key] = number
-            self.there.remove((key, number))
+            self.queued.remove((key, number))
             self.seen.append((key, number))
 
     @precondition(lambda self: self.in_flight)
-    @rule(data=st.data(), again=st.booleans())
-    def end(self, data: st.DataObject, again: bool) -> None:
+    @rule(data=st.data(), expect_redelivery=st.booleans())
+    def end(self, data: st.DataObject, expect_redelivery: bool) -> None:
         key = data.draw(st.sampled_from(sorted(self.in_flight)))
         number = self.in_flight.pop(key)
-        self.lanes.ended(key, str(number), self.now, again=again)
-        if again:
-            self.trouble = True
-            self.to_come += [(key, each) for each in range(number, self.published[key] + 1)]
-            if (key, number) not in self.there:
+        self.queues.finish(key, str(number), self.now, expect_redelivery=expect_redelivery)
+        if expect_redelivery:
+            self.redelivered = True
+            self.unsent += [(key, each) for each in range(number, self.published[key] + 1)]
+            if (key, number) not in self.queued:
                 self.awaited[key] = (number, self.now + WAIT)
 
-    @precondition(lambda self: self.there)
+    @precondition(lambda self: self.queued)
     @rule(data=st.data())
     def lose(self, data: st.DataObject) -> None:
-        key, number = data.draw(st.sampled_from(sorted(self.there)))
-        assert self.lanes.lost(key, str(number), self.now) == (key, number)
-        self.there.remove((key, number))
-        self.trouble = True
-        self.to_come += [(key, each) for each in range(number, self.published[key] + 1)]
+        key, number = data.draw(st.sampled_from(sorted(self.queued)))
+        assert self.queues.mark_lost(key, str(number), self.now) == (key, number)
+        self.queued.remove((key, number))
+        self.redelivered = True
+        self.unsent += [(key, each) for each in range(number, self.published[key] + 1)]
 
     @rule(seconds=st.sampled_from([1.0, 30.0, 61.0]))
     def wait(self, seconds: float) -> None:
         self.now += seconds
 
     @invariant()
-    def all_that_is_there_waits(self) -> None:
-        assert set(self.lanes.waiting()) == self.there
-        assert len(self.lanes) == len(self.there)
+    def queues_match_the_model(self) -> None:
+        assert set(self.queues.waiting()) == self.queued
+        assert len(self.queues) == len(self.queued)
 
     def teardown(self) -> None:
-        """In the end each was in hand, in order where nothing went wrong."""
+        """Check that every message is eventually taken, and in order unless there was a redelivery."""
         for _ in range(10_000):
-            while self.to_come:
+            while self.unsent:
                 self.receive()
             self.take(9)
             for key, number in list(self.in_flight.items()):
                 del self.in_flight[key]
-                self.lanes.ended(key, str(number), self.now, again=False)
-            if not self.there:
+                self.queues.finish(key, str(number), self.now, expect_redelivery=False)
+            if not self.queued:
                 break
             self.now += 1.0
         for key, last in self.published.items():
             numbers = [number for each, number in self.seen if each == key]
             assert set(numbers) == set(range(1, last + 1))
-            assert self.trouble or numbers == sorted(numbers)
+            assert self.redelivered or numbers == sorted(numbers)
 
 
-Machine.TestCase.settings = settings(max_examples=sized(fast=5, full=40, long=400), stateful_step_count=40)
-TestMachine = Machine.TestCase
+OrderingMachine.TestCase.settings = settings(max_examples=sized(fast=5, full=40, long=400), stateful_step_count=40)
+TestOrderingMachine = OrderingMachine.TestCase

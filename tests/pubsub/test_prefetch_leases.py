@@ -1,4 +1,4 @@
-"""What is here wears out for nobody: what waits, what comes again meanwhile, and what nobody has at the end."""
+"""The leases of prefetched messages: while they wait, when they are redelivered, and at shutdown."""
 
 from __future__ import annotations
 
@@ -14,38 +14,46 @@ from actors.lease_keeper import margin
 from links.errors import OperationFailed
 from links.pubsub import EmbeddedPubSub, PubSubBroker, ordering, outstanding
 from links.pubsub.ack_results import Failure
-from links.pubsub.connection import CallFailed, ConnectionLife
-from links.pubsub.embedded.backlog import KeptBacklog
+from links.pubsub.connection import CallFailed, PubSubConnection
+from links.pubsub.embedded.backlog import Backlog
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.link import PubSubLink
 from links.pubsub.wire import raw
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, publish_numbers, until
+from tests.support.pubsub_fixtures import (
+    PROJECT,
+    Handler,
+    create_subscription,
+    full_name,
+    new_name,
+    publish_numbers,
+    until,
+)
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
 LEASE = 10
 
 
-async def test_what_waits_for_a_handler_does_not_wear_out(
+async def test_time_waiting_for_a_handler_does_not_count_towards_max_lease(
     embedded: EmbeddedPubSub, address: str, fast_clock: FastClock
 ) -> None:
-    """Eight messages and one handler, which take longer than `max_lease`: each is delivered once."""
-    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=4.0)
+    """One handler needs longer than `max_lease` for all eight messages, yet each is delivered once."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(duration=4.0)
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await publish_numbers(broker, name, 8)
-        queue = broker.subscription(name, ack_deadline=LEASE, max_lease=15.0)
-        async with open_runtime(Subscription(queue, handler, name="slow")) as runtime:
+        source = broker.subscription(name, ack_deadline=LEASE, max_lease=15.0)
+        async with open_runtime(Subscription(source, handler, name="slow")) as runtime:
             await until(lambda: runtime.ledger("slow").acked == 8)
     assert len(handler.seen) == 8
-    assert embedded.size(full("subscription", name)) == 0
+    assert embedded.size(full_name("subscription", name)) == 0
 
 
-async def test_a_handler_that_blocks_from_its_first_moment_is_called_once(address: str, fast_clock: FastClock) -> None:
-    """The message comes again meanwhile: the link has it still, and hands it over to nobody else."""
+async def test_handler_that_blocks_past_the_deadline_is_called_once(address: str, fast_clock: FastClock) -> None:
+    """The redelivery arrives while the message is in flight, so it is not passed to a second handler."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     calls = 0
 
@@ -57,22 +65,22 @@ async def test_a_handler_that_blocks_from_its_first_moment_is_called_once(addres
         assert delivery.body
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await broker.publisher(name).publish(b"x")
-        queue = broker.subscription(name, ack_deadline=LEASE)
-        async with open_runtime(Subscription(queue, handle, name="blocked", concurrency=4)) as runtime:
+        source = broker.subscription(name, ack_deadline=LEASE)
+        async with open_runtime(Subscription(source, handle, name="blocked", concurrency=4)) as runtime:
             await until(lambda: runtime.ledger("blocked").acked == 1)
     assert calls == 1
 
 
 async def test_a_drain_waits_without_a_busy_loop(address: str, fast_clock: FastClock) -> None:
-    """It lasts longer than the time to the next renewal."""
-    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=LEASE * 1.5)
+    """The drain lasts longer than the renewal interval."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(duration=LEASE * 1.5)
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await broker.publisher(name).publish(b"x")
         async with open_runtime(Subscription(broker.subscription(name, ack_deadline=LEASE), handler)) as runtime:
-            await handler.sees(1)
+            await handler.wait_for_calls(1)
             runtime.drain()
             await trio.sleep(LEASE)
             await trio.testing.wait_all_tasks_blocked(0.002)
@@ -80,147 +88,147 @@ async def test_a_drain_waits_without_a_busy_loop(address: str, fast_clock: FastC
             await runtime.finished()
 
 
-async def test_a_key_goes_on_behind_one_that_was_moved_while_it_was_in_hand(
+async def test_key_continues_if_an_in_flight_redelivery_was_the_last_attempt(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It came again in our hands, for the last time: after the nack nobody waits for it."""
+    """The nack dead-letters the message, so the key must not wait for a redelivery."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    seen, here_again, came_again = list[tuple[bytes, int]](), trio.Event(), outstanding._came_again
+    seen, redelivered, record_redelivery = list[tuple[bytes, int]](), trio.Event(), outstanding._record_redelivery
 
-    def noted(*arguments: Any) -> None:
-        came_again(*arguments)
-        here_again.set()
+    def spy(*arguments: Any) -> None:
+        record_redelivery(*arguments)
+        redelivered.set()
 
-    monkeypatch.setattr(outstanding, "_came_again", noted)
+    monkeypatch.setattr(outstanding, "_record_redelivery", spy)
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
         seen.append((delivery.body, delivery.attempt))
         if delivery.body == b"last":
             return Ack()
-        if delivery.attempt == 4:  # for the service its lease is over
-            kept = embedded.service.store.subscription(full("subscription", name))
-            kept.modify([copy.ack_id for copy in kept._copies.values()], 0, time.time())
-            await here_again.wait()
+        if delivery.attempt == 4:  # simulate an expired lease
+            backlog = embedded.service.store.subscription(full_name("subscription", name))
+            backlog.modify([entry.ack_id for entry in backlog._entries.values()], 0, time.time())
+            await redelivered.wait()
         return Retry()
 
     async with broker.connect():
-        queue = broker.subscription(name, create_with_topic=name)
+        source = broker.subscription(name, create_with_topic=name)
         policy = Policy(max_attempts=5, dead_letter=new_name("dead"))
-        async with open_runtime(Subscription(queue, handle, name="moved", policy=policy)) as runtime:
+        async with open_runtime(Subscription(source, handle, name="moved", policy=policy)) as runtime:
             for body in (b"first", b"last"):
                 await broker.publisher(name).publish(body, key="k")
             await until(lambda: runtime.ledger("moved").acked == 1)
     assert [body for body, _ in seen] == [b"first"] * 4 + [b"last"]
 
 
-async def test_a_key_waits_as_long_as_the_retry_policy_says(
+async def test_key_waits_for_the_retry_backoff(
     address: str, monkeypatch: pytest.MonkeyPatch, fast_clock: FastClock
 ) -> None:
-    """Its order holds though the message comes again later than messages do without such a policy."""
-    monkeypatch.setattr(ordering, "ORDER_WAIT", 10.0)  # for a nack that takes its time, and shorter than the policy's
+    """Order is kept even if the backoff is longer than `ORDER_WAIT`."""
+    monkeypatch.setattr(ordering, "ORDER_WAIT", 10.0)  # allows for a slow nack, but is less than the backoff
     monkeypatch.setattr("links.pubsub.outstanding.ORDER_WAIT", 10.0)
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler({b"1": [Retry()]})
     backoff = {"minimum_backoff": {"seconds": 15}, "maximum_backoff": {"seconds": 15}}
     async with broker.connect():
-        await make(broker, name, enable_message_ordering=True, retry_policy=raw("RetryPolicy")(**backoff))
+        await create_subscription(
+            broker, name, enable_message_ordering=True, retry_policy=raw("RetryPolicy")(**backoff)
+        )
         for body in (b"1", b"2"):
             await broker.publisher(name).publish(body, key="k")
         async with open_runtime(Subscription(broker.subscription(name), handler)):
-            await handler.sees(3)
+            await handler.wait_for_calls(3)
     assert handler.bodies == [b"1", b"1", b"2"]
 
 
-async def test_a_receipt_that_fails_holds_up_no_other(
+async def test_failed_receipt_does_not_delay_other_messages(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch, fast_clock: FastClock
 ) -> None:
-    """Exactly once: a message whose receipt the service does not take for now waits alone."""
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=True)
-        backlog = embedded.service.store.subscription(full("subscription", name))
+        await create_subscription(broker, name, enable_exactly_once_delivery=True)
+        backlog = embedded.service.store.subscription(full_name("subscription", name))
         modify, failing = backlog.modify, True
 
-        def without_the_first(ids: list[str], seconds: int, now: float) -> dict[str, str]:
+        def fail_first_message(ids: list[str], seconds: int, now: float) -> dict[str, str]:
             first = [each for each in ids if failing and each.startswith("1:")]
             refused = modify([each for each in ids if each not in first], seconds, now)
             return refused | dict.fromkeys(first, "TRANSIENT_FAILURE_OTHER")
 
-        monkeypatch.setattr(backlog, "modify", without_the_first)
+        monkeypatch.setattr(backlog, "modify", fail_first_message)
         async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=8)):
             for body in (b"1", b"2", b"3"):
                 await broker.publisher(name).publish(body)
-            await handler.sees(2)
+            await handler.wait_for_calls(2)
             assert sorted(handler.bodies) == [b"2", b"3"]
             failing = False
-            await handler.sees(3)
+            await handler.wait_for_calls(3)
 
 
-async def test_a_receipt_that_comes_too_late_makes_room(
+async def test_late_receipt_frees_capacity(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Exactly once: the lease was over before the receipt. The link was full of that message, and reads it again."""
+    """The lease expires before the receipt. The message filled the link, which must resume to read the redelivery."""
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=True)
-        backlog = embedded.service.store.subscription(full("subscription", name))
+        await create_subscription(broker, name, enable_exactly_once_delivery=True)
+        backlog = embedded.service.store.subscription(full_name("subscription", name))
         modify, late = backlog.modify, True
 
-        def too_late_at_first(ids: list[str], seconds: int, now: float) -> dict[str, str]:
+        def expire_before_first_call(ids: list[str], seconds: int, now: float) -> dict[str, str]:
             nonlocal late
             if late:
                 late = False
                 modify(ids, 0, now)
             return modify(ids, seconds, now)
 
-        monkeypatch.setattr(backlog, "modify", too_late_at_first)
+        monkeypatch.setattr(backlog, "modify", expire_before_first_call)
         async with open_runtime(Subscription(broker.subscription(name, max_outstanding=1), handler)):
             await broker.publisher(name).publish(b"x")
-            await handler.sees(1)
+            await handler.wait_for_calls(1)
 
 
-async def test_a_nack_that_is_cut_short_makes_room(embedded: EmbeddedPubSub, address: str) -> None:
-    """Whoever gives a message back has no time for the answer; the link was full of it, and reads on all the same."""
+async def test_cancelled_nack_frees_capacity(embedded: EmbeddedPubSub, address: str) -> None:
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await broker.publisher(name).publish(b"x")
         async with broker.subscription(name).attach("full", lambda *_: None, 1.0, limit=1) as link:
             (first,) = await link.receive(1)
             embedded.faults.fail("ModifyAckDeadline", times=1000, carried_out=True)
-            (copy,) = embedded.service.store.subscription(full("subscription", name))._copies.values()
+            (entry,) = embedded.service.store.subscription(full_name("subscription", name))._entries.values()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.give_back, [first])
-                await until(lambda: copy.attempt == 2)
+                await until(lambda: entry.attempt == 2)
                 nursery.cancel_scope.cancel()
             with trio.fail_after(20):
                 (again,) = await link.receive(1)
             assert (again is not first, again.delivery.id) == (True, first.delivery.id)
 
 
-async def test_a_nack_that_is_refused_is_no_end(embedded: EmbeddedPubSub, address: str) -> None:
-    """Who gives a message back does not say it again; when its lease has ended it comes again, and is handed over."""
+async def test_message_is_received_again_after_a_refused_nack(embedded: EmbeddedPubSub, address: str) -> None:
+    """`give_back` is not retried, so the link must treat the eventual redelivery as a new message."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await broker.publisher(name).publish(b"x")
         async with broker.subscription(name).attach("refused", lambda *_: None, 1.0, limit=2) as link:
             (first,) = await link.receive(2)
             embedded.faults.denied.add("ModifyAckDeadline")
             await link.give_back([first])
             embedded.faults.denied.clear()
-            kept = embedded.service.store.subscription(full("subscription", name))
-            kept.modify([copy.ack_id for copy in kept._copies.values()], 0, time.time())
+            backlog = embedded.service.store.subscription(full_name("subscription", name))
+            backlog.modify([entry.ack_id for entry in backlog._entries.values()], 0, time.time())
             with trio.fail_after(20):
                 (again,) = await link.receive(2)
             assert (again is not first, again.delivery.id) == (True, first.delivery.id)
 
 
 @pytest.mark.parametrize("how", ["refused", "cancelled"])
-async def test_a_nack_behind_an_extension_that_failed(embedded: EmbeddedPubSub, address: str, how: str) -> None:
-    """It waits for one that is under way, and for no other: else nothing would ever be settled again."""
+async def test_nack_does_not_wait_for_a_failed_extension(embedded: EmbeddedPubSub, address: str, how: str) -> None:
+    """Waiting for an extension that has already ended would block all further settlements."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         await broker.publisher(name).publish(b"x")
         async with broker.subscription(name).attach("failed", lambda *_: None, 1.0, limit=1) as link:
             (first,) = await link.receive(1)
@@ -239,30 +247,30 @@ async def test_a_nack_behind_an_extension_that_failed(embedded: EmbeddedPubSub, 
             assert again.delivery.id == first.delivery.id
 
 
-async def test_a_nack_does_not_wait_for_the_extension_of_others(
+async def test_nack_does_not_wait_for_the_extension_of_other_messages(
     embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Exactly once: one message cannot be extended for now, which is tried again and again."""
+    """The first message's extension keeps failing transiently."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=True)
+        await create_subscription(broker, name, enable_exactly_once_delivery=True)
         for body in (b"1", b"2"):
             await broker.publisher(name).publish(body)
-        backlog = embedded.service.store.subscription(full("subscription", name))
+        backlog = embedded.service.store.subscription(full_name("subscription", name))
         modify, tried = backlog.modify, trio.Event()
-        async with broker.subscription(name).attach("beside", lambda *_: None, 1.0, limit=2) as link:
+        async with broker.subscription(name).attach("concurrent", lambda *_: None, 1.0, limit=2) as link:
             held = [*await link.receive(2)]
             if len(held) == 1:
                 held += await link.receive(1)
 
-            def without_the_first(ids: list[str], seconds: int, now: float) -> dict[str, str]:
+            def fail_first_message(ids: list[str], seconds: int, now: float) -> dict[str, str]:
                 first = [each for each in ids if each.startswith("1:")]
                 refused = modify([each for each in ids if each not in first], seconds, now)
                 if first:
                     tried.set()
                 return refused | dict.fromkeys(first, "TRANSIENT_FAILURE_OTHER")
 
-            monkeypatch.setattr(backlog, "modify", without_the_first)
+            monkeypatch.setattr(backlog, "modify", fail_first_message)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.extend, held)
                 await tried.wait()
@@ -271,77 +279,79 @@ async def test_a_nack_does_not_wait_for_the_extension_of_others(
                 nursery.cancel_scope.cancel()
 
 
-async def test_a_single_place_that_is_free_is_filled(address: str) -> None:
-    """The other handlers run for long. What the service sends for that place would wear out if nobody read it."""
+async def test_reading_resumes_for_a_single_free_slot(address: str) -> None:
+    """Pub/Sub sends a message for the free slot. If it stayed unread, its lease would expire."""
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
-    seen, here, last = set[bytes](), trio.Event(), trio.Event()
+    seen, all_started, last = set[bytes](), trio.Event(), trio.Event()
 
     async def handle(delivery: Delivery[bytes]) -> None:
         seen.add(delivery.body)
         if len(seen) == 5:
-            here.set()
+            all_started.set()
         if delivery.body == b"5":
             last.set()
-        await (here if delivery.body == b"0" else last).wait()
+        await (all_started if delivery.body == b"0" else last).wait()
 
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         for number in range(6):
             await broker.publisher(name).publish(b"%d" % number)
-        queue = broker.subscription(name, max_outstanding=5)
-        async with open_runtime(Subscription(queue, handle, name="long", concurrency=5), grace=0.0) as runtime:
+        source = broker.subscription(name, max_outstanding=5)
+        async with open_runtime(Subscription(source, handle, name="long", concurrency=5), grace=0.0) as runtime:
             await until(lambda: runtime.ledger("long").acked == 6)
 
 
-def test_what_waited_here_outlasts_the_time_to_the_next_renewal() -> None:
-    """Whoever gets it has a keeper that may just have renewed all leases, and comes again after 60 % of one."""
-    queue = PubSubBroker(PROJECT, emulator="localhost:1").subscription("orders", ack_deadline=10)
-    link = queue._link(cast("ConnectionLife", None), 10, 1.0, "orders")
+def test_buffered_lease_lasts_until_the_lease_keeper_renews_it() -> None:
+    """The lease keeper may have just run when a message is taken, and then waits up to 60% of a lease."""
+    source = PubSubBroker(PROJECT, emulator="localhost:1").subscription("orders", ack_deadline=10)
+    link = source._link(cast("PubSubConnection", None), 10, 1.0, "orders")
     for _ in range(1000):
-        assert link._renewal() + queue.renewal() < 10.0 - margin(10.0)
+        assert link._renewal() + source.renewal() < 10.0 - margin(10.0)
 
 
-class Slow:
-    """A service that answers after a second, and refuses these ids then."""
+class SlowConnection:
+    """A fake connection that responds after one second and fails the ack IDs in `failing_ids`."""
 
     name = "slow"
 
-    def __init__(self, why: str = "PERMANENT_FAILURE_INVALID_ACK_ID") -> None:
-        self.gone = set[str]()
-        self.said: list[int] = []
-        """The deadlines that it was to set."""
-        self._why = why
+    def __init__(self, reason: str = "PERMANENT_FAILURE_INVALID_ACK_ID") -> None:
+        self.failing_ids = set[str]()
+        self.deadlines: list[int] = []
+        """The deadline of each request."""
+        self._reason = reason
 
     async def call(self, _: Any, request: Any, **__: Any) -> None:
-        self.said.append(request.ack_deadline_seconds)
+        self.deadlines.append(request.ack_deadline_seconds)
         await trio.sleep(1.0)
-        if refused := self.gone.intersection(request.ack_ids):
-            raise CallFailed(Failure("INVALID_ARGUMENT", ids=dict.fromkeys(refused, self._why)))
+        if refused := self.failing_ids.intersection(request.ack_ids):
+            raise CallFailed(Failure("INVALID_ARGUMENT", ids=dict.fromkeys(refused, self._reason)))
 
 
-def exact_link(slow: Slow) -> PubSubLink:
-    queue = PubSubBroker(PROJECT, emulator="localhost:1").subscription("orders", ack_deadline=10)
-    link = queue._link(cast("ConnectionLife", slow), 10, 1.0, "orders")
-    link.learn(exact=True, ordered=False)
+def exactly_once_link(slow: SlowConnection) -> PubSubLink:
+    source = PubSubBroker(PROJECT, emulator="localhost:1").subscription("orders", ack_deadline=10)
+    link = source._link(cast("PubSubConnection", slow), 10, 1.0, "orders")
+    link.configure(exactly_once=True, ordered=False)
     return link
 
 
-def arrives(link: PubSubLink, name: str, ack_id: str) -> None:
+def deliver(link: PubSubLink, name: str, ack_id: str) -> None:
     response = raw("StreamingPullResponse")(
         received_messages=[{"ack_id": ack_id, "message": {"message_id": name, "data": b"x"}}],
         subscription_properties={"exactly_once_delivery_enabled": True},
     )
-    link.arrived(response)
+    link.on_response(response)
 
 
-async def test_one_that_comes_during_a_receipt_gets_its_own(autojump_clock: trio.testing.MockClock) -> None:
-    """Exactly once: what waits here is extended just then. That is no receipt: it would be kept here for ever."""
-    link = exact_link(Slow())
+async def test_message_arriving_during_a_receipt_gets_a_separate_receipt(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """If the renewal that follows included the new message, it would never be marked ready."""
+    link = exactly_once_link(SlowConnection())
     link._renewal = lambda: 0.5
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(link._tend)
+        nursery.start_soon(link._maintain_buffer)
         for name in ("1", "2"):
-            arrives(link, name, f"{name}:1")
+            deliver(link, name, f"{name}:1")
             await trio.sleep(0.7)
         with trio.fail_after(10):
             taken = [*await link.receive(10), *await link.receive(10)]
@@ -349,54 +359,55 @@ async def test_one_that_comes_during_a_receipt_gets_its_own(autojump_clock: trio
         nursery.cancel_scope.cancel()
 
 
-async def test_one_that_comes_again_during_its_receipt_is_here(autojump_clock: trio.testing.MockClock) -> None:
-    """Exactly once: the older ack id is refused, and the later one is good."""
-    slow = Slow()
-    link = exact_link(slow)
+async def test_message_redelivered_during_its_receipt_uses_the_new_ack_id(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    slow = SlowConnection()
+    link = exactly_once_link(slow)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(link._tend)
-        arrives(link, "1", "1:1")
+        nursery.start_soon(link._maintain_buffer)
+        deliver(link, "1", "1:1")
         await trio.sleep(0.5)
-        arrives(link, "1", "1:2")
-        slow.gone.add("1:1")
+        deliver(link, "1", "1:2")
+        slow.failing_ids.add("1:1")
         with trio.fail_after(10):
             (received,) = await link.receive(10)
         assert received.token.ack_id == "1:2"
         nursery.cancel_scope.cancel()
 
 
-async def test_a_nack_does_not_wait_for_the_next_try_of_an_extension(autojump_clock: trio.testing.MockClock) -> None:
-    """Exactly once: this message cannot be extended for now, and behind its nack wait the verbs of all others."""
-    slow = Slow("TRANSIENT_FAILURE_OTHER")
-    link = exact_link(slow)
+async def test_nack_does_not_wait_for_an_extension_retry(autojump_clock: trio.testing.MockClock) -> None:
+    """The extension keeps failing, and a blocked nack would delay all other settlements."""
+    slow = SlowConnection("TRANSIENT_FAILURE_OTHER")
+    link = exactly_once_link(slow)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(link._tend)
-        arrives(link, "1", "1:1")
+        nursery.start_soon(link._maintain_buffer)
+        deliver(link, "1", "1:1")
         held = await link.receive(1)
-        slow.gone.add("1:1")
+        slow.failing_ids.add("1:1")
         nursery.start_soon(link.extend, held)
         await trio.sleep(2.0)
-        slow.said.clear()
+        slow.deadlines.clear()
         with trio.fail_after(5):
             await link.give_back(held)
         await trio.sleep(30.0)
-        assert slow.said[-1] == 0
+        assert slow.deadlines[-1] == 0
         nursery.cancel_scope.cancel()
 
 
-async def test_an_ack_id_that_is_none_harms_no_other(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The service refuses the whole call and does not say which: that one is found."""
-    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(takes=0.3)
-    acknowledge = KeptBacklog.acknowledge
+async def test_malformed_ack_id_does_not_affect_other_acks(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pub/Sub refuses the whole call without identifying the ID, so the link has to find it."""
+    broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler(duration=0.3)
+    acknowledge = Backlog.acknowledge
 
-    def refusing(self: KeptBacklog, ids: list[str], now: float) -> dict[str, str]:
+    def refusing(self: Backlog, ids: list[str], now: float) -> dict[str, str]:
         if any(each.startswith("5:") for each in ids):
             raise ServiceError("INVALID_ARGUMENT", "some acknowledgement ids in the request were invalid")
         return acknowledge(self, ids, now)
 
-    monkeypatch.setattr(KeptBacklog, "acknowledge", refusing)
+    monkeypatch.setattr(Backlog, "acknowledge", refusing)
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         async with open_runtime(
             Subscription(broker.subscription(name), handler, name="odd", concurrency=20)
         ) as runtime:
@@ -405,12 +416,11 @@ async def test_an_ack_id_that_is_none_harms_no_other(address: str, monkeypatch: 
             await until(lambda: runtime.ledger("odd").superseded == 1)
 
 
-@pytest.mark.parametrize("exact", [False, True])
-async def test_nothing_stays_leased_to_nobody(
-    embedded: EmbeddedPubSub, address: str, exact: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_cancellation_at_any_point_leaves_no_message_leased(
+    embedded: EmbeddedPubSub, address: str, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The runtime is cancelled again and again, whatever it is about: all that was here can be had at once."""
-    monkeypatch.setattr("links.pubsub.link._UNREAD", 10.0)
+    monkeypatch.setattr("links.pubsub.link._STREAM_CLOSE_TIMEOUT", 10.0)
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
@@ -418,7 +428,7 @@ async def test_nothing_stays_leased_to_nobody(
         return Retry() if delivery.body < b"3" else Ack()
 
     async with broker.connect():
-        await make(broker, name, enable_exactly_once_delivery=exact, enable_message_ordering=True)
+        await create_subscription(broker, name, enable_exactly_once_delivery=exactly_once, enable_message_ordering=True)
         async with trio.open_nursery() as nursery:
             for number in range(sized(fast=200, full=200, long=1000)):
                 key = f"k{number % 50}" if number % 2 else None
@@ -429,5 +439,5 @@ async def test_nothing_stays_leased_to_nobody(
                     Subscription(broker.subscription(name), handle, concurrency=8), close_timeout=30.0
                 ):
                     await trio.sleep_forever()
-            await until(lambda: embedded.unsettled(full("subscription", name)) == 0)  # a lease lasts for 60 s
-        assert embedded.size(full("subscription", name)) > 0
+            await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0)  # a lease lasts for 60 s
+        assert embedded.size(full_name("subscription", name)) > 0

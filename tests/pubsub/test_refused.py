@@ -1,4 +1,4 @@
-"""Bad input on Pub/Sub: refused before any call, or at start-up with what to do; nothing is lost by it."""
+"""Invalid input is rejected before any I/O or at start-up, with an error that names the remedy."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from links.errors import LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
 from links.pubsub import EmbeddedPubSub, PubSubBroker, source
 from settlement import DeadLetter, Policy
-from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name
 
 pytestmark = pytest.mark.pubsub
 
 BROKER = PubSubBroker(PROJECT, emulator="localhost:1")
-"""Nobody is there: what is refused is refused without a call."""
+"""Never connected: validation must not need I/O."""
 
 
 @pytest.mark.parametrize(
-    ("make_it", "says"),
+    ("construct", "pattern"),
     [
         (lambda: PubSubBroker(""), "project"),
         (lambda: PubSubBroker("my project"), "project"),
@@ -42,29 +42,27 @@ BROKER = PubSubBroker(PROJECT, emulator="localhost:1")
         (lambda: BROKER.subscription("orders", max_lease=float("nan")), "max_lease"),
         (lambda: BROKER.publisher(""), "topic"),
         (lambda: BROKER.publisher("projects/shop/subscriptions/orders"), "topic"),
-        (lambda: _subscribed(max_attempts=4, dead_letter="dead"), "5 to 100"),
-        (lambda: _subscribed(max_attempts=101, dead_letter="dead"), "5 to 100"),
-        (lambda: _subscribed(max_attempts=5), "dead_letter"),
-        (lambda: _subscribed(dead_letter="dead"), "max_attempts"),
-        (lambda: _subscribed(max_attempts=5, dead_letter=MemoryBroker().publisher("dead")), "topic's name"),
-        (lambda: _subscribed(max_attempts=5, dead_letter=BROKER.publisher("dead")), "topic's name"),
-        (lambda: _subscribed(max_attempts=5, dead_letter="x"), "topic"),
-        (lambda: _subscribed(on_undecodable=DeadLetter()), "dead_letter"),
+        (lambda: _subscribe(max_attempts=4, dead_letter="dead"), "5 to 100"),
+        (lambda: _subscribe(max_attempts=101, dead_letter="dead"), "5 to 100"),
+        (lambda: _subscribe(max_attempts=5), "dead_letter"),
+        (lambda: _subscribe(dead_letter="dead"), "max_attempts"),
+        (lambda: _subscribe(max_attempts=5, dead_letter=MemoryBroker().publisher("dead")), "topic's name"),
+        (lambda: _subscribe(max_attempts=5, dead_letter=BROKER.publisher("dead")), "topic's name"),
+        (lambda: _subscribe(max_attempts=5, dead_letter="x"), "topic"),
+        (lambda: _subscribe(on_undecodable=DeadLetter()), "dead_letter"),
         (lambda: Subscription(BROKER.subscription("orders", max_outstanding=2), Handler(), concurrency=3), "max_outst"),
     ],
 )
-def test_refused_when_it_is_made(make_it: Callable[[], object], says: str) -> None:
-    """K-117, P-1.3, P-3.5, DESIGN 6: a `ValueError` that names what is wrong, without any I/O."""
-    with pytest.raises(ValueError, match=says):
-        make_it()
+def test_invalid_argument_raises_value_error_at_construction(construct: Callable[[], object], pattern: str) -> None:
+    with pytest.raises(ValueError, match=pattern):
+        construct()
 
 
-def _subscribed(**policy: Any) -> object:
+def _subscribe(**policy: Any) -> object:
     return Subscription(BROKER.subscription("orders"), Handler(), policy=Policy(**policy))
 
 
-def test_the_environment_names_an_emulator(monkeypatch: pytest.MonkeyPatch) -> None:
-    """P-1.5, OQ-P8: honoured where nothing else is said, and refused where it is malformed."""
+def test_emulator_environment_variable_is_a_validated_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PUBSUB_EMULATOR_HOST", "localhost:8085")
     assert PubSubBroker(PROJECT).name == "pubsub://localhost:8085/shop"
     assert PubSubBroker(PROJECT, endpoint="eu.example").name == "pubsub://eu.example:443/shop"
@@ -75,8 +73,7 @@ def test_the_environment_names_an_emulator(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.servers
-async def test_no_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
-    """No Application Default Credentials: a `LinkRefused` at start-up, with the way out."""
+async def test_missing_credentials_file_is_refused_at_start_up(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
     monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "none.json"))
     broker = PubSubBroker(PROJECT, endpoint="localhost:1")
     with pytest.raises(LinkRefused, match="application-default login"):
@@ -85,8 +82,7 @@ async def test_no_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) ->
 
 
 @pytest.mark.servers
-async def test_no_such_subscription(service: str) -> None:
-    """A `LinkRefused` that names it, and says what to do."""
+async def test_missing_subscription_is_refused_at_start_up(service: str) -> None:
     broker, name = PubSubBroker(PROJECT, emulator=service), new_name()
     with pytest.raises(LinkRefused, match=f"{name}.*create_with_topic"):
         async with open_runtime(Subscription(broker.subscription(name), Handler())):
@@ -94,12 +90,13 @@ async def test_no_such_subscription(service: str) -> None:
 
 
 @pytest.mark.servers
-async def test_no_right_to_pull(embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Permission denied on the stream: a `LinkRefused` at start-up that says what to grant."""
-    monkeypatch.setattr(source, "_OPENS", 20.0)  # a refusal that is slower is weather
+async def test_denied_pull_names_the_required_role(
+    embedded: EmbeddedPubSub, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "_REFUSAL_WAIT", 20.0)  # a later refusal would count as a transient failure
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
     embedded.faults.denied.add("StreamingPull")
     with pytest.raises(LinkRefused, match=r"roles/pubsub\.subscriber"):
         async with open_runtime(Subscription(broker.subscription(name), Handler())):
@@ -107,11 +104,10 @@ async def test_no_right_to_pull(embedded: EmbeddedPubSub, address: str, monkeypa
 
 
 @pytest.mark.servers
-async def test_a_dead_letter_topic_that_is_missing(service: str) -> None:
-    """The declared policy cannot be set: refused at start-up; the subscription is as it was."""
+async def test_missing_dead_letter_topic_is_refused_at_start_up(service: str) -> None:
     broker, name = PubSubBroker(PROJECT, emulator=service), new_name()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
     policy = Policy(max_attempts=5, dead_letter="missing-one")
     with pytest.raises(LinkRefused, match="missing-one"):
         async with open_runtime(Subscription(broker.subscription(name), Handler(), policy=policy)):
@@ -119,21 +115,20 @@ async def test_a_dead_letter_topic_that_is_missing(service: str) -> None:
 
 
 @pytest.mark.servers
-async def test_two_declarations_of_one_subscription(address: str) -> None:
-    """P-3.6: different ones are refused, equal ones are fine."""
+async def test_two_policies_for_one_subscription_must_be_equal(address: str) -> None:
     broker, name, dead = PubSubBroker(PROJECT, emulator=address), new_name(), new_name("dead")
     async with broker.connect():
-        await make(broker, dead)
-        await make(broker, name)
+        await create_subscription(broker, dead)
+        await create_subscription(broker, name)
 
-    def declared(number: str, cap: int) -> Subscription[bytes]:
-        policy = Policy(max_attempts=cap, dead_letter=dead)
-        return Subscription(broker.subscription(name), Handler(), name=number, policy=policy)
+    def subscribe(label: str, max_attempts: int) -> Subscription[bytes]:
+        policy = Policy(max_attempts=max_attempts, dead_letter=dead)
+        return Subscription(broker.subscription(name), Handler(), name=label, policy=policy)
 
-    async with open_runtime(declared("one", 5), declared("two", 5)):
+    async with open_runtime(subscribe("one", 5), subscribe("two", 5)):
         pass
     with pytest.raises(LinkRefused, match="declared twice"):
-        async with open_runtime(declared("one", 5), declared("two", 6)):
+        async with open_runtime(subscribe("one", 5), subscribe("two", 6)):
             pass
 
 
@@ -144,26 +139,27 @@ BAD_MESSAGES: list[tuple[bytes, dict[str, bytes], str | None, str]] = [
     (b"x", {"a": b"v" * 1025}, None, "1025 bytes"),
     (b"x", {"n" * 257: b"1"}, None, "257 bytes"),
     (b"x", {"a": b"\xff"}, None, "UTF-8"),
-    (b"x", {f"a{number}": b"1" for number in range(101)}, None, "101 attributes"),
+    (b"x", {f"a{label}": b"1" for label in range(101)}, None, "101 attributes"),
     (b"x", {}, "k" * 1025, "1025 bytes"),
     (b"x" * 10_000_001, {}, None, "bytes"),
 ]
 
 
 @pytest.mark.servers
-async def test_messages_that_the_service_does_not_take(embedded: EmbeddedPubSub, address: str) -> None:
-    """K-120, P-6.4, P-6.5: refused before they are sent; what others publish at the same time arrives."""
+async def test_invalid_messages_are_rejected_without_affecting_valid_ones(
+    embedded: EmbeddedPubSub, address: str
+) -> None:
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         publisher = broker.publisher(name)
         async with open_runtime(Subscription(broker.subscription(name), handler)):
-            for body, headers, key, says in BAD_MESSAGES:
-                with pytest.raises(PublishNotAccepted, match=says):
+            for body, headers, key, pattern in BAD_MESSAGES:
+                with pytest.raises(PublishNotAccepted, match=pattern):
                     await publisher.publish(body, headers, key=key)
                 await publisher.publish(b"good")
-            await handler.sees(len(BAD_MESSAGES))
-        with pytest.raises(PublishNotAccepted, match="NOT_FOUND.*create the topic"):
+            await handler.wait_for_calls(len(BAD_MESSAGES))
+        with pytest.raises(PublishNotAccepted, match=r"NOT_FOUND.*create the topic"):
             await broker.publisher(new_name()).publish(b"x")
     assert set(handler.bodies) == {b"good"}
-    assert embedded.size(full("subscription", name)) == 0
+    assert embedded.size(full_name("subscription", name)) == 0

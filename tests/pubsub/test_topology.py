@@ -1,4 +1,4 @@
-"""What is created and changed at the service: only what is asked for."""
+"""Pub/Sub resources are created or changed only on request, and external changes are detected."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ import trio
 from actors import Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement import Drop, Policy, Retry
-from tests.support.pubsub_fixtures import PROJECT, Handler, full, make, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
 
-async def test_topic_and_subscription_are_created_once(service: str) -> None:
-    """K-116, P-1.4, P-3.7: by four that start at once, with the dead-letter topic; then a message goes round."""
+async def test_concurrent_starts_create_the_topics_and_subscription_once(service: str) -> None:
     name, dead = new_name(), new_name("dead")
     handler = Handler()
 
@@ -35,18 +34,17 @@ async def test_topic_and_subscription_are_created_once(service: str) -> None:
         async with broker.connect():
             await broker.publisher(name).publish(b"round", key="k")
             await broker.publisher(dead).publish(b"there is a topic")
-        await handler.sees(1)
+        await handler.wait_for_calls(1)
         nursery.cancel_scope.cancel()
     assert handler.bodies == [b"round"]
 
 
-async def test_nothing_declared_touches_nothing(embedded: EmbeddedPubSub, address: str) -> None:
-    """P-3.7: the subscription's settings are read, and stay."""
+async def test_subscription_is_unchanged_without_a_declared_policy(embedded: EmbeddedPubSub, address: str) -> None:
     broker, name, dead = PubSubBroker(PROJECT, emulator=address), new_name(), new_name("dead")
     async with broker.connect():
-        await make(broker, dead)
-        policy = {"dead_letter_topic": full("topic", dead), "max_delivery_attempts": 9}
-        await make(broker, name, dead_letter_policy=policy, ack_deadline_seconds=33)
+        await create_subscription(broker, dead)
+        policy = {"dead_letter_topic": full_name("topic", dead), "max_delivery_attempts": 9}
+        await create_subscription(broker, name, dead_letter_policy=policy, ack_deadline_seconds=33)
         embedded.faults.denied |= {"CreateTopic", "CreateSubscription", "UpdateSubscription"}
         before = _config(embedded, name).SerializeToString()
         async with open_runtime(Subscription(broker.subscription(name), Handler())):
@@ -55,40 +53,39 @@ async def test_nothing_declared_touches_nothing(embedded: EmbeddedPubSub, addres
 
 
 def _config(embedded: EmbeddedPubSub, name: str) -> Any:
-    return embedded.service.store.subscription(full("subscription", name)).config
+    return embedded.service.store.subscription(full_name("subscription", name)).config
 
 
-async def test_a_policy_that_is_removed_under_us(
+async def test_drop_acks_after_the_dead_letter_policy_is_removed(
     embedded: EmbeddedPubSub, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Seen within a stream's life: from then on `Drop` acknowledges."""
+    """The change is detected when the stream is reopened."""
     broker, name, dead = PubSubBroker(PROJECT, emulator=address), new_name(), new_name("dead")
     handler = Handler({b"x": [Retry()] * 5 + [Drop()]})
     async with broker.connect():
-        await make(broker, dead)
-        policy = {"dead_letter_topic": full("topic", dead), "max_delivery_attempts": 5}
-        await make(broker, name, dead_letter_policy=policy)
+        await create_subscription(broker, dead)
+        policy = {"dead_letter_topic": full_name("topic", dead), "max_delivery_attempts": 5}
+        await create_subscription(broker, name, dead_letter_policy=policy)
         async with open_runtime(Subscription(broker.subscription(name), handler)):
             _config(embedded, name).ClearField("dead_letter_policy")
             embedded.end_streams()
             await until(lambda: "changed from 5 to unlimited" in caplog.text)
             await broker.publisher(name).publish(b"x")
-            await handler.sees(6)
-        assert embedded.size(full("subscription", name)) == 0
-        assert embedded.size(full("subscription", dead)) == 0
+            await handler.wait_for_calls(6)
+        assert embedded.size(full_name("subscription", name)) == 0
+        assert embedded.size(full_name("subscription", dead)) == 0
 
 
-async def test_a_subscription_that_is_deleted_under_us(embedded: EmbeddedPubSub, address: str) -> None:
-    """Its link's life ends, the subscription is *degraded*; created again, it works again."""
+async def test_deleted_subscription_is_degraded_until_it_is_recreated(embedded: EmbeddedPubSub, address: str) -> None:
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler()
     async with broker.connect():
-        await make(broker, name)
+        await create_subscription(broker, name)
         async with open_runtime(Subscription(broker.subscription(name), handler, name="here")) as runtime:
             config = _config(embedded, name)
-            embedded.service.store.delete_subscription(full("subscription", name))
+            embedded.service.store.delete_subscription(full_name("subscription", name))
             await until(lambda: runtime.statistics()["here"].degraded)
             assert "NOT_FOUND" in str(runtime.statistics()["here"].degraded)
             embedded.service.store.create_subscription(config)
             await broker.publisher(name).publish(b"again")
-            await handler.sees(1)
+            await handler.wait_for_calls(1)
             await until(lambda: not runtime.statistics()["here"].degraded)

@@ -84,9 +84,9 @@ def fast_clock(monkeypatch: pytest.MonkeyPatch) -> FastClock:
     monkeypatch.setattr(service, "time", SimpleNamespace(time=lambda: epoch + clock.now))
     for owner, name in [
         (connection, "_ready"),
-        (connection.ConnectionLife, "call"),
-        (connection.ConnectionLife, "close"),
-        (PubSubLink, "leave"),
+        (connection.PubSubConnection, "call"),
+        (connection.PubSubConnection, "close"),
+        (PubSubLink, "close"),
     ]:
         monkeypatch.setattr(owner, name, clock.at_normal_speed(getattr(owner, name)))
     return clock

@@ -1,7 +1,7 @@
-"""What tests of Pub/Sub work with: the embedded service, Google's emulator, and topics with a subscription each.
+"""Fixtures and helpers for the Pub/Sub tests.
 
-async def test_this(embedded: EmbeddedPubSub, address: str) -> None:
-async def test_that(emulator: str) -> None:              # skipped where there is none
+Use `embedded` and `address` for the embedded service, `emulator` for Google's emulator (skipped if it is unavailable),
+or `service` to run a test on both.
 """
 
 from __future__ import annotations
@@ -27,37 +27,39 @@ __all__ = [
     "PROJECT",
     "Handler",
     "address",
+    "create_subscription",
     "embedded",
     "emulator",
-    "full",
-    "make",
+    "emulator_or_none",
+    "full_name",
     "new_name",
     "publish_numbers",
     "restarting",
     "service",
-    "service_given",
     "until",
 ]
 
 PROJECT: Final = "shop"
 
 
-def full(kind: str, name: str) -> str:
-    """The full name of a topic or a subscription."""
+def full_name(kind: str, name: str) -> str:
+    """Return the resource name of a topic or subscription."""
     return f"projects/{PROJECT}/{kind}s/{name}"
 
 
-def new_name(what: str = "orders") -> str:
-    """A name that nobody has used."""
-    return f"{what}-{uuid.uuid4().hex[:12]}"
+def new_name(prefix: str = "orders") -> str:
+    """Return a unique name."""
+    return f"{prefix}-{uuid.uuid4().hex[:12]}"
 
 
-async def make(broker: PubSubBroker, name: str, **options: Any) -> str:
-    """A topic and a subscription of one name, by an open broker; gives it. `options`: fields of the subscription."""
-    await broker.life.call(CREATE_TOPIC, CREATE_TOPIC.request(name=full("topic", name)))
-    wanted = {"ack_deadline_seconds": 10, **options}
-    request = CREATE_SUBSCRIPTION.request(name=full("subscription", name), topic=full("topic", name), **wanted)
-    await broker.life.call(CREATE_SUBSCRIPTION, request)
+async def create_subscription(broker: PubSubBroker, name: str, **options: Any) -> str:
+    """Create a topic and a subscription called `name` on an open broker. `options` are subscription fields."""
+    await broker.connection.call(CREATE_TOPIC, CREATE_TOPIC.request(name=full_name("topic", name)))
+    settings = {"ack_deadline_seconds": 10, **options}
+    request = CREATE_SUBSCRIPTION.request(
+        name=full_name("subscription", name), topic=full_name("topic", name), **settings
+    )
+    await broker.connection.call(CREATE_SUBSCRIPTION, request)
     return name
 
 
@@ -70,13 +72,13 @@ async def publish_numbers(broker: PubSubBroker, name: str, count: int) -> None:
 
 @pytest.fixture
 def embedded() -> EmbeddedPubSub:
-    """A service of this test's; `address` serves it."""
+    """A new embedded service. The `address` fixture starts it."""
     return EmbeddedPubSub()
 
 
 @pytest.fixture
 async def address(embedded: EmbeddedPubSub) -> AsyncGenerator[str, None]:
-    """Where `embedded` is."""
+    """Start `embedded` and yield its address."""
     async with embedded.serve() as address:
         yield address
 
@@ -89,27 +91,27 @@ def emulator() -> str:
 
 
 @pytest.fixture(params=["embedded", "emulator"])
-def service_given(request: pytest.FixtureRequest) -> str | None:
-    """Where Google's is; None: the embedded one is asked for."""
+def emulator_or_none(request: pytest.FixtureRequest) -> str | None:
+    """The emulator's address, or None when the test runs on the embedded service."""
     return str(request.getfixturevalue("emulator")) if request.param == "emulator" else None
 
 
 @pytest.fixture
-async def service(service_given: str | None) -> AsyncGenerator[str, None]:
-    """The embedded service, and Google's emulator."""
-    if service_given is not None:
-        yield service_given
+async def service(emulator_or_none: str | None) -> AsyncGenerator[str, None]:
+    """The address of the embedded service in one run of the test, and of Google's emulator in another."""
+    if emulator_or_none is not None:
+        yield emulator_or_none
         return
     async with EmbeddedPubSub().serve() as address:
         yield address
 
 
 class Handler:
-    """Answers by the script, outcomes by body, one per call, then `Ack`; and remembers what it got, and when."""
+    """Returns the scripted outcomes for each body, then `Ack`. Records each delivery and its time."""
 
-    def __init__(self, script: Mapping[bytes, Iterable[Outcome]] | None = None, *, takes: float = 0.0) -> None:
+    def __init__(self, script: Mapping[bytes, Iterable[Outcome]] | None = None, *, duration: float = 0.0) -> None:
         self._script = {body: iter(outcomes) for body, outcomes in (script or {}).items()}
-        self._takes = takes
+        self._duration = duration
         self.seen: list[Delivery[bytes]] = []
         self.times: list[float] = []
         self._changed = trio.Event()
@@ -119,67 +121,67 @@ class Handler:
         self.times.append(trio.current_time())
         self._changed.set()
         self._changed = trio.Event()
-        await trio.sleep(self._takes)
+        await trio.sleep(self._duration)
         return next(self._script.get(delivery.body, iter(())), Ack())
 
     @property
     def bodies(self) -> list[bytes]:
         return [delivery.body for delivery in self.seen]
 
-    async def sees(self, count: int, within: float = 25.0) -> None:
-        """Wait for so many calls."""
+    async def wait_for_calls(self, count: int, within: float = 25.0) -> None:
+        """Wait until the handler has been called `count` times."""
         deadline = time.monotonic() + within
         while len(self.seen) < count and time.monotonic() < deadline:
             with trio.move_on_after(1.0):
                 await self._changed.wait()
-        assert len(self.seen) >= count, f"{self.bodies}, of {count} within {within} s"
+        assert len(self.seen) >= count, f"expected {count} calls within {within} s, got {self.bodies}"
 
 
-async def until(true: Callable[[], object], within: float = 25.0) -> None:
+async def until(condition: Callable[[], object], within: float = 25.0) -> None:
     """Wait until the condition holds. `within` is in real seconds on any clock, and less than the default lease."""
     deadline, pause = time.monotonic() + within, 0.005
-    while not true() and time.monotonic() < deadline:
+    while not condition() and time.monotonic() < deadline:
         await trio.sleep(pause := min(pause * 1.2, 0.2))
-    assert true()
+    assert condition()
 
 
-class Restarting:
-    """An embedded service that may be taken away and come back at the same address."""
+class RestartableService:
+    """An embedded service that can be stopped and restarted at the same address."""
 
     def __init__(self, embedded: EmbeddedPubSub) -> None:
         self._embedded = embedded
         self._scope = trio.CancelScope()
-        self._back = trio.Event()
-        self._gone = trio.Event()
+        self._restart = trio.Event()
+        self._stopped = trio.Event()
 
     async def run(self, *, task_status: trio.TaskStatus[str]) -> None:
-        with socket.socket() as reserved:  # it does not listen, so the service may; nobody else gets the port meanwhile
+        with socket.socket() as reserved:  # reserves the port without listening, so the service can still bind it
             reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reserved.bind(("127.0.0.1", 0))
-            port, began = reserved.getsockname()[1], False
+            port, started = reserved.getsockname()[1], False
             while True:
                 with trio.CancelScope() as self._scope:
                     async with self._embedded.serve(port) as address:
-                        if not began:
-                            began = True
+                        if not started:
+                            started = True
                             task_status.started(address)
                         await trio.sleep_forever()
-                self._gone.set()
-                await self._back.wait()
+                self._stopped.set()
+                await self._restart.wait()
 
-    async def away(self) -> None:
-        self._back, self._gone = trio.Event(), trio.Event()
+    async def stop(self) -> None:
+        self._restart, self._stopped = trio.Event(), trio.Event()
         self._scope.cancel()
-        await self._gone.wait()
+        await self._stopped.wait()
 
-    def back(self) -> None:
-        self._back.set()
+    def restart(self) -> None:
+        self._restart.set()
 
 
 @asynccontextmanager
-async def restarting(embedded: EmbeddedPubSub) -> AsyncGenerator[tuple[str, Restarting], None]:
-    """Its address, and who takes it away."""
+async def restarting(embedded: EmbeddedPubSub) -> AsyncGenerator[tuple[str, RestartableService], None]:
+    """Start the service and yield its address and a `RestartableService`."""
     async with open_bridge(5.0), trio.open_nursery() as nursery:
-        made = Restarting(embedded)
-        yield await nursery.start(made.run), made
+        server = RestartableService(embedded)
+        yield await nursery.start(server.run), server
         nursery.cancel_scope.cancel()

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import attrs
 
-from links.pubsub.embedded.scheduler import Timetable
+from links.pubsub.embedded.scheduler import Scheduler
 
-__all__ = ["Copy", "KeptBacklog", "Taker"]
+__all__ = ["Backlog", "BacklogEntry", "Consumer"]
 
 _INVALID: Final = "PERMANENT_FAILURE_INVALID_ACK_ID"
 _PADDING: Final = "x" * 150
@@ -35,13 +35,13 @@ class _State(Enum):
     """
 
     READY = "waits for somebody"
-    OUT = "somebody has it"
+    LEASED = "somebody has it"
     DELAYED = "waits for its time"
     DONE = "it was acknowledged"
 
 
 @attrs.define(eq=False)
-class Taker:
+class Consumer:
     """The flow control state of a stream or a single pull.
 
     Attributes:
@@ -51,9 +51,9 @@ class Taker:
         bytes: Their total size.
     """
 
-    messages: float
-    size: float
-    has: int = 0
+    max_messages: float
+    max_bytes: float
+    leased: int = 0
     bytes: int = 0
 
 
@@ -61,13 +61,13 @@ class Taker:
 class _Key:
     """The messages of one ordering key, in order. Only one consumer at a time holds leases on them."""
 
-    copies: deque[Copy] = attrs.Factory(deque["Copy"])
-    taker: Taker | None = None
-    out: int = 0
+    entries: deque[BacklogEntry] = attrs.Factory(deque["BacklogEntry"])
+    consumer: Consumer | None = None
+    leased: int = 0
 
 
 @attrs.define(eq=False)
-class Copy:
+class BacklogEntry:
     """A subscription's copy of a message.
 
     Attributes:
@@ -89,11 +89,11 @@ class Copy:
     ack_id: str = ""
     deadline: float = 0.0
     state: _State = _State.READY
-    taker: Taker | None = None
-    place: int = 0
+    consumer: Consumer | None = None
+    generation: int = 0
 
 
-class KeptBacklog:
+class Backlog:
     """The backlog of one subscription.
 
     Args:
@@ -104,64 +104,68 @@ class KeptBacklog:
     """
 
     def __init__(
-        self, config: Any, timetable: Timetable, move: Callable[[Copy, float], None], changed: Callable[[], None]
+        self,
+        config: Any,
+        scheduler: Scheduler,
+        dead_letter: Callable[[BacklogEntry, float], None],
+        changed: Callable[[], None],
     ) -> None:
         self.config = config
-        self._timetable = timetable
-        self._move = move
+        self._scheduler = scheduler
+        self._dead_letter = dead_letter
         self._changed = changed
-        self._copies: dict[str, Copy] = {}
-        self._ready = deque[tuple[Copy, int]]()
+        self._entries: dict[str, BacklogEntry] = {}
+        self._ready = deque[tuple[BacklogEntry, int]]()
         self._keys: dict[str, _Key] = {}
 
     def __len__(self) -> int:
         """Return the number of messages that are neither acknowledged nor dead-lettered."""
-        return sum(copy.state is not _State.DONE for copy in self._copies.values())
+        return sum(entry.state is not _State.DONE for entry in self._entries.values())
 
     @property
     def unsettled(self) -> int:
         """The number of leased messages."""
-        return sum(copy.state is _State.OUT for copy in self._copies.values())
+        return sum(entry.state is _State.LEASED for entry in self._entries.values())
 
     def add(self, messages: Iterable[tuple[Any, int]]) -> None:
         """Add published messages, given as `(message, size)` pairs."""
         ordered = self.config.enable_message_ordering
         for message, size in messages:
             key = self._keys.setdefault(message.ordering_key, _Key()) if ordered and message.ordering_key else None
-            copy = self._copies[message.message_id] = Copy(message, size, key)
+            entry = self._entries[message.message_id] = BacklogEntry(message, size, key)
             if key is not None:
-                key.copies.append(copy)
-                if any(each.state is _State.DELAYED for each in key.copies):
-                    copy.state = _State.DELAYED  # must not overtake the key's delayed messages
+                key.entries.append(entry)
+                if any(each.state is _State.DELAYED for each in key.entries):
+                    entry.state = _State.DELAYED  # must not overtake the key's delayed messages
                     continue
-            self._ready.append((copy, 0))
+            self._ready.append((entry, 0))
         self._changed()
 
-    def take(self, room: int, seconds: float, taker: Taker, now: float) -> list[Copy]:
+    def take(self, limit: int, seconds: float, consumer: Consumer, now: float) -> list[BacklogEntry]:
         """Lease up to `limit` messages for `seconds`, within the consumer's flow control limits."""
-        taken: list[Copy] = []
-        others: list[tuple[Copy, int]] = []
-        room = int(min(room, taker.messages - taker.has))
-        while self._ready and len(taken) < room and taker.bytes < taker.size:
-            copy, place = self._ready.popleft()
-            if copy.state is not _State.READY or copy.place != place:
+        taken: list[BacklogEntry] = []
+        skipped: list[tuple[BacklogEntry, int]] = []
+        limit = int(min(limit, consumer.max_messages - consumer.leased))
+        while self._ready and len(taken) < limit and consumer.bytes < consumer.max_bytes:
+            entry, generation = self._ready.popleft()
+            if entry.state is not _State.READY or entry.generation != generation:
                 continue
-            key = copy.key
+            key = entry.key
             if key is not None:
-                if key.out and key.taker is not taker:
-                    others.append((copy, place))
+                if key.leased and key.consumer is not consumer:
+                    skipped.append((entry, generation))
                     continue
-                key.taker = taker
-                key.out += 1
-            copy.state, copy.taker, copy.deadline = _State.OUT, taker, now + seconds
-            copy.attempt += 1
-            copy.ack_id = f"{copy.message.message_id}:{copy.attempt}:{_PADDING}"
-            taker.has += 1
-            taker.bytes += copy.size
-            taken.append(copy)
-        self._ready.extendleft(reversed(others))
+                key.consumer = consumer
+                key.leased += 1
+            entry.state, entry.consumer, entry.deadline = _State.LEASED, consumer, now + seconds
+            entry.attempt += 1
+            entry.ack_id = f"{entry.message.message_id}:{entry.attempt}:{_PADDING}"
+            consumer.leased += 1
+            consumer.bytes += entry.size
+            taken.append(entry)
+        self._ready.extendleft(reversed(skipped))
         if taken:
-            self._timetable.at(now + seconds, partial(self._expire, taken))
+            self._scheduler.at(now + seconds, partial(self._expire, taken))
         return taken
 
     # --- client requests
@@ -169,109 +173,111 @@ class KeptBacklog:
     def acknowledge(self, ids: Sequence[str], now: float) -> dict[str, str]:  # noqa: ARG002 -- as `modify`
         """Acknowledge messages. Return the refused ack IDs with reasons (exactly-once delivery only)."""
         refused: dict[str, str] = {}
-        exact = self.config.enable_exactly_once_delivery
+        exactly_once = self.config.enable_exactly_once_delivery
         for ack_id in ids:
-            copy = self._copies.get(ack_id.partition(":")[0])
-            if exact and (copy is None or copy.ack_id != ack_id or copy.state is not _State.OUT):
+            entry = self._entries.get(ack_id.partition(":")[0])
+            if exactly_once and (entry is None or entry.ack_id != ack_id or entry.state is not _State.LEASED):
                 refused[ack_id] = _INVALID
-            elif copy is not None:  # without exactly-once delivery, a late ack takes effect
-                self._let_go(copy)
-                copy.state = _State.DONE
-                self._forget(copy)
+            elif entry is not None:  # without exactly-once delivery, a late ack takes effect
+                self._end_lease(entry)
+                entry.state = _State.DONE
+                self._remove(entry)
         return refused
 
     def modify(self, ids: Sequence[str], seconds: int, now: float) -> dict[str, str]:
         """Set the deadlines to `seconds` from now (0 is a nack). Return the refused ack IDs with reasons."""
         refused: dict[str, str] = {}
         for ack_id in ids:
-            copy = self._copies.get(ack_id.partition(":")[0])
-            if copy is None or copy.ack_id != ack_id or copy.state is not _State.OUT:
+            entry = self._entries.get(ack_id.partition(":")[0])
+            if entry is None or entry.ack_id != ack_id or entry.state is not _State.LEASED:
                 if self.config.enable_exactly_once_delivery:
                     refused[ack_id] = _INVALID
             elif seconds == 0:
-                self._again(copy, now)
+                self._redeliver(entry, now)
             else:
-                if now + seconds < copy.deadline:
-                    self._timetable.at(now + seconds, partial(self._expire, [copy]))
-                copy.deadline = now + seconds
+                if now + seconds < entry.deadline:
+                    self._scheduler.at(now + seconds, partial(self._expire, [entry]))
+                entry.deadline = now + seconds
         return refused
 
-    def drop(self) -> None:
+    def clear(self) -> None:
         """Discard all messages."""
-        self._copies.clear()
+        self._entries.clear()
         self._ready.clear()
         self._keys.clear()
 
     # --- internals
 
-    def _expire(self, copies: Sequence[Copy], now: float) -> None:
-        held = [copy for copy in copies if copy.state is _State.OUT]
-        for copy in held:
-            if copy.deadline <= now and copy.state is _State.OUT:
-                self._again(copy, now)
-        if later := [copy for copy in held if copy.state is _State.OUT and copy.deadline > now]:
-            self._timetable.at(min(copy.deadline for copy in later), partial(self._expire, later))
+    def _expire(self, entries: Sequence[BacklogEntry], now: float) -> None:
+        held = [entry for entry in entries if entry.state is _State.LEASED]
+        for entry in held:
+            if entry.deadline <= now and entry.state is _State.LEASED:
+                self._redeliver(entry, now)
+        if later := [entry for entry in held if entry.state is _State.LEASED and entry.deadline > now]:
+            self._scheduler.at(min(entry.deadline for entry in later), partial(self._expire, later))
 
-    def _again(self, copy: Copy, now: float) -> None:
+    def _redeliver(self, entry: BacklogEntry, now: float) -> None:
         """Requeue a message, or dead-letter it if it has reached the retry limit."""
-        self._let_go(copy)
+        self._end_lease(entry)
         policy = self.config.dead_letter_policy
-        if policy.dead_letter_topic and copy.attempt >= policy.max_delivery_attempts:
-            copy.state = _State.DONE
-            self._forget(copy)
-            self._move(copy, now)
+        if policy.dead_letter_topic and entry.attempt >= policy.max_delivery_attempts:
+            entry.state = _State.DONE
+            self._remove(entry)
+            self._dead_letter(entry, now)
             return
-        back = [copy]
-        if copy.key is not None:
-            back = list(copy.key.copies)
-            back = back[back.index(copy) :]
-            for later in back:
-                self._let_go(later)
-        delay = self._backoff(copy.attempt)
-        for each in back:
+        requeued = [entry]
+        if entry.key is not None:
+            requeued = list(entry.key.entries)
+            requeued = requeued[requeued.index(entry) :]
+            for later in requeued:
+                self._end_lease(later)
+        delay = self._backoff(entry.attempt)
+        for each in requeued:
             each.state = _State.DELAYED if delay else _State.READY
         if delay:
-            self._timetable.at(now + delay, partial(self._release, copy))
+            self._scheduler.at(now + delay, partial(self._end_backoff, entry))
         else:
-            self._enqueue(back)
+            self._enqueue(requeued)
 
-    def _release(self, copy: Copy, now: float) -> None:  # noqa: ARG002 -- the scheduler passes it
-        delayed = [copy] if copy.key is None else [each for each in copy.key.copies if each.state is _State.DELAYED]
+    def _end_backoff(self, entry: BacklogEntry, now: float) -> None:  # noqa: ARG002 -- the scheduler passes it
+        delayed = [entry] if entry.key is None else [each for each in entry.key.entries if each.state is _State.DELAYED]
         for each in delayed:
             each.state = _State.READY
         self._enqueue(delayed)
 
-    def _enqueue(self, copies: Sequence[Copy]) -> None:
-        for copy in copies:
-            copy.place += 1
-            self._ready.append((copy, copy.place))
+    def _enqueue(self, entries: Sequence[BacklogEntry]) -> None:
+        for entry in entries:
+            entry.generation += 1
+            self._ready.append((entry, entry.generation))
         self._changed()
 
     def _backoff(self, attempt: int) -> float:
         if not self.config.HasField("retry_policy"):
             return 0.0
         policy = self.config.retry_policy
-        least, most = (each.seconds + each.nanos / 1e9 for each in (policy.minimum_backoff, policy.maximum_backoff))
-        return float(min(least * 2 ** min(attempt - 1, 30), most))
+        minimum, maximum = (
+            each.seconds + each.nanos / 1e9 for each in (policy.minimum_backoff, policy.maximum_backoff)
+        )
+        return float(min(minimum * 2 ** min(attempt - 1, 30), maximum))
 
-    def _let_go(self, copy: Copy) -> None:
+    def _end_lease(self, entry: BacklogEntry) -> None:
         """End the entry's lease, if it has one."""
-        if copy.taker is not None:
-            copy.taker.has -= 1
-            copy.taker.bytes -= copy.size
-            copy.taker = None
-            if copy.key is not None:
-                copy.key.out -= 1
+        if entry.consumer is not None:
+            entry.consumer.leased -= 1
+            entry.consumer.bytes -= entry.size
+            entry.consumer = None
+            if entry.key is not None:
+                entry.key.leased -= 1
 
-    def _forget(self, copy: Copy) -> None:
+    def _remove(self, entry: BacklogEntry) -> None:
         """Remove a finished entry. An ordered one is kept for redelivery until all earlier ones have finished."""
-        key = copy.key
+        key = entry.key
         if key is None:
-            del self._copies[copy.message.message_id]
+            del self._entries[entry.message.message_id]
             return
-        while key.copies and key.copies[0].state is _State.DONE:
-            del self._copies[key.copies.popleft().message.message_id]
-        if not key.copies:
-            self._keys.pop(copy.message.ordering_key, None)
-        if not key.out:
+        while key.entries and key.entries[0].state is _State.DONE:
+            del self._entries[key.entries.popleft().message.message_id]
+        if not key.entries:
+            self._keys.pop(entry.message.ordering_key, None)
+        if not key.leased:
             self._changed()

@@ -6,6 +6,8 @@ from collections import defaultdict, deque
 
 import attrs
 
+from settlement.aliases import AttributeAlias
+
 __all__ = ["Fault", "Faults"]
 
 
@@ -35,10 +37,13 @@ class Faults:
         mute: The unary methods that do not respond before the caller's deadline.
     """
 
+    # Released names; see docs/compatibility.md.
+    stream_life = AttributeAlias("stream_lifetime")
+
     def __init__(self) -> None:
         self.denied: set[str] = set()
         self.transient = 0
-        self.stream_life: float | None = None
+        self.stream_lifetime: float | None = None
         self.per_response = 1_000
         self.mute: set[str] = set()
         self._faults: defaultdict[str, deque[Fault]] = defaultdict(deque)

@@ -6,19 +6,19 @@ import heapq
 from collections.abc import Callable
 from itertools import count
 
-__all__ = ["Timetable"]
+__all__ = ["Scheduler"]
 
 
-class Timetable:
+class Scheduler:
     """A heap of callbacks, ordered by due time in seconds."""
 
     def __init__(self) -> None:
         self._due: list[tuple[float, int, Callable[[float], None]]] = []
-        self._numbers = count()
+        self._sequence = count()
 
-    def at(self, time: float, call: Callable[[float], None]) -> None:
+    def at(self, time: float, callback: Callable[[float], None]) -> None:
         """Schedule a callback for `time` or soon after. It receives the time at which it runs."""
-        heapq.heappush(self._due, (time, next(self._numbers), call))
+        heapq.heappush(self._due, (time, next(self._sequence), callback))
 
     def tick(self, now: float) -> None:
         """Run the callbacks that are due."""

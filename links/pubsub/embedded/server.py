@@ -42,7 +42,8 @@ class EmbeddedPubSub:
         service: The gRPC method handlers and their message store.
     """
 
-    weather = AttributeAlias("faults")  # released name
+    # Released names; see docs/compatibility.md.
+    weather = AttributeAlias("faults")
 
     def __init__(self) -> None:
         self.faults = Faults()
@@ -66,7 +67,7 @@ class EmbeddedPubSub:
         """
         async with open_bridge(5.0) as bridge:
             self.service.bridge = bridge
-            server, port = await bridge.run(_started(self.service, port))
+            server, port = await bridge.run(_start_server(self.service, port))
             try:
                 yield f"127.0.0.1:{port}"
             finally:
@@ -107,7 +108,7 @@ class EmbeddedPubSub:
         return self.service.store.subscription(subscription).unsettled
 
 
-async def _started(service: Service, port: int) -> tuple[Any, int]:
+async def _start_server(service: Service, port: int) -> tuple[Any, int]:
     server = grpc.aio.server(options=_OPTIONS)
     server.add_generic_rpc_handlers(service.handlers())
     try:

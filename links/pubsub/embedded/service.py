@@ -23,7 +23,7 @@ from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMi
 
 from links.pubsub.ack_results import MAX_IDS
 from links.pubsub.asyncio_bridge import AsyncioBridge
-from links.pubsub.embedded.backlog import Copy, Taker
+from links.pubsub.embedded.backlog import BacklogEntry, Consumer
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
@@ -35,7 +35,7 @@ _RECEIVED: Final = raw("ReceivedMessage")
 _RESPONSE: Final = raw("StreamingPullResponse")
 _PROPERTIES: Final = _RESPONSE.SubscriptionProperties
 _DEADLINES: Final = range(10, 601)
-_ID_BYTES: Final = 512 * 1024
+_MAX_ID_BYTES: Final = 512 * 1024
 _TRANSIENT: Final = "TRANSIENT_FAILURE_SERVICE_UNAVAILABLE"
 
 
@@ -50,7 +50,7 @@ class Service:
         self._ending: dict[asyncio.Event, bool] = {}
         """Maps the wake-up event of each open stream to whether the stream should end."""
         self._waiting: defaultdict[str, set[asyncio.Event]] = defaultdict(set)
-        self._ticking: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._tick_tasks: set[asyncio.Task[None]] = set()
 
     def handlers(self) -> Sequence[grpc.GenericRpcHandler]:
@@ -58,20 +58,20 @@ class Service:
         store = self.store
         publisher: dict[str, tuple[Any, Callable[[Any], Any]]] = {
             "CreateTopic": (raw("Topic"), store.create_topic),
-            "GetTopic": (raw("GetTopicRequest"), lambda asked: store.topic(asked.topic)),
+            "GetTopic": (raw("GetTopicRequest"), lambda request: store.topic(request.topic)),
             "DeleteTopic": (raw("DeleteTopicRequest"), self._delete_topic),
-            "ListTopicSubscriptions": (raw("ListTopicSubscriptionsRequest"), self._of_topic),
+            "ListTopicSubscriptions": (raw("ListTopicSubscriptionsRequest"), self._list_subscriptions),
             "Publish": (raw("PublishRequest"), self._publish),
         }
         subscriber: dict[str, tuple[Any, Callable[[Any], Any]]] = {
             "CreateSubscription": (raw("Subscription"), store.create_subscription),
             "GetSubscription": (
                 raw("GetSubscriptionRequest"),
-                lambda asked: store.subscription(asked.subscription).config,
+                lambda request: store.subscription(request.subscription).config,
             ),
             "UpdateSubscription": (
                 raw("UpdateSubscriptionRequest"),
-                lambda asked: store.update_subscription(asked.subscription, asked.update_mask.paths),
+                lambda request: store.update_subscription(request.subscription, request.update_mask.paths),
             ),
             "DeleteSubscription": (
                 raw("DeleteSubscriptionRequest"),
@@ -96,14 +96,14 @@ class Service:
     def _unary(self, methods: dict[str, tuple[Any, Callable[[Any], Any]]]) -> dict[str, Any]:
         return {
             name: grpc.unary_unary_rpc_method_handler(
-                partial(self._answer, name, method),
+                partial(self._handle, name, method),
                 request_deserializer=kind.FromString,
-                response_serializer=_serialized,
+                response_serializer=_serialize,
             )
             for name, (kind, method) in methods.items()
         }
 
-    async def _answer(self, name: str, method: Callable[[Any], Any], request: Any, context: Any) -> Any:
+    async def _handle(self, name: str, method: Callable[[Any], Any], request: Any, context: Any) -> Any:
         """Handle a unary call, applying any injected fault."""
         if name in self.faults.mute:
             await asyncio.sleep(context.time_remaining() or 3600.0)
@@ -111,34 +111,36 @@ class Service:
         if fault is not None and not fault.carried_out:
             await _abort(context, ServiceError(fault.code, f"injected fault: {name} failed"))
         try:
-            answer = await (method(request) if name == "Pull" else self.bridge.call_trio(self._apply, method, request))
+            response = await (
+                method(request) if name == "Pull" else self.bridge.call_trio(self._apply, method, request)
+            )
         except ServiceError as error:
             await _abort(context, error)  # noqa: ASYNC120 -- sends this error to the client
             raise AssertionError("unreachable: abort raises") from error
         if fault is not None:
             await _abort(context, ServiceError(fault.code, f"injected fault: the response to {name} was lost"))
-        return answer
+        return response
 
     def _apply(self, method: Callable[[Any], Any], request: Any) -> Any:
         """Apply a request to the store, after expiring what is due, and schedule the deadlines that it sets."""
         self._tick()
-        answer = method(request)
+        response = method(request)
         self._tick()
-        return answer
+        return response
 
     # --- time
 
     def _tick(self) -> None:
         """Run the callbacks that are due, and set the timer for the next one."""
-        self.store.timetable.tick(time.time())
-        self.bridge.notify_asyncio(self._set_timer, self.store.timetable.next_time())
+        self.store.scheduler.tick(time.time())
+        self.bridge.notify_asyncio(self._set_timer, self.store.scheduler.next_time())
 
     def _set_timer(self, due: float | None) -> None:
-        if self._ticking is not None:
-            self._ticking.cancel()
-            self._ticking = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         if due is not None:
-            self._ticking = asyncio.get_running_loop().call_later(max(due - time.time(), 0.0) + 0.001, self._on_timer)
+            self._timer = asyncio.get_running_loop().call_later(max(due - time.time(), 0.0) + 0.001, self._on_timer)
 
     def _on_timer(self) -> None:
         task = asyncio.ensure_future(self.bridge.call_trio(self._tick))
@@ -158,72 +160,72 @@ class Service:
 
     # --- calls
 
-    def _of_topic(self, asked: Any) -> Any:
-        self.store.topic(asked.topic)
-        names = [each.config.name for each in self.store.of_topic(asked.topic)]
+    def _list_subscriptions(self, request: Any) -> Any:
+        self.store.topic(request.topic)
+        names = [each.config.name for each in self.store.subscriptions_of(request.topic)]
         return raw("ListTopicSubscriptionsResponse")(subscriptions=names)
 
-    def _delete_topic(self, asked: Any) -> Any:
-        self.store.delete_topic(asked.topic)
+    def _delete_topic(self, request: Any) -> Any:
+        self.store.delete_topic(request.topic)
         return Empty()
 
-    def _delete_subscription(self, asked: Any) -> Any:
-        self.store.delete_subscription(asked.subscription)
+    def _delete_subscription(self, request: Any) -> Any:
+        self.store.delete_subscription(request.subscription)
         return Empty()
 
-    def _publish(self, asked: Any) -> Any:
-        ids = self.store.publish(asked.topic, asked.messages, time.time())
+    def _publish(self, request: Any) -> Any:
+        ids = self.store.publish(request.topic, request.messages, time.time())
         return raw("PublishResponse")(message_ids=ids)
 
-    def _acknowledge(self, asked: Any) -> Any:
-        ids = _checked(asked.ack_ids)
-        kept = self.store.subscription(asked.subscription)
-        failed = self._failing(kept.config, ids)
-        failed |= kept.acknowledge([each for each in ids if each not in failed], time.time())
-        return self._said(asked.subscription, failed)
+    def _acknowledge(self, request: Any) -> Any:
+        ids = _check_ack_ids(request.ack_ids)
+        backlog = self.store.subscription(request.subscription)
+        failed = self._failing(backlog.config, ids)
+        failed |= backlog.acknowledge([each for each in ids if each not in failed], time.time())
+        return self._ack_response(request.subscription, failed)
 
-    def _modify(self, asked: Any) -> Any:
-        ids, seconds = _checked(asked.ack_ids), asked.ack_deadline_seconds
+    def _modify(self, request: Any) -> Any:
+        ids, seconds = _check_ack_ids(request.ack_ids), request.ack_deadline_seconds
         if seconds and seconds not in _DEADLINES:
             raise ServiceError("INVALID_ARGUMENT", f"ack_deadline_seconds must be 0 or 10 to 600, not {seconds}")
-        kept = self.store.subscription(asked.subscription)
-        failed = self._failing(kept.config, ids)
-        failed |= kept.modify([each for each in ids if each not in failed], seconds, time.time())
-        return self._said(asked.subscription, failed)
+        backlog = self.store.subscription(request.subscription)
+        failed = self._failing(backlog.config, ids)
+        failed |= backlog.modify([each for each in ids if each not in failed], seconds, time.time())
+        return self._ack_response(request.subscription, failed)
 
     def _failing(self, config: Any, ids: list[str]) -> dict[str, str]:
         if not self.faults.transient or not config.enable_exactly_once_delivery:
             return {}
         return dict.fromkeys(self.faults.failing(ids), _TRANSIENT)
 
-    def _said(self, subscription: str, failed: dict[str, str]) -> Any:
+    def _ack_response(self, subscription: str, failed: dict[str, str]) -> Any:
         self._changed(subscription)  # settling may have freed flow control capacity
         if failed:
             raise ServiceError("INVALID_ARGUMENT", f"{len(failed)} ack IDs failed", failed)
         return Empty()
 
-    async def _pull(self, asked: Any) -> Any:
+    async def _pull(self, request: Any) -> Any:
         event = asyncio.Event()
         deadline = asyncio.get_running_loop().time() + 1.0
-        self._waiting[asked.subscription].add(event)
+        self._waiting[request.subscription].add(event)
         try:
             while True:
                 event.clear()
-                response = await self.bridge.call_trio(self._apply, self._pull_now, asked)
-                if response.received_messages or asked.return_immediately:
+                response = await self.bridge.call_trio(self._apply, self._pull_now, request)
+                if response.received_messages or request.return_immediately:
                     return response
                 async with asyncio.timeout_at(deadline):
                     await event.wait()
         except TimeoutError:
             return raw("PullResponse")()
         finally:
-            self._waiting[asked.subscription].discard(event)
+            self._waiting[request.subscription].discard(event)
 
-    def _pull_now(self, asked: Any) -> Any:
-        kept = self.store.subscription(asked.subscription)
-        taker = Taker(asked.max_messages, math.inf)
-        copies = kept.take(asked.max_messages, kept.config.ack_deadline_seconds, taker, time.time())
-        return raw("PullResponse")(received_messages=_received(kept.config, copies))
+    def _pull_now(self, request: Any) -> Any:
+        backlog = self.store.subscription(request.subscription)
+        consumer = Consumer(request.max_messages, math.inf)
+        entries = backlog.take(request.max_messages, backlog.config.ack_deadline_seconds, consumer, time.time())
+        return raw("PullResponse")(received_messages=_received(backlog.config, entries))
 
     # --- the stream
 
@@ -257,32 +259,32 @@ class Service:
         await self.bridge.call_trio(self.store.subscription, name)
         if seconds not in _DEADLINES:
             raise ServiceError("INVALID_ARGUMENT", f"stream_ack_deadline_seconds must be 10 to 600, not {seconds}")
-        taker = Taker(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
+        consumer = Consumer(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
         await context.send_initial_metadata(())
-        event, life = asyncio.Event(), self.faults.stream_life
-        ends = math.inf if life is None else time.time() + life
+        event, lifetime = asyncio.Event(), self.faults.stream_lifetime
+        ends_at = math.inf if lifetime is None else time.time() + lifetime
         confirmations: list[Any] = []
-        hearing = asyncio.ensure_future(self._hear(name, context, confirmations, event))
+        reader = asyncio.ensure_future(self._read_requests(name, context, confirmations, event))
         self._waiting[name].add(event)
         self._ending[event] = False
         try:
-            while not hearing.done():
+            while not reader.done():
                 event.clear()
-                response = await self.bridge.call_trio(self._next_response, name, seconds, taker, confirmations)
+                response = await self.bridge.call_trio(self._next_response, name, seconds, consumer, confirmations)
                 if response is not None:
                     await context.write(response)
                     continue
-                if self._ending[event] or time.time() >= ends:
+                if self._ending[event] or time.time() >= ends_at:
                     raise ServiceError("UNAVAILABLE", "injected fault: the server ended the stream")
-                waking = asyncio.get_running_loop().call_later(min(ends - time.time(), 3600.0), event.set)
+                timer = asyncio.get_running_loop().call_later(min(ends_at - time.time(), 3600.0), event.set)
                 await event.wait()
-                waking.cancel()
+                timer.cancel()
         finally:
             self._waiting[name].discard(event)
             del self._ending[event]
-            hearing.cancel()
+            reader.cancel()
 
-    async def _hear(self, name: str, context: Any, confirmations: list[Any], event: asyncio.Event) -> None:
+    async def _read_requests(self, name: str, context: Any, confirmations: list[Any], event: asyncio.Event) -> None:
         """Apply the client's stream requests until it half-closes the stream."""
         try:
             while (request := await context.read()) is not grpc.aio.EOF:
@@ -291,32 +293,32 @@ class Service:
             event.set()
 
     def _apply_stream_request(self, name: str, request: Any, confirmations: list[Any]) -> None:
-        kept, now = self.store.subscription(name), time.time()
-        exact = kept.config.enable_exactly_once_delivery
+        backlog, now = self.store.subscription(name), time.time()
+        exactly_once = backlog.config.enable_exactly_once_delivery
         if request.ack_ids:
-            refused = kept.acknowledge(request.ack_ids, now)
-            if exact:
-                good = [each for each in request.ack_ids if each not in refused]
-                confirmations.append(_RESPONSE.AcknowledgeConfirmation(ack_ids=good, invalid_ack_ids=list(refused)))
+            refused = backlog.acknowledge(request.ack_ids, now)
+            if exactly_once:
+                accepted = [each for each in request.ack_ids if each not in refused]
+                confirmations.append(_RESPONSE.AcknowledgeConfirmation(ack_ids=accepted, invalid_ack_ids=list(refused)))
         for ack_id, seconds in zip(request.modify_deadline_ack_ids, request.modify_deadline_seconds, strict=True):
-            refused = kept.modify([ack_id], seconds, now)
-            if exact:
-                good = [] if refused else [ack_id]
+            refused = backlog.modify([ack_id], seconds, now)
+            if exactly_once:
+                accepted = [] if refused else [ack_id]
                 confirmations.append(
-                    _RESPONSE.ModifyAckDeadlineConfirmation(ack_ids=good, invalid_ack_ids=list(refused))
+                    _RESPONSE.ModifyAckDeadlineConfirmation(ack_ids=accepted, invalid_ack_ids=list(refused))
                 )
         self._changed(name)
 
-    def _next_response(self, name: str, seconds: int, taker: Taker, confirmations: list[Any]) -> Any:
+    def _next_response(self, name: str, seconds: int, consumer: Consumer, confirmations: list[Any]) -> Any:
         """Lease the next messages to a stream and return its response, or None if there is nothing to send."""
-        kept = self.store.subscription(name)
-        copies = kept.take(self.faults.per_response, seconds, taker, time.time())
-        if not copies and not confirmations:
+        backlog = self.store.subscription(name)
+        entries = backlog.take(self.faults.per_response, seconds, consumer, time.time())
+        if not entries and not confirmations:
             return None
         self._tick()
-        config = kept.config
+        config = backlog.config
         response = _RESPONSE(
-            received_messages=_received(config, copies),
+            received_messages=_received(config, entries),
             subscription_properties=_PROPERTIES(
                 exactly_once_delivery_enabled=config.enable_exactly_once_delivery,
                 message_ordering_enabled=config.enable_message_ordering,
@@ -331,25 +333,25 @@ class Service:
         return response
 
 
-def _serialized(answer: Any) -> bytes:
-    return bytes(answer.SerializeToString())
+def _serialize(response: Any) -> bytes:
+    return bytes(response.SerializeToString())
 
 
-def _received(config: Any, copies: Sequence[Copy]) -> list[Any]:
+def _received(config: Any, entries: Sequence[BacklogEntry]) -> list[Any]:
     counts = config.HasField("dead_letter_policy")
     return [
-        _RECEIVED(ack_id=copy.ack_id, message=copy.message, delivery_attempt=copy.attempt if counts else 0)
-        for copy in copies
+        _RECEIVED(ack_id=entry.ack_id, message=entry.message, delivery_attempt=entry.attempt if counts else 0)
+        for entry in entries
     ]
 
 
-def _checked(ids: Any) -> list[str]:
+def _check_ack_ids(ids: Any) -> list[str]:
     if not ids:
         raise ServiceError("INVALID_ARGUMENT", "ack_ids must not be empty")
-    if len(ids) > MAX_IDS or sum(map(len, ids)) > _ID_BYTES:
+    if len(ids) > MAX_IDS or sum(map(len, ids)) > _MAX_ID_BYTES:
         raise ServiceError(
             "INVALID_ARGUMENT",
-            f"request with {len(ids)} ack IDs is too large; the limits are {MAX_IDS} IDs and {_ID_BYTES} bytes",
+            f"request with {len(ids)} ack IDs is too large; the limits are {MAX_IDS} IDs and {_MAX_ID_BYTES} bytes",
         )
     return list(ids)
 
@@ -361,6 +363,6 @@ async def _abort(context: Any, error: ServiceError) -> None:
     if error.ids:
         info = Packed()
         info.Pack(error_details_pb2.ErrorInfo(reason=EXACTLY_ONCE, domain="pubsub.googleapis.com", metadata=error.ids))
-        status = status_pb2.Status(code=code.value[0], message=error.why, details=[info])
+        status = status_pb2.Status(code=code.value[0], message=error.reason, details=[info])
         details = ((DETAILS, status.SerializeToString()),)
-    await context.abort(code, error.why, details)
+    await context.abort(code, error.reason, details)

@@ -7,10 +7,10 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from links.pubsub.codec import MAX_BYTES, wrong
-from links.pubsub.embedded.backlog import Copy, KeptBacklog
+from links.pubsub.codec import MAX_BYTES, find_violation
+from links.pubsub.embedded.backlog import Backlog, BacklogEntry
 from links.pubsub.embedded.errors import ServiceError
-from links.pubsub.embedded.scheduler import Timetable
+from links.pubsub.embedded.scheduler import Scheduler
 from links.pubsub.names import resource_name
 from links.pubsub.wire import raw
 from settlement.pubsub import CAP_RANGE
@@ -18,8 +18,8 @@ from settlement.pubsub import CAP_RANGE
 __all__ = ["Store"]
 
 _MESSAGE = raw("PubsubMessage")
-_MANY: Final = 1_000
-_DEAD: Final = "CloudPubSubDeadLetterSource"
+_MAX_MESSAGES: Final = 1_000
+_DEAD_LETTER_PREFIX: Final = "CloudPubSubDeadLetterSource"
 _DEADLINES: Final = range(10, 601)
 
 
@@ -27,17 +27,17 @@ class Store:
     """The resources of all projects. `changed` receives the name of a subscription that may have messages ready."""
 
     def __init__(self, changed: Callable[[str], None]) -> None:
-        self.timetable = Timetable()
+        self.scheduler = Scheduler()
         self.topics: dict[str, Any] = {}
-        self.subscriptions: dict[str, KeptBacklog] = {}
+        self.subscriptions: dict[str, Backlog] = {}
         self._changed = changed
-        self._numbers = count(1)
+        self._message_ids = count(1)
 
     # --- topics
 
     def create_topic(self, topic: Any) -> Any:
         """Create a topic from a protobuf `Topic`."""
-        _check("topic", topic.name)
+        _check_name("topic", topic.name)
         if topic.name in self.topics:
             raise ServiceError("ALREADY_EXISTS", f"topic {topic.name} already exists")
         self.topics[topic.name] = topic
@@ -53,28 +53,30 @@ class Store:
         """Delete a topic. Its subscriptions remain."""
         self.topic(name)
         del self.topics[name]
-        for each in self.of_topic(name):
+        for each in self.subscriptions_of(name):
             each.config.topic = "_deleted-topic_"
 
-    def of_topic(self, name: str) -> list[KeptBacklog]:
+    def subscriptions_of(self, name: str) -> list[Backlog]:
         """Return the backlogs of a topic's subscriptions."""
         return [each for each in self.subscriptions.values() if each.config.topic == name]
 
     def publish(self, name: str, messages: Sequence[Any], now: float) -> list[str]:
         """Add the messages to each of the topic's subscriptions and return their new IDs."""
         self.topic(name)
-        if not 1 <= len(messages) <= _MANY:
-            raise ServiceError("INVALID_ARGUMENT", f"a request must have 1 to {_MANY} messages, not {len(messages)}")
+        if not 1 <= len(messages) <= _MAX_MESSAGES:
+            raise ServiceError(
+                "INVALID_ARGUMENT", f"a request must have 1 to {_MAX_MESSAGES} messages, not {len(messages)}"
+            )
         sizes = [message.ByteSize() for message in messages]
         if sum(sizes) > MAX_BYTES:
             raise ServiceError("INVALID_ARGUMENT", f"the request is {sum(sizes)} bytes; the limit is {MAX_BYTES}")
         for message in messages:
-            if why := wrong(message.data, message.attributes, message.ordering_key):
-                raise ServiceError("INVALID_ARGUMENT", why)
+            if reason := find_violation(message.data, message.attributes, message.ordering_key):
+                raise ServiceError("INVALID_ARGUMENT", reason)
         for message in messages:
-            message.message_id = str(next(self._numbers))
+            message.message_id = str(next(self._message_ids))
             message.publish_time.FromNanoseconds(int(now * 1e9))
-        for each in self.of_topic(name):
+        for each in self.subscriptions_of(name):
             each.add(zip(messages, sizes, strict=True))
         return [message.message_id for message in messages]
 
@@ -82,7 +84,7 @@ class Store:
 
     def create_subscription(self, config: Any) -> Any:
         """Create a subscription from a protobuf `Subscription`."""
-        _check("subscription", config.name)
+        _check_name("subscription", config.name)
         self.topic(config.topic)
         if config.name in self.subscriptions:
             raise ServiceError("ALREADY_EXISTS", f"subscription {config.name} already exists")
@@ -92,12 +94,12 @@ class Store:
                 "INVALID_ARGUMENT", f"ack_deadline_seconds must be 10 to 600, not {config.ack_deadline_seconds}"
             )
         self._check_policy(config)
-        self.subscriptions[config.name] = KeptBacklog(
-            config, self.timetable, partial(self._move, config.name), partial(self._changed, config.name)
+        self.subscriptions[config.name] = Backlog(
+            config, self.scheduler, partial(self._dead_letter, config.name), partial(self._changed, config.name)
         )
         return config
 
-    def subscription(self, name: str) -> KeptBacklog:
+    def subscription(self, name: str) -> Backlog:
         """Return a subscription's backlog, or fail with `NOT_FOUND`."""
         if name not in self.subscriptions:
             raise ServiceError("NOT_FOUND", f"subscription {name} does not exist")
@@ -105,9 +107,9 @@ class Store:
 
     def update_subscription(self, changed: Any, paths: Sequence[str]) -> Any:
         """Update only the fields listed in `paths`."""
-        kept = self.subscription(changed.name)
+        backlog = self.subscription(changed.name)
         config = type(changed)()
-        config.CopyFrom(kept.config)
+        config.CopyFrom(backlog.config)
         for path in paths:
             if path in {"name", "topic", "enable_message_ordering"} or path not in config.DESCRIPTOR.fields_by_name:
                 raise ServiceError("INVALID_ARGUMENT", f"subscription field {path!r} is unknown or cannot be updated")
@@ -117,12 +119,12 @@ class Store:
             elif changed.HasField(path):
                 getattr(config, path).CopyFrom(getattr(changed, path))
         self._check_policy(config)
-        kept.config = config
+        backlog.config = config
         return config
 
     def delete_subscription(self, name: str) -> None:
         """Delete a subscription and its messages."""
-        self.subscription(name).drop()
+        self.subscription(name).clear()
         del self.subscriptions[name]
         self._changed(name)
 
@@ -137,20 +139,20 @@ class Store:
                 "INVALID_ARGUMENT", f"max_delivery_attempts must be 5 to 100, not {policy.max_delivery_attempts}"
             )
 
-    def _move(self, name: str, copy: Copy, now: float) -> None:
+    def _dead_letter(self, name: str, entry: BacklogEntry, now: float) -> None:
         """Publish a message to the dead-letter topic. If that topic was deleted, the message is lost."""
         config = self.subscriptions[name].config
         dead = _MESSAGE()
-        dead.CopyFrom(copy.message)
-        dead.attributes[f"{_DEAD}DeliveryCount"] = str(copy.attempt)
-        dead.attributes[f"{_DEAD}Subscription"] = name.rpartition("/")[2]
-        dead.attributes[f"{_DEAD}SubscriptionProject"] = name.split("/")[1]
-        dead.attributes[f"{_DEAD}TopicPublishTime"] = copy.message.publish_time.ToJsonString()
+        dead.CopyFrom(entry.message)
+        dead.attributes[f"{_DEAD_LETTER_PREFIX}DeliveryCount"] = str(entry.attempt)
+        dead.attributes[f"{_DEAD_LETTER_PREFIX}Subscription"] = name.rpartition("/")[2]
+        dead.attributes[f"{_DEAD_LETTER_PREFIX}SubscriptionProject"] = name.split("/")[1]
+        dead.attributes[f"{_DEAD_LETTER_PREFIX}TopicPublishTime"] = entry.message.publish_time.ToJsonString()
         if config.dead_letter_policy.dead_letter_topic in self.topics:
             self.publish(config.dead_letter_policy.dead_letter_topic, [dead], now)
 
 
-def _check(kind: Any, name: str) -> None:
+def _check_name(kind: Any, name: str) -> None:
     try:
         full = resource_name(kind, name, "")
     except ValueError as error:
