@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import importlib
-import logging
 import warnings
 from asyncio import SelectorEventLoop  # noqa: ASYNC106 -- a name of this module, so that tests can replace the clock
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
@@ -23,6 +22,7 @@ from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
 import attrs
 import trio
 
+from links.abc import log
 from links.errors import ConnectionBroken
 
 __all__ = ["AsyncioBridge", "open_bridge"]
@@ -30,7 +30,6 @@ __all__ = ["AsyncioBridge", "open_bridge"]
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
-_log = logging.getLogger("trio_settlement")
 
 _CLOSED: Final = "the asyncio loop that gRPC runs on was closed"
 _FAILED: Final = (
@@ -113,7 +112,7 @@ class _TaskBridge(AsyncioBridge):
                 self.opened.set()
                 await self.closing.wait()
         except Exception:  # noqa: BLE001 -- an exception that leaves a system task ends the program
-            _log.exception(_FAILED)
+            log.exception(_FAILED)
         finally:
             self.mark_closed()
 
@@ -188,7 +187,7 @@ class _ThreadBridge(AsyncioBridge):
             with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
                 runner.run(self._stop.wait())
         except BaseException:  # noqa: BLE001, ASYNC103 -- the thread has no caller to raise to
-            _log.exception(_FAILED)
+            log.exception(_FAILED)
 
     def _start(self, call: _Call) -> None:
         call.task = asyncio.create_task(call.coroutine)
@@ -250,13 +249,13 @@ def _import_trio_asyncio() -> Any:
             warnings.simplefilter("ignore", DeprecationWarning)  # it uses child watchers, deprecated in Python 3.12
             return importlib.import_module("trio_asyncio")
     except (ImportError, AttributeError) as error:  # on Python 3.14, an AttributeError before anything is patched
-        _log.debug("trio-asyncio is unavailable, so the asyncio loop of links.pubsub runs in a thread: %s", error)
+        log.debug("trio-asyncio is unavailable, so the asyncio loop of links.pubsub runs in a thread: %s", error)
         return None
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: Mapping[str, Any]) -> None:  # noqa: ARG001 -- asyncio calls it
     """Log an unhandled error of one of gRPC's tasks. By default trio-asyncio would end the program."""
-    _log.warning(
+    log.warning(
         "grpc: %s",
         context.get("message"),
         exc_info=context.get("unhandled error on the asyncio loop of links.pubsub (the loop keeps running): %s"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 from collections.abc import Generator
@@ -17,7 +16,7 @@ import grpc
 import trio
 from google.auth.exceptions import GoogleAuthError
 
-from links.abc import Broker
+from links.abc import Broker, log
 from links.errors import ConnectionBroken, LinkRefused
 from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.connection import PubSubConnection, connect
@@ -28,7 +27,6 @@ from settlement.groups import alone, raise_bare
 
 __all__ = ["BaseBroker"]
 
-_log = logging.getLogger("trio_settlement")
 
 _DEFAULT_ENDPOINT: Final = "pubsub.googleapis.com:443"
 _SCOPES: Final = ("https://www.googleapis.com/auth/pubsub",)
@@ -90,7 +88,7 @@ class BaseBroker(Broker):
             shielded for up to `close_timeout`.
         """
         if self._from_environment:
-            _log.info(
+            log.info(
                 "%s: connecting to an emulator instead of Google Cloud, because PUBSUB_EMULATOR_HOST is set", self.name
             )
         credentials = None if self._plaintext else await trio.to_thread.run_sync(self._load_credentials)

@@ -11,7 +11,6 @@ only after Pub/Sub has confirmed the receipt.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ from typing import Any, Final, NoReturn
 
 import trio
 
-from links.abc import Link, Received, Settlement, Verdict
+from links.abc import Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
 from links.pubsub.ack_batcher import Verbs
 from links.pubsub.connection import PubSubConnection
@@ -37,14 +36,13 @@ _STREAM_CLOSE_TIMEOUT: Final = 1.0
 """Maximum seconds that `close` waits for messages still in transit on the stream."""
 _PRUNE_THRESHOLD: Final = 1_000
 
-_log = logging.getLogger("trio_settlement")
-
 
 class PubSubLink(Link[bytes]):
     """The link that `PubSubSource.attach` yields.
 
-    `name` is the subscription's resource name. `renewal` returns the seconds until buffered messages are next extended.
-    `retry_limit` returns the number of attempts after which Pub/Sub dead-letters a message.
+    `name` is the Pub/Sub resource name, and `subscription` is the runtime's name for log records. `renewal` returns the
+    seconds until buffered messages are next extended. `retry_limit` returns the number of attempts after which Pub/Sub
+    dead-letters a message.
     """
 
     spreads = True
@@ -57,6 +55,7 @@ class PubSubLink(Link[bytes]):
         *,
         lease: float,
         max_lease: float,
+        subscription: str,
         renewal: Callable[[], float],
         retry_limit: Callable[[], int | None],
         close_timeout: float,
@@ -65,6 +64,7 @@ class PubSubLink(Link[bytes]):
         self.outstanding = outstanding
         self._connection = connection
         self._name = name
+        self._subscription = subscription
         self._lease = lease
         self._batcher = Verbs(connection, name, lease, outstanding.holds)
         self._max_lease = max_lease
@@ -290,10 +290,12 @@ class PubSubLink(Link[bytes]):
                 try:
                     lost += await self._batcher.extend(batch, once=True)
                 except OperationFailed as error:
-                    _log.warning(
-                        "cannot extend the leases of received messages (%s); retrying, but any whose lease expires "
-                        "will be redelivered",
+                    log.warning(
+                        "%s: cannot extend the leases of received messages (%s); retrying, but any whose lease "
+                        "expires will be redelivered",
+                        self._subscription,
                         error,
+                        extra=log_fields(self._subscription),
                     )
         for received in lost:
             self.outstanding.mark_lost(received, trio.current_time())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import AsyncGenerator, Hashable
 from contextlib import asynccontextmanager
@@ -11,7 +10,7 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links.abc import Link, Lost, Source
+from links.abc import Link, Lost, Source, log, log_fields
 from links.errors import LinkError, LinkRefused
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.connection import PubSubConnection
@@ -37,7 +36,6 @@ from settlement.pubsub import Facts, Verb, check, decide
 
 __all__ = ["PubSubSource"]
 
-_log = logging.getLogger("trio_settlement")
 
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
@@ -249,6 +247,7 @@ class PubSubSource(Source[bytes]):
             outstanding,
             lease=lease,
             max_lease=max_lease,
+            subscription=subscription,
             renewal=lambda: self.renewal() / 3,  # a message must stay leased until the lease keeper's next renewal
             retry_limit=lambda: self._facts.cap,
             close_timeout=close_timeout,
@@ -284,18 +283,20 @@ class PubSubSource(Source[bytes]):
             if self._facts.cap not in {None, settings.max_attempts} or (
                 settings.max_attempts is None and self._facts.cap is not None
             ):
-                _log.warning(
+                log.warning(
                     "%s: the retry limit of Pub/Sub subscription %r was changed from %s to %s; using the new setting",
                     *(subscription, self.name, self._facts.cap, settings.max_attempts or "unlimited"),
+                    extra=log_fields(subscription),
                 )
             self._facts = attrs.evolve(self._facts, cap=settings.max_attempts)
         elif declared is not None:
             self._facts = attrs.evolve(self._facts, cap=declared.max_attempts)
         elif not self._warned_unreadable and self._facts.cap is None:
             self._warned_unreadable = True
-            _log.warning(
+            log.warning(
                 "%s: no permission to read the dead-letter policy of Pub/Sub subscription %r, so Drop deletes a "
                 "message even on its last attempt instead of dead-lettering it; grant roles/pubsub.viewer on the "
                 "subscription, or set max_attempts and dead_letter in the Policy",
                 *(subscription, self.name),
+                extra=log_fields(subscription),
             )

@@ -61,9 +61,10 @@ async def test_unreadable_dead_letter_policy_warns_once_and_drop_acks(
                 embedded.end_streams()  # rereads the policy, which must not repeat the warning
                 await broker.publisher(name).publish(b"y")
                 await handler.wait_for_calls(6)
-        warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+        warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
         assert len(warnings) == 1
-        assert "roles/pubsub.viewer" in warnings[0]
+        assert "roles/pubsub.viewer" in warnings[0].getMessage()
+        assert vars(warnings[0])["subscription"] == name
     assert (embedded.size(full_name("subscription", name)), embedded.size(full_name("subscription", dead))) == (0, 0)
 
 

@@ -441,3 +441,17 @@ async def test_cancellation_at_any_point_leaves_no_message_leased(
                     await trio.sleep_forever()
             await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0)  # a lease lasts for 60 s
         assert embedded.size(full_name("subscription", name)) > 0
+
+
+async def test_denied_receipt_is_logged_with_the_subscription(
+    embedded: EmbeddedPubSub, address: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    async with broker.connect():
+        await create_subscription(broker, name)
+        await broker.publisher(name).publish(b"x")
+        embedded.faults.denied.add("ModifyAckDeadline")
+        async with broker.subscription(name).attach("billing", lambda *_: None, 1.0):
+            await until(lambda: "billing: cannot extend the leases" in caplog.text)
+    records = [record for record in caplog.records if "PERMISSION_DENIED" in record.getMessage()]
+    assert {vars(record)["subscription"] for record in records} == {"billing"}

@@ -70,6 +70,7 @@ async def test_drop_acks_after_the_dead_letter_policy_is_removed(
             _config(embedded, name).ClearField("dead_letter_policy")
             embedded.end_streams()
             await until(lambda: "changed from 5 to unlimited" in caplog.text)
+            assert [vars(each)["subscription"] for each in caplog.records if "unlimited" in each.getMessage()] == [name]
             await broker.publisher(name).publish(b"x")
             await handler.wait_for_calls(6)
         assert embedded.size(full_name("subscription", name)) == 0
