@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Generator
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any, Final, cast
 
 import google.auth
@@ -24,6 +25,7 @@ from links.pubsub.names import check_project
 from links.pubsub.sender import Sender
 from settlement.aliases import AttributeAlias
 from settlement.groups import alone, raise_bare
+from settlement.outcomes import Duration, seconds
 
 __all__ = ["BaseBroker"]
 
@@ -69,7 +71,7 @@ class BaseBroker(Broker):
         return f"<{type(self).__name__} {self.name}: {self.presence.value}>"
 
     async def run(
-        self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Connect to Pub/Sub and keep the connection open until cancelled.
 
@@ -87,6 +89,8 @@ class BaseBroker(Broker):
             Waits for links to close and for pending publishes to finish, then closes the channel. Each stage is
             shielded for up to `close_timeout`.
         """
+        if isinstance(close_timeout, timedelta):
+            close_timeout = seconds("close_timeout", close_timeout)
         if self._from_environment:
             log.info(
                 "%s: connecting to an emulator instead of Google Cloud, because PUBSUB_EMULATOR_HOST is set", self.name

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
+from settlement.outcomes import Duration
 
 __all__ = ["PubSubBroker"]
 
@@ -40,8 +43,8 @@ class PubSubBroker(BaseBroker):
         create_with_topic: str | None = None,
         max_outstanding: int = 1000,
         max_bytes: int = 100 * 2**20,
-        max_lease: float = 3600.0,
-        ack_deadline: int = 60,
+        max_lease: Duration = 3600.0,
+        ack_deadline: int | timedelta = 60,
     ) -> PubSubSource:
         """Create a source that consumes a Pub/Sub subscription. Does no I/O.
 

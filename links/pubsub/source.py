@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncGenerator, Hashable
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Any, Final
 
 import attrs
@@ -29,7 +30,7 @@ from links.pubsub.wire import STREAMING_PULL
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
 from settlement.groups import alone, raise_bare
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
 from settlement.pubsub import Facts, Verb, check, decide
@@ -63,15 +64,20 @@ class PubSubSource(Source[bytes]):
         create_with_topic: str | None = None,
         max_outstanding: int = 1000,
         max_bytes: int = 100 * 2**20,
-        max_lease: float = 3600.0,
-        ack_deadline: int = 60,
+        max_lease: Duration = 3600.0,
+        ack_deadline: int | timedelta = 60,
     ) -> None:
+        if isinstance(ack_deadline, timedelta):
+            if ack_deadline.microseconds:
+                raise ValueError(f"ack_deadline must be a whole number of seconds, not {ack_deadline.total_seconds()}")
+            ack_deadline = int(ack_deadline.total_seconds())
         minimum, maximum = _DEADLINES
         if not minimum <= positive("ack_deadline", ack_deadline) <= maximum:
             raise ValueError(
                 f"ack_deadline must be {minimum} to {maximum} seconds (Pub/Sub's limits), not {ack_deadline}"
             )
-        if seconds("max_lease", max_lease) < ack_deadline:
+        max_lease = seconds("max_lease", max_lease)
+        if max_lease < ack_deadline:
             raise ValueError(f"max_lease must be at least ack_deadline ({ack_deadline} seconds), not {max_lease:g}")
         self.broker = self._broker = broker
         self.name = name
@@ -155,7 +161,7 @@ class PubSubSource(Source[bytes]):
         self,
         subscription: str,
         lost: Lost,  # noqa: ARG002 -- Pub/Sub reports a lost lease only in response to a call
-        close_timeout: float,
+        close_timeout: Duration,
         policy: Policy = Policy(),
         *,
         limit: int = 1,
@@ -186,6 +192,8 @@ class PubSubSource(Source[bytes]):
         Cancellation:
             Closing the link is shielded for up to `close_timeout`.
         """
+        if isinstance(close_timeout, timedelta):
+            close_timeout = seconds("close_timeout", close_timeout)
         await self._broker.until_up()
         connection, declared = self._broker.connection, self._dead_letter_policy(policy)
         with connection.keep_open(), self._broker.declares(self.subscription, declared):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from datetime import timedelta
 
 import attrs
 
 from settlement.aliases import AttributeAlias
+from settlement.outcomes import Duration, seconds
 
 __all__ = ["Fault", "Faults"]
 
@@ -43,10 +45,22 @@ class Faults:
     def __init__(self) -> None:
         self.denied: set[str] = set()
         self.transient = 0
-        self.stream_lifetime: float | None = None
+        self._stream_lifetime: float | None = None
         self.per_response = 1_000
         self.mute: set[str] = set()
         self._faults: defaultdict[str, deque[Fault]] = defaultdict(deque)
+
+    @property
+    def stream_lifetime(self) -> float | None:
+        """The seconds after which each new stream ends with `UNAVAILABLE`, or None (the default) for no limit.
+
+        A `timedelta` can also be assigned.
+        """
+        return self._stream_lifetime
+
+    @stream_lifetime.setter
+    def stream_lifetime(self, value: Duration | None) -> None:
+        self._stream_lifetime = seconds("stream_lifetime", value) if isinstance(value, timedelta) else value
 
     def fail(self, method: str, code: str = "UNAVAILABLE", *, times: int = 1, carried_out: bool = False) -> None:
         """Make the next calls of a method fail.
