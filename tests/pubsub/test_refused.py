@@ -135,7 +135,7 @@ async def test_two_policies_for_one_subscription_must_be_equal(address: str) -> 
 BAD_MESSAGES: list[tuple[bytes, dict[str, bytes], str | None, str]] = [
     (b"", {}, None, "non-empty body"),
     (b"x", {"goog-x": b"1"}, None, "goog"),
-    (b"x", {"": b"1"}, None, "empty"),
+    (b"x", {"": b"1"}, None, "must not be empty"),
     (b"x", {"a": b"v" * 1025}, None, "1025 bytes"),
     (b"x", {"n" * 257: b"1"}, None, "257 bytes"),
     (b"x", {"a": b"\xff"}, None, "UTF-8"),
