@@ -166,7 +166,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
 
         Raises as `settle`. Cancellation: nobody knows.
         """
-        raise NotImplementedError("a link that proves knows how")
+        raise NotImplementedError(f"{type(self).__name__} must implement proved() if it sets proves=True")
 
     def let_go(self, received: Received[R]) -> None:
         """Release a delivery that needs no settlement (at most once) after its handler; calls `forget` by default."""
@@ -198,7 +198,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         Cancellation: the old expiry holds.
         """
         # DESIGN 3.4
-        raise NotImplementedError("a source with a lease has a link that extends it")
+        raise NotImplementedError(f"{type(self).__name__} must implement extend() if its source has a lease")
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
         """Give these back now, where the transport can, uncounted where not `started` (AMQP: only those are).
@@ -287,11 +287,13 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 
     def storage(self) -> tuple[Source[Any], Publisher]:
         """This source as a `store`, and a publisher that keeps `deliver_after`; `ValueError` where it cannot."""
-        raise ValueError(f"{self.name!r} on {self.broker.name} keeps no letters until they are due: use a queue table")
+        raise ValueError(
+            f"{self.name!r} on {self.broker.name} cannot store delayed messages; pass a SQL queue table to Stored()"
+        )
 
     def forwarded(self, delivery: Delivery[Any]) -> Publish:
         """What a delivery of its `store` is published as; pure. Raises `ValueError` for what is no stored copy."""
-        raise NotImplementedError("a source with a store knows how")
+        raise NotImplementedError(f"{type(self).__name__} must implement forwarded() if it sets store")
 
 
 class Publisher(InheritsKeywordAliases, ABC):
@@ -394,7 +396,7 @@ class Broker(InheritsKeywordAliases, ABC):
     def opened(self) -> Generator[None, None, None]:
         """Somebody keeps this broker open for the block. Raises `RuntimeError` where somebody already does."""
         if self.is_open:
-            raise RuntimeError(f"{self.name} is open already: share that connection, or make a second broker")
+            raise RuntimeError(f"{self.name} is already open; use the existing connection, or create a second broker")
         self._home = trio.lowlevel.current_trio_token()
         self._become(ConnectionState.DOWN)
         try:
@@ -428,14 +430,17 @@ class Broker(InheritsKeywordAliases, ABC):
         while self.presence is not ConnectionState.UP or self.lives <= after:
             if not self.is_open:
                 raise NotConnected(
-                    f"{self.name} is {self.presence.value}: enter open_runtime or actors.connected(broker) first"
+                    f"{self.name} is {self.presence.value}: use it inside `async with open_runtime(...)` or `async "
+                    "with actors.connected(broker)`"
                 )
             await self._changed.wait()
 
     def check_home(self) -> None:
         """Raise `RuntimeError` in another `trio.run` than the one that this broker is open in."""
         if self._home is not trio.lowlevel.current_trio_token():
-            raise RuntimeError(f"{self.name} is open in another trio.run: come in by trio.from_thread.run")
+            raise RuntimeError(
+                f"{self.name} is open in another trio.run; call it from other threads with trio.from_thread.run"
+            )
 
     def _become(self, presence: ConnectionState) -> None:
         self.presence = presence

@@ -152,8 +152,8 @@ class Facts:
     def __attrs_post_init__(self) -> None:
         if self.settle is AT_MOST_ONCE and isinstance(self.delays, Hold | Native):
             raise ValueError(
-                "delays must be Copies, Scheduled or Stored at most once, where a delivery is accepted on arrival, "
-                f"not {self.delays!r}"
+                f"delays={self.delays!r} needs an unsettled delivery, but AT_MOST_ONCE settles on arrival; use "
+                "Copies, Scheduled or Stored"
             )
 
 
@@ -197,7 +197,7 @@ def _later(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) 
             return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy, facts.address)))
         case Hold(max_delay=most):
             held = Wait(min(delay, most))
-            cut = DelayIgnored(delay, f"longer than Hold(max_delay={most:g})", most) if delay > most else None
+            cut = DelayIgnored(delay, f"the delay exceeds Hold(max_delay={most:g})", most) if delay > most else None
             if _needs_copy(delivery, policy):
                 return _copy_first(
                     FinalStatus.DELAYED, held, Publish(_copy(delivery, facts), facts.address), notice=cut
@@ -255,7 +255,7 @@ def _sayable(delay: float) -> tuple[float, DelayIgnored | None]:
     """The delay as an annotation can say it, and the word that it was cut."""
     if delay <= LONGEST:
         return delay, None
-    return LONGEST, DelayIgnored(delay, "longer than an annotation of 64 bits can say", LONGEST)
+    return LONGEST, DelayIgnored(delay, "the delay does not fit in a 64-bit AMQP annotation", LONGEST)
 
 
 def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
@@ -286,6 +286,6 @@ def _dead_letter_after(delivery: Delivery[Any], policy: Policy, cap: int | None)
 
 def _last_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> tuple[Publish, CapReached | None]:
     if policy.dead_letter is None:
-        raise ValueError("DeadLetter() needs a policy with dead_letter")
+        raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     notice = None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name)
     return Publish(OutgoingMessage.of(delivery), policy.dead_letter), notice

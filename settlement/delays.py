@@ -72,7 +72,7 @@ class Scheduled:
 
     def __attrs_post_init__(self) -> None:
         if not self.annotation:
-            raise ValueError("Scheduled(annotation) must be a name of 1 character or more, not an empty one")
+            raise ValueError("Scheduled(annotation) must not be empty")
 
 
 @attrs.frozen

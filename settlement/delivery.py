@@ -152,17 +152,20 @@ def check_message(letter: OutgoingMessage) -> None:
     key: object = letter.key
     headers: object = letter.headers
     if not isinstance(body, bytes):
-        raise ValueError(f"a body is bytes, not {type(body).__name__}")
+        raise ValueError(f"the message body must be bytes, not {type(body).__name__}")
     if key is not None and not isinstance(key, str):
-        raise ValueError(f"a key is a str or None, not {type(key).__name__}")
+        raise ValueError(f"the message key must be a str or None, not {type(key).__name__}")
     if letter.deliver_after is not None:
         seconds("deliver_after", letter.deliver_after)
     if not isinstance(headers, Mapping):
-        raise ValueError(f"headers are a mapping of str to bytes, not {type(headers).__name__}")
+        raise ValueError(f"headers must be a mapping of str to bytes, not {type(headers).__name__}")
     pairs = cast("Mapping[object, object]", headers)
     for name, value in pairs.items():
-        if not isinstance(name, str) or not isinstance(value, bytes):
-            raise ValueError(f"a header is a str and bytes, not {type(name).__name__} and {type(value).__name__}")
+        if not isinstance(name, str):
+            raise ValueError(f"header names must be str, not {type(name).__name__}")
+        if not isinstance(value, bytes):
+            hint = "; call .encode() on it" if isinstance(value, str) else ""
+            raise ValueError(f"the value of header {name!r} must be bytes, not {type(value).__name__}{hint}")
 
 
 def name_of(to: str | Destination) -> str:

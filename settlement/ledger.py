@@ -195,7 +195,7 @@ class Ledger:
         """Fold one entry in. A count below 1 is a `ValueError`."""
         count = entry.count
         if count < 1:
-            raise ValueError(f"an entry counts 1 or more, not {count}")
+            raise ValueError(f"the count of a ledger entry must be 1 or more, not {count}")
         match entry:
             case Ended(line):
                 field = _FIELDS[line]
@@ -218,7 +218,7 @@ class Ledger:
     def deliveries(self) -> Balance:
         """The first book's equation."""
         ends = tuple((line.value, int(getattr(self, _FIELDS[line]))) for line in FinalStatus)
-        return Balance("received", self.received, (*ends, ("in hand", self.in_flight)))
+        return Balance("received", self.received, (*ends, ("in flight", self.in_flight)))
 
     @property
     def copies(self) -> Balance:

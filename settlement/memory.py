@@ -113,7 +113,7 @@ def _later(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
 
 def _dead_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
     if policy.dead_letter is None:
-        raise ValueError("DeadLetter() needs a policy with dead_letter")
+        raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     return Plan(
         FinalStatus.DEAD_LETTERED,
         Accept(),

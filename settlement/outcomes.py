@@ -8,6 +8,7 @@ cancelled, the process died), so no handler can return it.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import TypeAlias, TypeGuard
 
@@ -94,4 +95,14 @@ def is_outcome(value: object) -> TypeGuard[Outcome]:
 def no_outcome(value: object, name: str | None = None) -> TypeError:
     """A handler's mistake, answered like an exception of its own. `name`: the subscription's, or the handler's."""
     prefix = "" if name is None else f"{name}: "
-    return TypeError(f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {value!r}")
+    got = describe_invalid(value, _OUTCOMES)
+    return TypeError(f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {got}")
+
+
+def describe_invalid(value: object, classes: Iterable[type]) -> str:
+    """Describe, for an error message, a value that should have been an instance of one of `classes`."""
+    for cls in classes:
+        if value is cls:
+            arguments = "delay" if cls is RetryAfter else ""
+            return f"the class {cls.__name__}; add the parentheses: {cls.__name__}({arguments})"
+    return repr(value)

@@ -77,7 +77,13 @@ class CapReached:
     to: str | None
 
     def __str__(self) -> str:
-        return f"attempt {self.attempt} was the last one allowed; goes to {self.to or 'no dead letter of ours'}"
+        reached = f"retry limit (max_attempts) reached on attempt {self.attempt}"
+        if self.to is not None:
+            return f"{reached}; moving the message to the dead-letter destination {self.to!r}"
+        return (
+            f"{reached}; the message is rejected and deleted, unless the broker itself dead-letters it; "
+            "set Policy(dead_letter=...) to keep such messages"
+        )
 
 
 @attrs.frozen
@@ -97,8 +103,9 @@ class DelayIgnored:
     kept: float = 0.0
 
     def __str__(self) -> str:
-        kept = f"kept for {self.kept:g} s" if self.kept else "retried at once"
-        return f"RetryAfter({self.delay:g}) {kept}: {self.why}"
+        if self.kept:
+            return f"RetryAfter({self.delay:g}) shortened to {self.kept:g} s: {self.why}"
+        return f"RetryAfter({self.delay:g}) cannot be honored, so the message is retried immediately: {self.why}"
 
 
 @attrs.frozen
@@ -116,7 +123,10 @@ class DelayBeyondLease:
     lease: float
 
     def __str__(self) -> str:
-        return f"RetryAfter({self.requested:g}) is longer than max_lease={self.lease:g}; nacked at once"
+        return (
+            f"RetryAfter({self.requested:g}) is longer than max_lease={self.lease:g}, so the message is nacked "
+            "without that delay; raise max_lease or use a shorter delay"
+        )
 
 
 @attrs.frozen
@@ -135,8 +145,9 @@ class TooLong:
 
     def __str__(self) -> str:
         return (
-            f"its copy to {self.to!r} would have {self.length} bytes, and the broker takes {self.most} at most: "
-            "it goes back to its queue; raise that limit, or drop such a message"
+            f"cannot republish the message to {self.to!r}: {self.length} bytes exceed the broker's limit of "
+            f"{self.most}; the original returns to its queue; raise the broker's limit, or return Drop() for such "
+            "messages"
         )
 
 
@@ -153,7 +164,10 @@ class Unsayable:
     outcome: str
 
     def __str__(self) -> str:
-        return f"{self.outcome} cannot be said to a delivery that was settled on arrival (at most once)"
+        return (
+            f"{self.outcome}() has no effect: in at-most-once mode the message was removed from the broker on arrival; "
+            "use settle=AT_LEAST_ONCE if the handler's outcome should decide"
+        )
 
 
 Unsaid = Unsayable
@@ -176,8 +190,9 @@ class Outlived:
 
     def __str__(self) -> str:
         return (
-            f"attempt {self.attempt} although the dead-letter policy allows {self.cap}: give the Pub/Sub service agent "
-            "roles/pubsub.publisher on the dead-letter topic and roles/pubsub.subscriber on the subscription"
+            f"Pub/Sub has not dead-lettered the message: this is attempt {self.attempt}, and the dead-letter policy "
+            f"allows {self.cap}; give the Pub/Sub service agent roles/pubsub.publisher on the dead-letter topic and "
+            "roles/pubsub.subscriber on the subscription"
         )
 
 
@@ -213,7 +228,7 @@ class Plan(Generic[V_co]):
 
     def __str__(self) -> str:
         """The plan in words, as README's table has it."""
-        said = "nothing said" if self.verb is None else str(self.verb)
+        said = "no settlement" if self.verb is None else str(self.verb)
         return " → ".join([*map(_step, self.before), said, *map(_step, self.after)])
 
 

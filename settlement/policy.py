@@ -15,7 +15,7 @@ import attrs
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery, Destination, name_of
 from settlement.groups import leaves
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
+from settlement.outcomes import Ack, Drop, Retry, RetryAfter, describe_invalid
 
 __all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "RetryDecision", "Turn", "positive"]
 
@@ -47,7 +47,7 @@ FailureAnswer: TypeAlias = Answer | Callable[[Delivery[Any], Exception], Answer]
 """An answer, or a function of the delivery and the error that gives one."""
 
 _ANSWERS = (Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast)
-_LEGAL = "Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast, or a function of (delivery, error) giving one of them"
+_CHOICES = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or FailFast()"
 
 
 class RetryDecision(Enum):
@@ -107,10 +107,10 @@ class Policy:
             if not isinstance(self.dead_letter, str | Destination):
                 raise ValueError(f"dead_letter must be a name or a publisher, not {self.dead_letter!r}")
             if not name_of(self.dead_letter):
-                raise ValueError("dead_letter must be a name of 1 character or more, not an empty one")
+                raise ValueError("dead_letter must not be an empty name")
         for error in self.failures:
             if not (isinstance(error, type) and issubclass(error, Exception)):
-                raise ValueError(f"a key of failures must be a class of exceptions, not {error!r}")
+                raise ValueError(f"the keys of failures must be Exception subclasses, not {error!r}")
         if self.on_undecodable is not None:
             self._check("on_undecodable", self.on_undecodable)
         if self.on_error is not None:
@@ -120,11 +120,14 @@ class Policy:
 
     def _check(self, name: str, answer: object) -> None:
         if not (isinstance(answer, _ANSWERS) or (callable(answer) and not isinstance(answer, type))):
-            raise ValueError(f"{name} must be {_LEGAL}, not {answer!r}")
+            raise ValueError(
+                f"{name} must be {_CHOICES}, or a function of (delivery, error) that returns one of them, "
+                f"not {describe_invalid(answer, _ANSWERS)}"
+            )
         if callable(answer) and (problem := sync_call_problem(answer, "delivery", "error")):
             raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
         if isinstance(answer, DeadLetter) and self.dead_letter is None:
-            raise ValueError(f"{name} is DeadLetter(), so dead_letter must name one")
+            raise ValueError(f"{name}=DeadLetter() requires Policy(dead_letter=...)")
 
     @property
     def dead_letter_name(self) -> str | None:
@@ -180,9 +183,14 @@ class Policy:
         if not isinstance(given, _ANSWERS):
             if isinstance(given, CoroutineType):
                 given.close()
-            raise TypeError(f"a function that answers a failure must return {_LEGAL}, not {given!r}") from error
+            raise TypeError(
+                f"a function in on_error, on_undecodable or failures must return {_CHOICES}, "
+                f"not {describe_invalid(given, _ANSWERS)}"
+            ) from error
         if isinstance(given, DeadLetter) and self.dead_letter is None:
-            raise ValueError("a function answered DeadLetter(), but the policy declares no dead_letter") from error
+            raise ValueError(
+                "a policy function returned DeadLetter(), which requires Policy(dead_letter=...)"
+            ) from error
         return given
 
 

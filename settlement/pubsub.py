@@ -84,20 +84,24 @@ def check(facts: Facts, policy: Policy) -> None:
     name = facts.subscription
     if to is not None and not isinstance(to, str):
         raise ValueError(
-            f"dead_letter must be a topic's name, not a publisher ({to.name!r}): the service moves {name!r}"
+            f"dead_letter must be a topic name, not a publisher ({to.name!r}): Pub/Sub itself moves the dead letters "
+            f"of {name!r}"
         )
     if cap is None and to is not None:
         raise ValueError(
-            f"max_attempts must be a whole number, 5 to 100, not None: {name!r} has dead_letter={to!r}, "
-            "and a dead-letter policy takes both or neither"
+            f"max_attempts must be a whole number, 5 to 100, not None: {name!r} has dead_letter={to!r}, and Pub/Sub "
+            "requires both or neither"
         )
     if cap is not None and to is None:
         raise ValueError(
-            f"dead_letter must be a topic's name, not None: {name!r} has max_attempts={cap}, "
-            "and a dead-letter policy takes both or neither"
+            f"dead_letter must be a topic name, not None: {name!r} has max_attempts={cap}, and Pub/Sub requires both "
+            "or neither"
         )
     if cap is not None and cap not in CAP_RANGE:
-        raise ValueError(f"max_attempts must be a whole number, 5 to 100, not {cap}: {name!r} with dead_letter={to!r}")
+        raise ValueError(
+            f"max_attempts must be a whole number, 5 to 100, not {cap}: Pub/Sub allows no other limit for {name!r} "
+            f"with dead_letter={to!r}"
+        )
 
 
 _ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Acknowledge())
@@ -134,6 +138,6 @@ def _watched(nack: Plan[Verb], delivery: Delivery[Any], facts: Facts) -> Plan[Ve
 
 def _dead_letter(delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
     if policy.dead_letter is None:
-        raise ValueError("DeadLetter() needs a policy with dead_letter")
+        raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     letter = Publish(OutgoingMessage.of(delivery), policy.dead_letter)
     return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(letter,), instead=Nack())

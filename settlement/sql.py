@@ -119,7 +119,7 @@ class AdvisoryLock:
 
     def __attrs_post_init__(self) -> None:
         if not isinstance(self.key, str) or not self.key or "\0" in self.key:
-            raise ValueError(f"AdvisoryLock(key) must be a template of 1 character or more, not {self.key!r}")
+            raise ValueError(f"AdvisoryLock(key) must be a non-empty string without NUL characters, not {self.key!r}")
         _ = self.parts
 
     @property
@@ -131,7 +131,7 @@ class AdvisoryLock:
                 if text:
                     found.append(text)
                 if name == "" or spec or conversion:
-                    raise ValueError("a column stands in braces by its name alone")
+                    raise ValueError("braces must contain a column name and nothing else")
                 if name is not None:
                     found.append(Column(name))
         except ValueError as error:
@@ -155,7 +155,7 @@ Claim: TypeAlias = ClaimForm
 def lease_of(claim: ClaimForm) -> float:
     """Seconds of a lease. Raises `TypeError` for another form."""
     if not isinstance(claim, Lease):
-        raise TypeError(f"{claim!r} is no lease")
+        raise TypeError(f"the claim strategy must be a Lease, not {claim!r}")
     return claim.duration
 
 
@@ -290,18 +290,19 @@ def check(facts: Facts, policy: Policy) -> None:
     if policy.max_attempts is None and given is not None:
         raise ValueError(
             f"max_attempts must be a whole number, 1 or more, not None: {facts.queue!r} has dead_letter={given!r}, "
-            "and a queue table takes both or neither"
+            "and a queue table requires both or neither"
         )
     if policy.max_attempts is None:
         return
     if given is None:
         raise ValueError(
             f"dead_letter must be a name or a publisher, not None: {facts.queue!r} has "
-            f"max_attempts={policy.max_attempts}, and a queue table takes both or neither"
+            f"max_attempts={policy.max_attempts}, and a queue table requires both or neither"
         )
     if not facts.has_attempt:
         raise ValueError(
-            f"max_attempts must be None, not {policy.max_attempts}: {facts.queue!r} has no attempt column to count in"
+            f"max_attempts={policy.max_attempts} cannot be enforced: {facts.queue!r} has no attempt column; declare "
+            "one with Table(attempt=...), or remove max_attempts and dead_letter"
         )
 
 
@@ -353,14 +354,14 @@ def _usual(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
 def _later(delay: float, facts: Facts) -> Plan[Verb]:
     if facts.has_retry_after:
         return Plan(FinalStatus.DELAYED, Delay(delay, facts.counts))
-    notice = DelayIgnored(delay, f"{facts.queue!r} has no retry_after column")
+    notice = DelayIgnored(delay, f"{facts.queue!r} has no retry_after column; declare one with Table(retry_after=...)")
     return Plan(FinalStatus.RETRIED, PutBack(facts.counts), notice=notice)
 
 
 def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, cap: int | None) -> Plan[Verb]:
     to = policy.dead_letter
     if to is None:
-        raise ValueError("DeadLetter() needs a policy with dead_letter")
+        raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     notice = None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name)
     if isinstance(to, str):
         return Plan(FinalStatus.DEAD_LETTERED, MoveToGroup(to) if facts.has_group else MoveToTable(to), notice=notice)

@@ -100,10 +100,10 @@ class MemoryBroker(StoringBroker):
         """
         await trio.lowlevel.checkpoint()
         if self._refusing:
-            raise LinkRefused(f"{self.name} refuses connections until admit_connection()")
+            raise LinkRefused(f"{self.name} refuses connections until admit_connection() is called")
         if self._broken_connects:
             self._broken_connects -= 1
-            raise ConnectionBroken(f"{self.name}: broke while it was opened")
+            raise ConnectionBroken(f"{self.name}: connection attempt failed (injected by break_connects)")
         severed = self.severed = trio.Event()
         try:
             with self.up():
@@ -111,7 +111,7 @@ class MemoryBroker(StoringBroker):
                 await severed.wait()
         finally:
             self._hang_up("the connection was closed")
-        raise ConnectionBroken(f"{self.name}: severed")
+        raise ConnectionBroken(f"{self.name}: the connection was severed (injected by sever_connection)")
 
     # --- what a test puts in and looks at
 

@@ -56,7 +56,7 @@ class MemoryLink(Link[bytes]):
         Cancellation: nothing was taken; there is no checkpoint between taking and returning.
         """
         if room < 1:
-            raise ValueError(f"room must be a whole number, 1 or more, not {room!r}")
+            raise ValueError(f"limit must be a whole number, 1 or more, not {room!r}")
         await trio.lowlevel.checkpoint()
         store = self.store
         while True:
@@ -116,7 +116,7 @@ class MemoryLink(Link[bytes]):
         """
         await self._ended.wait()
         self._check()
-        raise AssertionError("unreachable: a life that is over says why")
+        raise AssertionError("unreachable: _check() raises once the link has ended")
 
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
         """Extend the leases: each confirmed one ends a whole lease from now.
@@ -124,7 +124,7 @@ class MemoryLink(Link[bytes]):
         Cancellation: the old expiry holds.
         """
         if self.lease is None:
-            raise NotImplementedError(f"{self.store.name!r} has no lease")
+            raise NotImplementedError(f"{self.store.name!r} has no lease to extend; create the queue with lease=...")
         if self.store.weather.slow_extensions:
             await self._on_the_wire(self.store.weather.slow_extensions)
         else:
@@ -208,7 +208,9 @@ class MemoryLink(Link[bytes]):
         weather = self.store.weather
         if weather.broken_calls:
             weather.broken_calls -= 1
-            raise OperationFailed(f"{self.store.name!r} on {self.store.broker.name}: this call broke")
+            raise OperationFailed(
+                f"{self.store.name!r} on {self.store.broker.name}: operation failed (injected by break_calls)"
+            )
 
     async def _settle_slowly(self, settlements: Sequence[Settlement], seconds: float) -> None:
         asked = {settlement.received for settlement in settlements}
@@ -258,7 +260,7 @@ class MemoryLink(Link[bytes]):
             case Accept() | Reject():
                 pass
             case _:
-                raise TypeError(f"{verb!r} is no verb of links.memory")
+                raise TypeError(f"links.memory settles with Accept, PutBack or Reject, not {verb!r}")
         if self.store.log is not None:
             self.store.log.append(Settled(self.store.name, message.id, verb))
         return isinstance(verb, PutBack)
@@ -268,11 +270,11 @@ class MemoryLink(Link[bytes]):
         what = f"message {received.delivery.id} of {name!r} on {broker}"
         if received in self._cut:
             self._cut.discard(received)
-            return SettlementUnknown(f"{what}: its connection broke while it was settled")
+            return SettlementUnknown(f"{what}: connection lost during settlement; the message may be redelivered")
         if received in self._severed:
             self._severed.discard(received)
-            return NotApplied(f"{what}: its connection broke before it was settled")
-        return LeaseLost(f"{what} is not this link's any more")
+            return NotApplied(f"{what}: connection lost before settlement; the message will be redelivered")
+        return LeaseLost(f"{what} is no longer held by this link; the settlement had no effect")
 
     def _maybe_refused(self, settlement: Settlement) -> Verdict:
         received, weather = settlement.received, self.store.weather
@@ -284,7 +286,10 @@ class MemoryLink(Link[bytes]):
         weather.refused_settlements -= 1
         if self.store.log is not None:
             self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, "refused"))
-        return NotApplied(f"message {received.delivery.id} of {self.store.name!r}: refused")
+        return NotApplied(
+            f"message {received.delivery.id} of {self.store.name!r}: settlement refused (injected by "
+            "refuse_settlements); the message stays unsettled"
+        )
 
     def _unknown(self, settlement: Settlement) -> Verdict:
         received = settlement.received
@@ -295,7 +300,10 @@ class MemoryLink(Link[bytes]):
             self._say(settlement)
         else:
             self._leave(received, "call broken")
-        return SettlementUnknown(f"message {received.delivery.id} of {self.store.name!r}: the call broke")
+        return SettlementUnknown(
+            f"message {received.delivery.id} of {self.store.name!r}: settlement interrupted (injected by "
+            "break_calls); the message may be redelivered"
+        )
 
     def _say(self, settlement: Settlement) -> None:
         self._carry_out(self.release(settlement.received), settlement.plan.verb)

@@ -117,14 +117,14 @@ def replay(log: Iterable[Entry]) -> FinalStates:
     places: dict[str, str] = {}
 
     def move(entry: Entry, before: str, after: str) -> None:
-        if places.pop(entry.id, "nowhere") != before:
-            raise ValueError(f"{entry!r} of a message that is not {before}")
+        if places.pop(entry.id, "new") != before:
+            raise ValueError(f"inconsistent log: {entry!r} refers to a message that is not {before}")
         places[entry.id] = after
 
     for entry in log:
         match entry:
             case Published():
-                move(entry, "nowhere", "stored")
+                move(entry, "new", "stored")
             case Delivered():
                 move(entry, "stored", "unsettled")
             case SettlementFailed():

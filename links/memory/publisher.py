@@ -17,7 +17,7 @@ class MemoryPublisher(Publisher):
 
     def __init__(self, broker: StoringBroker, name: str) -> None:
         if not name:
-            raise ValueError("a queue's name must be 1 character or more, not an empty one")
+            raise ValueError("the queue name must not be empty")
         self.broker = self._broker = broker
         self.name = name
 
@@ -41,15 +41,22 @@ class MemoryPublisher(Publisher):
         with trio.move_on_after(seconds):
             await severed.wait()
         if severed.is_set():
-            raise LinkBroken(f"{self.name!r} on {self.broker.name}: the connection broke while a message was sent")
+            raise LinkBroken(
+                f"{self.name!r} on {self.broker.name}: connection lost while publishing; the message was not stored"
+            )
 
     def _store(self, store: MemoryStore, letter: OutgoingMessage) -> None:
         """There is no checkpoint in here: a message is stored and confirmed, or not."""
         weather = store.weather
         if weather.closed:
-            raise PublishNotAccepted(f"{self.name!r} on {self.broker.name} is closed")
+            raise PublishNotAccepted(
+                f"{self.name!r} on {self.broker.name} is closed until reopen() is called; the message was not stored"
+            )
         store.add(letter)
         store.wake()
         if weather.lost_confirmations:
             weather.lost_confirmations -= 1
-            raise LinkBroken(f"{self.name!r} on {self.broker.name}: the confirmation was lost")
+            raise LinkBroken(
+                f"{self.name!r} on {self.broker.name}: the message was stored, but the confirmation was lost "
+                "(injected by lose_confirmations)"
+            )

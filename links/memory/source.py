@@ -37,7 +37,7 @@ class MemoryQueue(Source[bytes]):
         settles: SettlementMode,
     ) -> None:
         if not name:
-            raise ValueError("name must be 1 character or more, not an empty one")
+            raise ValueError("the queue name must not be empty")
         given: object = delays
         if not isinstance(given, Native | Copies):
             raise ValueError(f"delays must be Native() or Copies(...), not {given!r}")
@@ -60,7 +60,9 @@ class MemoryQueue(Source[bytes]):
         """Refuse, by `ValueError`, a dead letter that is the queue itself: it would go round for ever."""
         to = policy.dead_letter
         if to == self.name or (isinstance(to, MemoryPublisher) and to.broker is self.broker and to.name == self.name):
-            raise ValueError(f"dead_letter must be another queue than {self.name!r} itself")
+            raise ValueError(
+                f"dead_letter must differ from the queue {self.name!r} itself, or messages would loop forever"
+            )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
         """The decision table of `settlement.memory`."""
@@ -84,12 +86,16 @@ class MemoryQueue(Source[bytes]):
         await trio.lowlevel.checkpoint()
         broker, store = self._broker, self._broker.store(self.name)
         if broker.severed.is_set():
-            raise ConnectionBroken(f"{subscription}: {broker.name} is {broker.presence.value}")
+            raise ConnectionBroken(f"{subscription}: cannot attach because {broker.name} is {broker.presence.value}")
         if store.weather.refusing:
-            raise LinkRefused(f"{subscription}: {broker.name} refuses {self.name!r} until admit({self.name!r})")
+            raise LinkRefused(
+                f"{subscription}: {broker.name} refuses {self.name!r} until admit({self.name!r}) is called"
+            )
         if store.weather.broken_attaches:
             store.weather.broken_attaches -= 1
-            raise LinkBroken(f"{subscription}: {self.name!r} on {broker.name} broke while it was attached")
+            raise LinkBroken(
+                f"{subscription}: could not attach to {self.name!r} on {broker.name} (injected by break_attaches)"
+            )
         link = MemoryLink(store, lost, lease=self.lease, settles=self.settles)
         store.links.append(link)
         try:
