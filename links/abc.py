@@ -23,6 +23,7 @@ from settlement.aliases import InheritsKeywordAliases, keyword_aliases
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
+from settlement.outcomes import Duration, as_seconds
 from settlement.plans import Plan, Publish
 from settlement.policy import Ending, Policy
 
@@ -44,9 +45,26 @@ __all__ = [
     "in_background",
     "log",
     "log_fields",
+    "require_trio",
 ]
 
 R = TypeVar("R")
+
+
+def require_trio(what: str) -> None:
+    """Check that the caller is running in a trio task.
+
+    Args:
+        what: The operation to name in the error, such as `"open_runtime()"`.
+
+    Raises:
+        RuntimeError: If called outside trio, for example under asyncio.
+    """
+    if not trio.lowlevel.in_trio_task():
+        raise RuntimeError(
+            f"{what} requires trio, but was called outside a trio task; run it under trio.run(). "
+            "From asyncio, start trio.run() in a separate thread and call into it with trio.from_thread.run()"
+        )
 
 
 class SettlementMode(Enum):
@@ -320,6 +338,7 @@ class Publisher(InheritsKeywordAliases, ABC):
 
         Cancellation: the message was published or not.
         """
+        require_trio("publish()")
         return await self.send(OutgoingMessage(body, headers, key))
 
     @abstractmethod
@@ -382,19 +401,20 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @keyword_aliases(close_timeout="goodbye")
     @asynccontextmanager
-    async def connect(self, close_timeout: float = 5.0) -> AsyncGenerator[None, None]:
+    async def connect(self, close_timeout: Duration = 5.0) -> AsyncGenerator[None, None]:
         """Open this broker for the block, for one life: a runtime inside shares it and does not close it.
 
         When the connection breaks, the block is cancelled and `ConnectionBroken` leaves it. A connection that shall
         outlive weather is kept by a runtime, or by `actors.connected(broker)`. An exception of the block leaves bare.
         """
         with self.opened():
-            async with in_background(partial(self.run, close_timeout)):
+            async with in_background(partial(self.run, as_seconds(close_timeout))):
                 yield
 
     @contextmanager
     def opened(self) -> Generator[None, None, None]:
         """Somebody keeps this broker open for the block. Raises `RuntimeError` where somebody already does."""
+        require_trio("opening a broker")
         if self.is_open:
             raise RuntimeError(f"{self.name} is already open; use the existing connection, or create a second broker")
         self._home = trio.lowlevel.current_trio_token()
@@ -425,6 +445,7 @@ class Broker(InheritsKeywordAliases, ABC):
         Raises `NotConnected` where nobody keeps this broker open, and `RuntimeError` in another `trio.run` than the one
         it is open in: a thread comes in by `trio.from_thread.run`. Cancellation: nothing was done.
         """
+        require_trio("using a broker")
         if self.is_open:
             self.check_home()
         while self.presence is not ConnectionState.UP or self.lives <= after:
@@ -437,6 +458,7 @@ class Broker(InheritsKeywordAliases, ABC):
 
     def check_home(self) -> None:
         """Raise `RuntimeError` in another `trio.run` than the one that this broker is open in."""
+        require_trio("using a broker")
         if self._home is not trio.lowlevel.current_trio_token():
             raise RuntimeError(
                 f"{self.name} is open in another trio.run; call it from other threads with trio.from_thread.run"

@@ -49,8 +49,8 @@ from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.plans import CapReached, DelayIgnored, Plan, Publish, Step, Unsayable, Wait
+from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_optional_seconds
+from settlement.plans import CapReached, DelayIgnored, Notice, Plan, Publish, Step, Unsayable, Wait, dead_letter_notice
 from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
 __all__ = [
@@ -90,7 +90,7 @@ class Modified:
 
     #
 
-    deliver_after: float | None = None
+    deliver_after: float | None = attrs.field(default=None, converter=as_optional_seconds)
 
     def __str__(self) -> str:
         return "modified" if self.deliver_after is None else f"modified, due in {self.deliver_after:g} s"
@@ -175,11 +175,11 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case Drop():
             return _DROP
         case DeadLetter():
-            return _dead_letter(delivery, policy, None)
+            return _dead_letter(delivery, policy, is_retry=False)
         case Retry() | RetryAfter():
             match policy.turn(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
-                    return _dead_letter(delivery, policy, policy.max_attempts)
+                    return _dead_letter(delivery, policy, is_retry=True)
                 case RetryDecision.DISCARD:
                     return Plan(FinalStatus.DROPPED, Rejected(), notice=CapReached(delivery.attempt, None))
                 case RetryDecision.BACK if isinstance(outcome, RetryAfter):
@@ -222,11 +222,11 @@ def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
         case Drop():
             return _UNSAYABLE_DROP
         case DeadLetter():
-            return _dead_letter_after(delivery, policy, None)
+            return _dead_letter_after(delivery, policy, is_retry=False)
         case Retry() | RetryAfter():
             match policy.turn(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
-                    return _dead_letter_after(delivery, policy, policy.max_attempts)
+                    return _dead_letter_after(delivery, policy, is_retry=True)
                 case RetryDecision.DISCARD:
                     return Plan(FinalStatus.REFUSED, None, notice=CapReached(delivery.attempt, None))
                 case RetryDecision.BACK if isinstance(outcome, RetryAfter):
@@ -274,18 +274,18 @@ def _copy_first(line: FinalStatus, *before: Step, notice: DelayIgnored | None = 
     return Plan(line, Accepted(), before=before, instead=Modified(), notice=notice)
 
 
-def _dead_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
-    letter, notice = _last_letter(delivery, policy, cap)
+def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
+    letter, notice = _last_letter(delivery, policy, is_retry=is_retry)
     return Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(letter,), instead=Modified(), notice=notice)
 
 
-def _dead_letter_after(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
-    letter, notice = _last_letter(delivery, policy, cap)
+def _dead_letter_after(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
+    letter, notice = _last_letter(delivery, policy, is_retry=is_retry)
     return Plan(FinalStatus.DEAD_LETTERED, None, after=(letter,), notice=notice)
 
 
-def _last_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> tuple[Publish, CapReached | None]:
+def _last_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> tuple[Publish, Notice | None]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
-    notice = None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name)
+    notice = dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None
     return Publish(OutgoingMessage.of(delivery), policy.dead_letter), notice

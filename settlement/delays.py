@@ -10,7 +10,7 @@ from __future__ import annotations
 import attrs
 
 from settlement.delivery import Destination
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
 
 __all__ = ["Copies", "Hold", "Native", "Scheduled", "Stored"]
@@ -24,7 +24,7 @@ def _max_held(count: int) -> int:
     return positive("Hold(max_held)", count)
 
 
-def _max_delay(delay: float) -> float:
+def _max_delay(delay: Duration) -> float:
     return seconds("Hold(max_delay)", delay, zero=False)
 
 

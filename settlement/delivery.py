@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast, runtime_checkable
 
 import attrs
 
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, as_optional_seconds, seconds
 
 __all__ = [
     "NO_HEADERS",
@@ -135,12 +135,12 @@ class OutgoingMessage:
     body: bytes
     headers: Mapping[str, bytes] = NO_HEADERS
     key: str | None = None
-    deliver_after: float | None = None
+    deliver_after: float | None = attrs.field(default=None, converter=as_optional_seconds)
     original: Any = None
     durable: bool = attrs.field(default=False, kw_only=True)
 
     @classmethod
-    def of(cls, delivery: Delivery[Any], *, deliver_after: float | None = None) -> OutgoingMessage:
+    def of(cls, delivery: Delivery[Any], *, deliver_after: Duration | None = None) -> OutgoingMessage:
         """Return a `durable` message that replaces `delivery`, with its body, headers and key unchanged."""
         # C-4.9
         return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery, durable=True)

@@ -23,8 +23,8 @@ from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.plans import CapReached, Plan, Publish, Wait
+from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
+from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
 from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
 __all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "Verb", "decide"]
@@ -46,7 +46,7 @@ class PutBack:
         delay: Seconds, 0 or more; 0 by default: now.
     """
 
-    delay: float = 0.0
+    delay: float = attrs.field(default=0.0, converter=as_seconds)
 
     def __str__(self) -> str:
         return f"put back in {self.delay:g} s" if self.delay else "put back"
@@ -92,11 +92,11 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case Drop():
             return _DROP
         case DeadLetter():
-            return _dead_letter(delivery, policy, None)
+            return _dead_letter(delivery, policy, is_retry=False)
         case Retry() | RetryAfter():
             match policy.turn(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
-                    return _dead_letter(delivery, policy, policy.max_attempts)
+                    return _dead_letter(delivery, policy, is_retry=True)
                 case RetryDecision.DISCARD:
                     return Plan(FinalStatus.DROPPED, Reject(), notice=CapReached(delivery.attempt, None))
                 case RetryDecision.BACK:
@@ -111,7 +111,7 @@ def _later(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
     return Plan(FinalStatus.DELAYED, Reject(), after=(Wait(delay), Publish(copy, facts.queue)))
 
 
-def _dead_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Plan[Verb]:
+def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     return Plan(
@@ -119,5 +119,5 @@ def _dead_letter(delivery: Delivery[Any], policy: Policy, cap: int | None) -> Pl
         Accept(),
         before=(Publish(OutgoingMessage.of(delivery), policy.dead_letter),),
         instead=PutBack(),
-        notice=None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name),
+        notice=dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None,
     )

@@ -34,6 +34,16 @@ def seconds(name: str, value: object, *, zero: bool = True) -> float:
     return number
 
 
+def as_seconds(duration: Duration) -> float:
+    """Convert a `timedelta` to seconds, and return anything else unchanged. Unlike `seconds`, check nothing."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def as_optional_seconds(duration: Duration | None) -> float | None:
+    """Like `as_seconds`, for a duration that may be None."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
 @attrs.frozen
 class Ack:
     """The message was handled: it leaves the queue. A handler that returns `None` says the same."""

@@ -14,11 +14,13 @@ import attrs
 
 from settlement.delivery import Destination, OutgoingMessage, name_of
 from settlement.ledger import FinalStatus
+from settlement.outcomes import as_seconds
 
 __all__ = [
     "CapReached",
     "DelayBeyondLease",
     "DelayIgnored",
+    "NoRetryLimit",
     "Notice",
     "Outlived",
     "Plan",
@@ -43,7 +45,7 @@ class Wait:
 
     # DESIGN 4
 
-    seconds: float
+    seconds: float = attrs.field(converter=as_seconds)
 
 
 @attrs.frozen
@@ -196,7 +198,30 @@ class Outlived:
         )
 
 
-Notice: TypeAlias = CapReached | DelayIgnored | DelayBeyondLease | TooLong | Unsayable | Outlived
+@attrs.frozen
+class NoRetryLimit:
+    """A notice that a retry became a dead letter, because the policy sets `dead_letter` but not `max_attempts`.
+
+    Attributes:
+        to: The name of the dead-letter destination.
+    """
+
+    to: str
+
+    def __str__(self) -> str:
+        return (
+            f"moving the message to the dead-letter destination {self.to!r} without retrying it, because the policy "
+            "sets dead_letter but not max_attempts; set Policy(max_attempts=...) to allow retries"
+        )
+
+
+Notice: TypeAlias = CapReached | NoRetryLimit | DelayIgnored | DelayBeyondLease | TooLong | Unsayable | Outlived
+"""Something about a plan that the runtime logs and reports to observers. `str(notice)` is the log text."""
+
+
+def dead_letter_notice(attempt: int, max_attempts: int | None, to: str | Destination) -> Notice:
+    """Return the notice that explains why a retry goes to the dead-letter destination `to`."""
+    return NoRetryLimit(name_of(to)) if max_attempts is None else CapReached(attempt, name_of(to))
 
 
 @attrs.frozen

@@ -25,7 +25,7 @@ import attrs
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, seconds
+from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
 from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 
@@ -55,7 +55,7 @@ class Nack:
 Verb: TypeAlias = Acknowledge | Nack
 
 
-def _max_lease(max_lease: float) -> float:
+def _max_lease(max_lease: Duration) -> float:
     return seconds("max_lease", max_lease, zero=False)
 
 

@@ -28,7 +28,7 @@ import attrs
 
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, seconds
+from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, as_optional_seconds, as_seconds, seconds
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish
 from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
@@ -78,7 +78,7 @@ class RowLock:
             raise ValueError(f"RowLock(isolation) must be one of {', '.join(ISOLATIONS)}, not {self.isolation!r}")
 
 
-def _duration(duration: float) -> float:
+def _duration(duration: Duration) -> float:
     return seconds("Lease(duration)", duration, zero=False)
 
 
@@ -190,7 +190,7 @@ class Delay:
         count: Does this statement add one to the attempt?
     """
 
-    seconds: float
+    seconds: float = attrs.field(converter=as_seconds)
     count: bool
 
     def __str__(self) -> str:
@@ -246,7 +246,7 @@ class Custom:
 
     event: str
     text: str
-    delay: float | None = None
+    delay: float | None = attrs.field(default=None, converter=as_optional_seconds)
     group: str | None = None
 
     def __str__(self) -> str:

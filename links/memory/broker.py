@@ -6,6 +6,7 @@ synchronous call that takes effect at once, for tests.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from random import Random
 
@@ -20,6 +21,7 @@ from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
 from settlement.delivery import OutgoingMessage
 from settlement.memory import Delays
+from settlement.outcomes import Duration
 from settlement.outcomes import seconds as _seconds
 
 __all__ = ["MemoryBroker"]
@@ -69,7 +71,7 @@ class MemoryBroker(StoringBroker):
         name: str,
         *,
         delays: Delays = _NATIVE,
-        lease: float | None = None,
+        lease: Duration | None = None,
         limit: int | None = None,
         settles: SettlementMode = SettlementMode.TOGETHER,
     ) -> MemoryQueue:
@@ -205,15 +207,15 @@ class MemoryBroker(StoringBroker):
         """The next `n` messages are stored, but their publishers get `LinkBroken`."""
         self.store(name).weather.lost_confirmations += n
 
-    def slow_settlements(self, name: str, seconds: float) -> None:
+    def slow_settlements(self, name: str, seconds: Duration) -> None:
         """From now on a settlement takes so long; its verbs are carried out at its end. 0: no time."""
         self.store(name).weather.slow_settlements = _time(seconds)
 
-    def slow_extensions(self, name: str, seconds: float) -> None:
+    def slow_extensions(self, name: str, seconds: Duration) -> None:
         """From now on an extension takes so long; `math.inf`: it hangs."""
         self.store(name).weather.slow_extensions = _time(seconds)
 
-    def slow_publishes(self, name: str, seconds: float) -> None:
+    def slow_publishes(self, name: str, seconds: Duration) -> None:
         """From now on a publish takes so long; the message is stored at its end."""
         self.store(name).weather.slow_publishes = _time(seconds)
 
@@ -265,5 +267,5 @@ class MemoryBroker(StoringBroker):
                 link.end(ConnectionBroken, why)
 
 
-def _time(seconds: float) -> float:
-    return seconds if seconds == float("inf") else _seconds("seconds", seconds)
+def _time(seconds: Duration) -> float:
+    return math.inf if seconds == math.inf else _seconds("seconds", seconds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from links.abc import Publisher
+from links.abc import Publisher, require_trio
 from links.errors import LinkBroken, PublishNotAccepted
 from links.memory.store import MemoryStore, StoringBroker
 from settlement.delivery import OutgoingMessage
@@ -29,6 +29,7 @@ class MemoryPublisher(Publisher):
 
         Cancellation: nothing was stored (it is stored at the end of the time that this takes).
         """
+        require_trio("send()")
         await trio.lowlevel.checkpoint()
         await self._broker.until_up()
         store = self._broker.store(self.name)

@@ -16,7 +16,7 @@ from links.memory.store import StoringBroker
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
 from settlement.memory import Delays, Facts, Verb, decide
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
 
@@ -32,7 +32,7 @@ class MemoryQueue(Source[bytes]):
         name: str,
         *,
         delays: Delays,
-        lease: float | None,
+        lease: Duration | None,
         limit: int | None,
         settles: SettlementMode,
     ) -> None:

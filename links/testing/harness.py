@@ -14,6 +14,7 @@ import attrs
 
 from links.abc import Broker, Publisher, SettlementMode, Source
 from settlement.attempts import RETRY_HEADER
+from settlement.outcomes import as_optional_seconds, as_seconds
 
 __all__ = ["Capabilities", "Harness", "RetryLimitSupport", "Routing"]
 
@@ -73,7 +74,7 @@ class Capabilities:
     """
 
     settles: SettlementMode = SettlementMode.TOGETHER
-    lease: float | None = None
+    lease: float | None = attrs.field(default=None, converter=as_optional_seconds)
     native_delay: bool = True
     delays: bool = True
     counts: bool = True
@@ -93,8 +94,8 @@ class Capabilities:
     byte_headers: bool = True
     retry_header: str = RETRY_HEADER
     virtual_time: bool = False
-    patience: float = 10.0
-    quiet: float = 0.0
+    patience: float = attrs.field(default=10.0, converter=as_seconds)
+    quiet: float = attrs.field(default=0.0, converter=as_seconds)
 
 
 class Harness(ABC):

@@ -25,6 +25,7 @@ from links.testing.harness import Capabilities, Harness
 from settlement import Ack, Delivery, Outcome, Policy
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
+from settlement.outcomes import Duration, as_optional_seconds, as_seconds
 
 __all__ = ["Check", "CheckContext", "ConformanceError", "Recorder", "check"]
 
@@ -139,10 +140,10 @@ class CheckContext:
 
     @asynccontextmanager
     async def attached(
-        self, broker: Broker, name: str, *, lease: float | None = None, limit: int = 50
+        self, broker: Broker, name: str, *, lease: Duration | None = None, limit: int = 50
     ) -> AsyncGenerator[tuple[Source[Any], Link[Any]], None]:
         """A link on this queue, for checks of a link itself."""
-        source = self.harness.source(broker, name, lease=lease)
+        source = self.harness.source(broker, name, lease=as_optional_seconds(lease))
         async with attach(source, "conformance", _lost, GOODBYE, Policy(), limit=limit) as link:
             yield source, link
 
@@ -209,9 +210,9 @@ class Recorder:
         """The deliveries of one message."""
         return [delivery for delivery in self.deliveries if delivery.body == body]
 
-    async def sees(self, *bodies: bytes, within: float = 0.0) -> None:
+    async def sees(self, *bodies: bytes, within: Duration = 0.0) -> None:
         """Wait until each of these was handled, as often as it stands here; fail when they do not come."""
-        wanted, patience = Counter(bodies), self._trial.can.patience + within
+        wanted, patience = Counter(bodies), self._trial.can.patience + as_seconds(within)
         with trio.move_on_after(patience):
             while wanted - Counter(self.bodies):
                 await self._changed.wait()

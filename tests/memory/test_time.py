@@ -1,6 +1,7 @@
 """links.memory and trio's clock: delays, leases, and what is too late."""
 
 import math
+from datetime import timedelta
 from random import Random
 
 import pytest
@@ -198,3 +199,32 @@ async def test_a_link_without_a_lease_extends_nothing() -> None:
     async with broker.connect(), attached(broker.queue("q")) as link:
         with pytest.raises(NotImplementedError):
             await link.extend([])
+
+
+async def test_durations_accept_timedelta(autojump_clock: trio.testing.MockClock) -> None:
+    minute = timedelta(minutes=1)
+    broker = MemoryBroker()
+    broker.slow_publishes("q", minute)
+    broker.slow_extensions("q", minute)
+    broker.slow_settlements("q", minute)
+    async with broker.connect(), attached(broker.queue("q", lease=10 * minute)) as link:
+        await broker.publisher("q").send(OutgoingMessage(b"x", deliver_after=minute))
+        received = await link.receive(1)
+        assert (trio.current_time(), received[0].expires) == (120.0, 720.0)
+        await link.extend(received)
+        await link.settle(orders(received))
+        assert trio.current_time() == 240.0
+
+
+async def test_connect_passes_a_timedelta_to_the_transport_as_seconds() -> None:
+    timeouts: list[float] = []
+
+    class RecordingBroker(MemoryBroker):
+        async def run(
+            self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        ) -> None:
+            timeouts.append(close_timeout)
+            await super().run(close_timeout, task_status=task_status)
+
+    async with RecordingBroker().connect(timedelta(minutes=1)):
+        assert timeouts == [60.0]
