@@ -93,7 +93,7 @@ async def test_receive_gives_what_is_there_up_to_room() -> None:
         assert (bodies(broker.ready("q")), broker.unsettled("q")) == (numbered(5)[3:], 3)
         assert bodies(await link.receive(99)) == numbered(5)[3:]
         assert (broker.ready("q"), broker.held("q")) == ([], ["1", "2", "3", "4", "5"])
-        with pytest.raises(ValueError, match="room"):
+        with pytest.raises(ValueError, match="limit must be"):
             await link.receive(0)
     assert broker.most_unsettled("q") == 5
 
@@ -250,7 +250,7 @@ async def test_a_verb_of_another_transport_is_a_bug() -> None:
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q")) as link:
         (received,) = await link.receive(1)
-        with pytest.raises(TypeError, match="is no verb"):
+        with pytest.raises(TypeError, match="settles with Accept, PutBack or Reject, not 'finish'"):
             await link.settle([Settlement(received, Plan(FinalStatus.ACKED, "finish"))])
 
 
@@ -305,9 +305,9 @@ async def test_what_is_no_message_is_not_stored(letter: OutgoingMessage) -> None
 def test_sources_refuse_impossible_options() -> None:
     """A wrong option is a `ValueError` that names it and what is legal."""
     broker = MemoryBroker()
-    with pytest.raises(ValueError, match="name must be 1 character or more"):
+    with pytest.raises(ValueError, match="queue name must not be empty"):
         broker.queue("")
-    with pytest.raises(ValueError, match="name must be 1 character or more"):
+    with pytest.raises(ValueError, match="queue name must not be empty"):
         broker.publisher("")
     for limit in (0, -1, 1.5, True):
         with pytest.raises(ValueError, match="limit must be a whole number, 1 or more"):
@@ -380,5 +380,5 @@ def test_a_log_that_cannot_be_is_found_out() -> None:
         Published("q", "1"),
     ]
     for more in late:
-        with pytest.raises(ValueError, match="of a message that is not"):
+        with pytest.raises(ValueError, match="refers to a message that is not"):
             replay([*done, more])

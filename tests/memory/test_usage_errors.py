@@ -66,7 +66,11 @@ async def test_a_header_type_error_names_the_wrong_part_but_not_the_value(header
     ],
 )
 async def test_the_log_explains_why_a_message_was_not_retried(
-    policy: Policy, dead_letters: int, text: str, caplog: pytest.LogCaptureFixture, autojump_clock: trio.testing.MockClock
+    policy: Policy,
+    dead_letters: int,
+    text: str,
+    caplog: pytest.LogCaptureFixture,
+    autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def handle(delivery: Delivery[bytes]) -> RetryAfter:
         return RetryAfter(1)

@@ -16,7 +16,7 @@ from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.plans import CapReached, DelayIgnored, Plan, Publish, Unsayable, Wait
+from settlement.plans import CapReached, DelayIgnored, NoRetryLimit, Notice, Plan, Publish, Unsayable, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 
 HEADER = "x-ruststream-retry-count"
@@ -92,7 +92,7 @@ class Row(NamedTuple):
     expected: Plan[Verb]
 
 
-def dead(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
+def dead(of: Delivery[bytes], notice: Notice | None) -> Plan[Verb]:
     return Plan(FinalStatus.DEAD_LETTERED, Accepted(), (to_dead(of),), (), Modified(), notice)
 
 
@@ -165,16 +165,23 @@ AT_LEAST_ONCE_TABLE = [
     Row("A-4.6: the same, counted", Retry(), LAST_COUNTED, COPIES, CAP, dropped(4)),
     Row("A-4.6: d is ignored", RetryAfter(5), LAST, COPIES, CAP, dropped(4)),
     Row("C-3.2: cap 1 without D", RetryAfter(5), OURS, COPIES, ONCE, dropped(1)),
-    Row("A-4.7: D without a cap, no warning", Retry(), OURS, COPIES, ONLY_D, dead(OURS, None)),
-    Row("A-4.7: the same, counted", Retry(), FOREIGN, COPIES, ONLY_D, dead(FOREIGN, None)),
-    Row("A-4.7: no delay", RetryAfter(5), OURS, COPIES, ONLY_D, dead(OURS, None)),
+    Row("A-4.7: D without a cap", Retry(), OURS, COPIES, ONLY_D, dead(OURS, NoRetryLimit("orders.dead"))),
+    Row("A-4.7: the same, counted", Retry(), FOREIGN, COPIES, ONLY_D, dead(FOREIGN, NoRetryLimit("orders.dead"))),
+    Row("A-4.7: no delay", RetryAfter(5), OURS, COPIES, ONLY_D, dead(OURS, NoRetryLimit("orders.dead"))),
     Row("DESIGN 2: DeadLetter() below the cap, no warning", DeadLetter(), OURS, COPIES, BOTH, dead(OURS, None)),
     Row("DESIGN 2: DeadLetter() at the cap", DeadLetter(), LAST, COPIES, BOTH, dead(LAST, None)),
     Row("DESIGN 2: DeadLetter() without a cap", DeadLetter(), FOREIGN, NATIVE, ONLY_D, dead(FOREIGN, None)),
     Row("C-4.5: no delays at the cap: Hold", RetryAfter(5), LAST, HOLD, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
     Row("A-4.6: no delays at the cap: Native", RetryAfter(5), LAST_COUNTED, NATIVE, CAP, dropped(4)),
     Row("A-4.6: no delays at the cap: Scheduled", RetryAfter(5), LAST, SCHEDULED, CAP, dropped(4)),
-    Row("A-4.7: no delays without a cap: Stored", RetryAfter(5), OURS, STORED, ONLY_D, dead(OURS, None)),
+    Row(
+        "A-4.7: no delays without a cap: Stored",
+        RetryAfter(5),
+        OURS,
+        STORED,
+        ONLY_D,
+        dead(OURS, NoRetryLimit("orders.dead")),
+    ),
     Row(
         "A-1.3, A-4.4: Copies, no cap, not counted",
         RetryAfter(5),
@@ -243,7 +250,7 @@ AT_LEAST_ONCE_TABLE = [
             (Wait(600.0),),
             (),
             Modified(),
-            DelayIgnored(601.0, "longer than Hold(max_delay=600)", 600.0),
+            DelayIgnored(601.0, "the delay exceeds Hold(max_delay=600)", 600.0),
         ),
     ),
     Row(
@@ -258,7 +265,7 @@ AT_LEAST_ONCE_TABLE = [
             (Wait(600.0), to_own(COPY, b"2")),
             (),
             Modified(),
-            DelayIgnored(601.0, "longer than Hold(max_delay=600)", 600.0),
+            DelayIgnored(601.0, "the delay exceeds Hold(max_delay=600)", 600.0),
         ),
     ),
     Row("DESIGN 6: Native, counted", RetryAfter(5), FOREIGN, NATIVE, CAP, Plan(FinalStatus.DELAYED, Modified(5.0))),
@@ -330,7 +337,7 @@ def refused(outcome: str) -> Plan[Verb]:
     return Plan(FinalStatus.REFUSED, None, notice=Unsayable(outcome))
 
 
-def dead_after(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
+def dead_after(of: Delivery[bytes], notice: Notice | None) -> Plan[Verb]:
     return Plan(FinalStatus.DEAD_LETTERED, None, (), (to_dead(of),), None, notice)
 
 
@@ -395,8 +402,15 @@ AT_MOST_ONCE_TABLE = [
     Row("A-2.7: d is ignored", RetryAfter(5), LAST, LET_GO, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),
     Row("A-2.7: cap without D", Retry(), LAST, LET_GO, CAP, GONE),
     Row("A-2.7: cap without D, d is ignored", RetryAfter(5), LAST_COUNTED, LET_GO_STORED, CAP, GONE),
-    Row("A-2.8: D without a cap", Retry(), OURS, LET_GO, ONLY_D, dead_after(OURS, None)),
-    Row("A-2.8: D without a cap, d is ignored", RetryAfter(5), FOREIGN, LET_GO, ONLY_D, dead_after(FOREIGN, None)),
+    Row("A-2.8: D without a cap", Retry(), OURS, LET_GO, ONLY_D, dead_after(OURS, NoRetryLimit("orders.dead"))),
+    Row(
+        "A-2.8: D without a cap, d is ignored",
+        RetryAfter(5),
+        FOREIGN,
+        LET_GO,
+        ONLY_D,
+        dead_after(FOREIGN, NoRetryLimit("orders.dead")),
+    ),
     Row("DESIGN 2: DeadLetter()", DeadLetter(), OURS, LET_GO, BOTH, dead_after(OURS, None)),
     Row("DESIGN 2: DeadLetter() at the cap", DeadLetter(), LAST, LET_GO_STORED, ONLY_D, dead_after(LAST, None)),
 ]
@@ -452,7 +466,7 @@ def test_a_dead_letter_is_as_it_arrived() -> None:
 def test_dead_letter_without_one_is_a_mistake_of_the_caller() -> None:
     """DESIGN 2: no policy can answer so (`Policy` refuses it), so `decide` does not invent a verb."""
     for facts in (COPIES, LET_GO):
-        with pytest.raises(ValueError, match="needs a policy with dead_letter"):
+        with pytest.raises(ValueError, match=r"requires Policy\(dead_letter="):
             decide(DeadLetter(), OURS, facts, CAP)
 
 
@@ -460,7 +474,7 @@ def test_dead_letter_without_one_is_a_mistake_of_the_caller() -> None:
 def test_what_was_let_go_cannot_be_held(delays: Hold | Native) -> None:
     """DESIGN 6: `Hold` and `Native` with at most once are a `ValueError` that names what is legal."""
     with pytest.raises(
-        ValueError, match=r"^delays must be Copies, Scheduled or Stored at most once.*" + repr(delays)[:4]
+        ValueError, match=rf"^delays={type(delays).__name__}\(.*AT_MOST_ONCE.*use Copies, Scheduled or Stored$"
     ):
         Facts("orders", delays, AT_MOST_ONCE)
 
@@ -477,7 +491,7 @@ def test_the_defaults_are_the_seeds() -> None:
 def test_a_delay_that_64_bits_cannot_say_is_cut_with_a_word(delay: float, facts: Facts) -> None:
     """DESIGN 6, `delays`: the annotation is milliseconds in 64 bits; a warning, and no error that ends the runtime."""
     plan = decide(RetryAfter(delay), FOREIGN, facts, FREE)
-    assert plan.notice == DelayIgnored(delay, "longer than an annotation of 64 bits can say", LONGEST)
+    assert plan.notice == DelayIgnored(delay, "the delay does not fit in a 64-bit AMQP annotation", LONGEST)
     (cut,) = [plan.verb.deliver_after] if isinstance(plan.verb, Modified) else _delays_of(plan)
     assert cut == LONGEST
     assert decide(RetryAfter(LONGEST), FOREIGN, facts, FREE).notice is None

@@ -70,7 +70,7 @@ def test_an_empty_ledger_balances() -> None:
 def test_an_entry_counts_something(entry: Entry) -> None:
     """DESIGN 3.9: nothing is ever taken back out of the books."""
     ledger = Ledger()
-    with pytest.raises(ValueError, match=r"^an entry counts 1 or more, not -?\d$"):
+    with pytest.raises(ValueError, match=r"^the count of a ledger entry must be 1 or more, not -?\d$"):
         ledger.enter(entry)
     assert Ledger() == ledger
 
@@ -92,7 +92,7 @@ def test_a_book_reads_as_its_equation() -> None:
 
     assert str(ledger.deliveries) == (
         "3 received = 2 acked + 0 retried + 0 delayed + 0 dropped + 0 dead-lettered + 0 refused + 0 superseded"
-        " + 1 unsettled + 0 unknown + 0 in hand"
+        " + 1 unsettled + 0 unknown + 0 in flight"
     )
     assert str(ledger.copies) == "2 owed = 1 published + 0 lost + 0 waiting  (does not balance: 2 ≠ 1)"
 

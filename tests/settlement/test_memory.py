@@ -15,7 +15,7 @@ from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, Facts, PutBack, Reject, Verb, decide
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.plans import CapReached, Plan, Publish, Wait
+from settlement.plans import CapReached, NoRetryLimit, Notice, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 
 HEADER = "x-ruststream-retry-count"
@@ -60,7 +60,7 @@ BACK = Plan[Verb](FinalStatus.RETRIED, PutBack(0.0))
 DISCARDED = Plan[Verb](FinalStatus.DROPPED, Reject(), notice=CapReached(3, None))
 
 
-def dead(of: Delivery[bytes], notice: CapReached | None) -> Plan[Verb]:
+def dead(of: Delivery[bytes], notice: Notice | None) -> Plan[Verb]:
     letter = OutgoingMessage(b"body", of.headers, "customer", None, of, durable=True)
     return Plan(FinalStatus.DEAD_LETTERED, Accept(), (Publish(letter, "dead"),), (), PutBack(0.0), notice)
 
@@ -89,7 +89,7 @@ TABLE = [
     Row("C-11.1: the queue counts, so a retry needs no copy", Retry(), FIRST, COPIES, CAP, BACK),
     Row("C-3.4: retry at the cap, D", Retry(), LAST, NATIVE, BOTH, dead(LAST, CapReached(3, "dead"))),
     Row("C-3.4: retry at the cap, no D", Retry(), LAST, NATIVE, CAP, DISCARDED),
-    Row("C-3.4: D without a cap", Retry(), FIRST, NATIVE, ONLY_D, dead(FIRST, None)),
+    Row("C-3.4: D without a cap", Retry(), FIRST, NATIVE, ONLY_D, dead(FIRST, NoRetryLimit("dead"))),
     Row("C-11.1: native delay", RetryAfter(5), FIRST, NATIVE, FREE, Plan(FinalStatus.DELAYED, PutBack(5.0))),
     Row(
         "C-11.1: native delay below the cap",
@@ -103,7 +103,9 @@ TABLE = [
     Row("DESIGN 6: Copies, 0", RetryAfter(0), BOTH_COUNTS, COPIES, BOTH, copied(BOTH_COUNTS, 0.0, b"2")),
     Row("C-4.5: d is ignored at the cap", RetryAfter(5), LAST, NATIVE, BOTH, dead(LAST, CapReached(3, "dead"))),
     Row("C-4.5: with Copies too", RetryAfter(5), LAST, COPIES, CAP, DISCARDED),
-    Row("C-3.4: D without a cap, d is ignored", RetryAfter(5), FIRST, COPIES, ONLY_D, dead(FIRST, None)),
+    Row(
+        "C-3.4: D without a cap, d is ignored", RetryAfter(5), FIRST, COPIES, ONLY_D, dead(FIRST, NoRetryLimit("dead"))
+    ),
     Row("DESIGN 2: DeadLetter()", DeadLetter(), FIRST, NATIVE, BOTH, dead(FIRST, None)),
     Row("DESIGN 2: DeadLetter() at the cap", DeadLetter(), LAST, COPIES, BOTH, dead(LAST, None)),
     Row(
@@ -145,7 +147,7 @@ def test_the_hot_path_builds_nothing(outcome: Ending) -> None:
 
 def test_dead_letter_without_one_is_a_mistake_of_the_caller() -> None:
     """DESIGN 2: no policy can answer so, so `decide` does not invent a verb."""
-    with pytest.raises(ValueError, match="needs a policy with dead_letter"):
+    with pytest.raises(ValueError, match=r"requires Policy\(dead_letter="):
         decide(DeadLetter(), FIRST, NATIVE, CAP)
 
 

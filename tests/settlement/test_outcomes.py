@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, is_outcome, seconds
+from settlement.outcomes import Ack, Drop, Retry, RetryAfter, is_outcome, no_outcome, seconds
 from settlement.policy import DeadLetter, FailFast
 
 
@@ -61,3 +61,16 @@ class LooksLikeAck(Ack):
 def test_nothing_else_is(value: object) -> None:
     """C-1.1, C-1.3: a class, a look-alike and a policy's answer are mistakes of a handler (None is the runtime's)."""
     assert not is_outcome(value)
+
+
+@pytest.mark.parametrize(
+    ("value", "ending"),
+    [
+        (Ack, "not the class Ack; add the parentheses: Ack()"),
+        (RetryAfter, "not the class RetryAfter; add the parentheses: RetryAfter(delay)"),
+        (DeadLetter, "not <class 'settlement.policy.DeadLetter'>"),
+        ([], "not []"),
+    ],
+)
+def test_parentheses_are_suggested_only_if_they_would_make_an_outcome(value: object, ending: str) -> None:
+    assert str(no_outcome(value)).endswith(ending)

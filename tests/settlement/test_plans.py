@@ -33,7 +33,7 @@ LETTER = OutgoingMessage(b"body")
     ("plan", "text"),
     [
         (Plan(FinalStatus.ACKED, Accepted()), "accepted"),
-        (Plan(FinalStatus.REFUSED, None), "nothing said"),
+        (Plan(FinalStatus.REFUSED, None), "no settlement"),
         (
             Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(5.0), Publish(LETTER, "orders"))),
             "rejected → wait 5 s → publish to orders",
@@ -57,17 +57,45 @@ def test_a_plan_reads_from_left_to_right(plan: Plan[object], text: str) -> None:
 @pytest.mark.parametrize(
     ("notice", "text"),
     [
-        (CapReached(5, "orders.dead"), "attempt 5 was the last one allowed; goes to orders.dead"),
-        (CapReached(5, None), "attempt 5 was the last one allowed; goes to no dead letter of ours"),
-        (DelayIgnored(5.0, "no column"), "RetryAfter(5) retried at once: no column"),
-        (DelayIgnored(900.0, "too long", 600.0), "RetryAfter(900) kept for 600 s: too long"),
-        (DelayBeyondLease(7200.0, 3600.0), "RetryAfter(7200) is longer than max_lease=3600; nacked at once"),
-        (Unsayable("Ack"), "Ack cannot be said to a delivery that was settled on arrival (at most once)"),
+        (
+            CapReached(5, "orders.dead"),
+            (
+                "retry limit (max_attempts) reached on attempt 5; moving the message to the dead-letter destination "
+                "'orders.dead'"
+            ),
+        ),
+        (
+            CapReached(5, None),
+            (
+                "retry limit (max_attempts) reached on attempt 5; the message is rejected and deleted, unless the "
+                "broker itself dead-letters it; set Policy(dead_letter=...) to keep such messages"
+            ),
+        ),
+        (
+            DelayIgnored(5.0, "no column"),
+            "RetryAfter(5) cannot be honored, so the message is retried immediately: no column",
+        ),
+        (DelayIgnored(900.0, "too long", 600.0), "RetryAfter(900) shortened to 600 s: too long"),
+        (
+            DelayBeyondLease(7200.0, 3600.0),
+            (
+                "RetryAfter(7200) is longer than max_lease=3600, so the message is nacked without that delay; raise "
+                "max_lease or use a shorter delay"
+            ),
+        ),
+        (
+            Unsayable("Ack"),
+            (
+                "Ack() has no effect: in at-most-once mode the message was removed from the broker on arrival; use "
+                "settle=AT_LEAST_ONCE if the handler's outcome should decide"
+            ),
+        ),
         (
             Outlived(7, 5),
             (
-                "attempt 7 although the dead-letter policy allows 5: give the Pub/Sub service agent "
-                "roles/pubsub.publisher on the dead-letter topic and roles/pubsub.subscriber on the subscription"
+                "Pub/Sub has not dead-lettered the message: this is attempt 7, and the dead-letter policy allows 5; "
+                "give the Pub/Sub service agent roles/pubsub.publisher on the dead-letter topic and "
+                "roles/pubsub.subscriber on the subscription"
             ),
         ),
     ],

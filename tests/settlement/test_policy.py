@@ -59,7 +59,7 @@ def test_a_policy_is_written_with_names() -> None:
 @pytest.mark.parametrize("empty", ["", Elsewhere("")])
 def test_an_empty_dead_letter_is_refused(empty: Any) -> None:
     """C-3.1: a dead letter has a name."""
-    with pytest.raises(ValueError, match=r"^dead_letter must be a name of 1 character or more"):
+    with pytest.raises(ValueError, match=r"^dead_letter must not be an empty name"):
         Policy(dead_letter=empty)
 
 
@@ -79,29 +79,29 @@ def test_half_a_cap_is_a_policy(half: Policy) -> None:
 @pytest.mark.parametrize("wrong", [Retry, DeadLetter, "drop", None, 5])
 def test_an_answer_that_is_none_is_refused(wrong: Any) -> None:
     """DESIGN 2: an outcome, FailFast(), DeadLetter() or a function; a class instead of a value is a slip."""
-    with pytest.raises(ValueError, match=r"^failures\[Busy\] must be Ack, Retry, .*, not "):
+    with pytest.raises(ValueError, match=r"^failures\[Busy\] must be Ack\(\), Retry\(\), .*, not "):
         Policy(failures={Busy: wrong})
     if wrong is not None:
-        with pytest.raises(ValueError, match=r"^on_error must be Ack, Retry, .*, not "):
+        with pytest.raises(ValueError, match=r"^on_error must be Ack\(\), Retry\(\), .*, not "):
             Policy(on_error=wrong)
-        with pytest.raises(ValueError, match=r"^on_undecodable must be Ack, Retry, .*, not "):
+        with pytest.raises(ValueError, match=r"^on_undecodable must be Ack\(\), Retry\(\), .*, not "):
             Policy(on_undecodable=wrong)
 
 
 @pytest.mark.parametrize("key", [KeyboardInterrupt, BaseException, Busy(), "Busy", int])
 def test_a_key_of_failures_is_a_class_of_exceptions(key: Any) -> None:
     """C-6.8: cancellation and Ctrl-C are no failures, so nothing can be answered to them."""
-    with pytest.raises(ValueError, match=r"^a key of failures must be a class of exceptions, not "):
+    with pytest.raises(ValueError, match=r"^the keys of failures must be Exception subclasses, not "):
         Policy(failures={key: Drop()})
 
 
 def test_dead_letter_needs_one() -> None:
     """DESIGN 2: `DeadLetter()` without `dead_letter` has nowhere to go."""
-    with pytest.raises(ValueError, match=r"^on_error is DeadLetter\(\), so dead_letter must name one$"):
+    with pytest.raises(ValueError, match=r"^on_error=DeadLetter\(\) requires Policy\(dead_letter=\.\.\.\)$"):
         Policy(on_error=DeadLetter())
-    with pytest.raises(ValueError, match=r"^on_undecodable is DeadLetter\(\)"):
+    with pytest.raises(ValueError, match=r"^on_undecodable=DeadLetter\(\)"):
         Policy(on_undecodable=DeadLetter(), max_attempts=3)
-    with pytest.raises(ValueError, match=r"^failures\[Busy\] is DeadLetter\(\)"):
+    with pytest.raises(ValueError, match=r"^failures\[Busy\]=DeadLetter\(\)"):
         Policy(failures={Busy: DeadLetter()})
 
 
@@ -201,14 +201,17 @@ def test_a_function_sees_the_delivery_and_the_error() -> None:
 def test_a_function_that_answers_wrongly_is_told_the_menu(wrong: Any) -> None:
     """DESIGN 2: who asked treats it as FailFast; the cause is the handler's own error."""
     error = Busy()
-    with pytest.raises(TypeError, match=r"must return Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast") as caught:
+    with pytest.raises(
+        TypeError,
+        match=r"must return Ack\(\), Retry\(\), RetryAfter\(delay\), Drop\(\), DeadLetter\(\) or FailFast\(\)",
+    ) as caught:
         Policy(on_error=lambda *_: wrong).failed(DELIVERY, error)
     assert caught.value.__cause__ is error
 
 
 def test_a_function_that_answers_dead_letter_needs_one() -> None:
     """DESIGN 2: the same as at construction, only later."""
-    with pytest.raises(ValueError, match=r"the policy declares no dead_letter$"):
+    with pytest.raises(ValueError, match=r"returned DeadLetter\(\), which requires Policy\(dead_letter=\.\.\.\)$"):
         Policy(on_undecodable=lambda *_: DeadLetter()).undecodable(DELIVERY, Busy())
 
     policy = Policy(on_undecodable=lambda *_: DeadLetter(), dead_letter="dead")
@@ -281,7 +284,7 @@ def test_a_hold_lasts_for_some_time(delay: Any) -> None:
 
 def test_an_annotation_has_a_name() -> None:
     """DESIGN 6: `Scheduled` writes it on the wire."""
-    with pytest.raises(ValueError, match=r"^Scheduled\(annotation\) must be a name of 1 character or more"):
+    with pytest.raises(ValueError, match=r"^Scheduled\(annotation\) must not be empty"):
         Scheduled("")
 
 
@@ -296,3 +299,12 @@ def test_a_default_drop_is_distinguished_from_a_chosen_one() -> None:
     assert Policy(max_attempts=3, on_error=Retry()).drops_undecodable_by_default
     assert not Policy(on_undecodable=Drop()).drops_undecodable_by_default
     assert not Policy(dead_letter="dead").drops_undecodable_by_default
+
+
+@pytest.mark.parametrize("cls", [Ack, Retry, Drop, DeadLetter, FailFast])
+def test_a_class_in_place_of_an_action_suggests_parentheses(cls: Any) -> None:
+    hint = rf"not the class {cls.__name__}; add the parentheses: {cls.__name__}\(\)$"
+    with pytest.raises(ValueError, match=hint):
+        Policy(on_error=cls)
+    with pytest.raises(TypeError, match=hint):
+        Policy(on_error=lambda *_: cls).failed(DELIVERY, Busy())

@@ -149,7 +149,7 @@ def test_the_hot_path_builds_nothing(outcome: Ending, delivery: Delivery[bytes])
 
 def test_dead_letter_without_one_is_a_mistake_of_the_caller() -> None:
     """DESIGN 2: no policy can answer so, so `decide` does not invent a verb."""
-    with pytest.raises(ValueError, match="needs a policy with dead_letter"):
+    with pytest.raises(ValueError, match=r"requires Policy\(dead_letter="):
         decide(DeadLetter(), FIRST, CAP, FREE)
 
 
@@ -164,14 +164,15 @@ def test_caps_that_the_service_refuses(cap: int) -> None:
     """P-3.5: out of range; the message names the argument, its range, and both halves."""
     with pytest.raises(
         ValueError,
-        match=rf"^max_attempts must be a whole number, 5 to 100, not {cap}: 'orders' with dead_letter='orders-dead'$",
+        match=rf"^max_attempts must be a whole number, 5 to 100, not {cap}: "
+        r"Pub/Sub allows no other limit for 'orders' with dead_letter='orders-dead'$",
     ):
         check(CAP, Policy(max_attempts=cap, dead_letter="orders-dead"))
 
 
 def test_a_cap_without_a_dead_letter_is_refused() -> None:
     """P-3.5: one half alone."""
-    with pytest.raises(ValueError, match=r"^dead_letter must be a topic's name, not None: 'orders' has max_attempts=5"):
+    with pytest.raises(ValueError, match=r"^dead_letter must be a topic name, not None: 'orders' has max_attempts=5"):
         check(CAP, Policy(max_attempts=5))
 
 
@@ -185,7 +186,7 @@ def test_a_dead_letter_without_a_cap_is_refused() -> None:
 
 def test_a_publisher_as_dead_letter_is_refused() -> None:
     """DESIGN 6: the service moves messages itself, and only to topics."""
-    with pytest.raises(ValueError, match=r"^dead_letter must be a topic's name, not a publisher \('audit'\).*'orders'"):
+    with pytest.raises(ValueError, match=r"^dead_letter must be a topic name, not a publisher \('audit'\).*'orders'"):
         check(CAP, Policy(max_attempts=5, dead_letter=Elsewhere("audit")))
 
 

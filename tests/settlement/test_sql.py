@@ -89,7 +89,11 @@ def elsewhere(of: Delivery[bytes], instead: Verb, notice: CapReached | None) -> 
 
 
 def undelayed(count: bool) -> Plan[Verb]:
-    return Plan(FinalStatus.RETRIED, PutBack(count), notice=DelayIgnored(5.0, "'orders' has no retry_after column"))
+    return Plan(
+        FinalStatus.RETRIED,
+        PutBack(count),
+        notice=DelayIgnored(5.0, "'orders' has no retry_after column; declare one with Table(retry_after=...)"),
+    )
 
 
 class Row(NamedTuple):
@@ -231,9 +235,9 @@ def test_the_hot_path_builds_nothing(outcome: Ending, facts: Facts) -> None:
 
 def test_dead_letter_without_one_is_a_mistake_of_the_caller() -> None:
     """DESIGN 2: no policy can answer so, and `check` refuses half a cap, so `decide` does not invent a verb."""
-    with pytest.raises(ValueError, match="needs a policy with dead_letter"):
+    with pytest.raises(ValueError, match=r"requires Policy\(dead_letter="):
         decide(DeadLetter(), FIRST, LEASE, FREE)
-    with pytest.raises(ValueError, match="needs a policy with dead_letter"):
+    with pytest.raises(ValueError, match=r"requires Policy\(dead_letter="):
         decide(Retry(), LAST, LEASE, Policy(max_attempts=3))
 
 
@@ -256,7 +260,7 @@ def test_a_dead_letter_without_a_cap_is_refused() -> None:
 @pytest.mark.parametrize("facts", [BARE_ROW_LOCK, BARE_LEASE, BARE_ADVISORY])
 def test_a_cap_needs_the_attempt_column(facts: Facts) -> None:
     """S-4.4, OQ-S6: nothing would count, so the cap would never be reached."""
-    with pytest.raises(ValueError, match=r"^max_attempts must be None, not 3: 'orders' has no attempt column"):
+    with pytest.raises(ValueError, match=r"^max_attempts=3 cannot be enforced: 'orders' has no attempt column"):
         check(facts, BOTH)
 
 
@@ -280,14 +284,15 @@ def test_a_lease_is_thirty_seconds() -> None:
 
 def test_an_advisory_lock_has_a_key() -> None:
     """S-1.4: an empty template would be one lock for every queue."""
-    with pytest.raises(ValueError, match=r"^AdvisoryLock\(key\) must be a template of 1 character or more"):
+    with pytest.raises(ValueError, match=r"^AdvisoryLock\(key\) must be a non-empty string"):
         AdvisoryLock("")
 
 
 @pytest.mark.parametrize("key", ["order-{}", "{", "}", "{a!r}", "{a:>3}", "a\0", 3])
 def test_a_key_is_a_template(key: Any) -> None:
     """S-1.4, S-12.4: columns by their names alone, refused at construction."""
-    with pytest.raises(ValueError, match=r"^AdvisoryLock\(key\) must be a template"):
+    expected = "a non-empty string without NUL" if key in ("a\0", 3) else "a template"
+    with pytest.raises(ValueError, match=rf"^AdvisoryLock\(key\) must be {expected}"):
         AdvisoryLock(key)
 
 
