@@ -19,7 +19,7 @@ import trio
 from links.background import in_background
 from links.errors import NotConnected, SettlementError
 from links.logs import log, log_fields
-from settlement.aliases import InheritsKeywordAliases, keyword_aliases
+from settlement.aliases import InheritsKeywordAliases, ShadowableAlias, keyword_aliases
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
@@ -129,7 +129,7 @@ def accepting_line(lost: Callable[..., None]) -> Lost:
     return lost
 
 
-def _unheard(what: str, why: str | None) -> None: ...
+def _ignore_degraded(what: str, why: str | None) -> None: ...
 
 
 class Link(InheritsKeywordAliases, ABC, Generic[R]):
@@ -144,7 +144,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
 
     spreads: bool = False
     proves: bool = False
-    degraded: Callable[[str, str | None], None] = staticmethod(_unheard)
+    degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     @abstractmethod
     @keyword_aliases(limit="room")
@@ -370,17 +370,18 @@ class Broker(InheritsKeywordAliases, ABC):
         name: The URL without credentials, for errors and logs.
     """
 
-    # C-9.1
-
     name: str
+    state = ShadowableAlias[ConnectionState]("presence")
+    connection_count = ShadowableAlias[int]("lives")
 
     def __init__(self, name: str) -> None:
         self.name = name
+        # Released names; see docs/compatibility.md.
         self.presence = ConnectionState.NEW
         self.lives = 0
-        """How many connections there have been: the number of the present one."""
+
         self._changed = trio.Event()
-        self._home: trio.lowlevel.TrioToken | None = None
+        self._opened_in_run: trio.lowlevel.TrioToken | None = None
         """The `trio.run` that it is open in."""
 
     @abstractmethod
@@ -417,7 +418,7 @@ class Broker(InheritsKeywordAliases, ABC):
         require_trio("opening a broker")
         if self.is_open:
             raise RuntimeError(f"{self.name} is already open; use the existing connection, or create a second broker")
-        self._home = trio.lowlevel.current_trio_token()
+        self._opened_in_run = trio.lowlevel.current_trio_token()
         self._become(ConnectionState.DOWN)
         try:
             yield
@@ -447,7 +448,7 @@ class Broker(InheritsKeywordAliases, ABC):
         """
         require_trio("using a broker")
         if self.is_open:
-            self.check_home()
+            self.check_same_run()
         while self.presence is not ConnectionState.UP or self.lives <= after:
             if not self.is_open:
                 raise NotConnected(
@@ -456,10 +457,10 @@ class Broker(InheritsKeywordAliases, ABC):
                 )
             await self._changed.wait()
 
-    def check_home(self) -> None:
+    def check_same_run(self) -> None:
         """Raise `RuntimeError` in another `trio.run` than the one that this broker is open in."""
         require_trio("using a broker")
-        if self._home is not trio.lowlevel.current_trio_token():
+        if self._opened_in_run is not trio.lowlevel.current_trio_token():
             raise RuntimeError(
                 f"{self.name} is open in another trio.run; call it from other threads with trio.from_thread.run"
             )
@@ -468,6 +469,9 @@ class Broker(InheritsKeywordAliases, ABC):
         self.presence = presence
         changed, self._changed = self._changed, trio.Event()
         changed.set()
+
+    # Released names; see docs/compatibility.md.
+    check_home = check_same_run
 
 
 # Released names; see docs/compatibility.md.

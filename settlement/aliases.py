@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from settlement.callables import signature_of
 
-__all__ = ["AttributeAlias", "InheritsKeywordAliases", "keyword_aliases", "renamed_field"]
+__all__ = ["AttributeAlias", "InheritsKeywordAliases", "ShadowableAlias", "keyword_aliases", "renamed_field"]
 
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=type[Any])
 
@@ -74,6 +75,20 @@ class AttributeAlias:
 
     def __set__(self, instance: object, value: Any) -> None:
         setattr(instance, self.target, value)
+
+
+class ShadowableAlias(Generic[T]):
+    """A class attribute that reads the instance attribute `target`, unless the instance has assigned its own value.
+
+    Use it for a new name on a base class, which an existing subclass may already use for something else. For the same
+    reason, library code that accepts any subclass must read `target`.
+    """
+
+    def __init__(self, target: str) -> None:
+        self.target = target
+
+    def __get__(self, instance: object, owner: type | None = None) -> T:
+        return cast("T", self if instance is None else getattr(instance, self.target))
 
 
 def renamed_field(released: str, current: str) -> Callable[[C], C]:

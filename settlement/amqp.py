@@ -160,9 +160,9 @@ class Facts:
 _ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Accepted())
 _DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Rejected())
 _RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, Modified())
-_UNSAYABLE_ACK: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Ack"))
-_UNSAYABLE_DROP: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Drop"))
-_UNSAYABLE_RETRY: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Retry"))
+_REFUSED_ACK: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Ack"))
+_REFUSED_DROP: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Drop"))
+_REFUSED_RETRY: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Retry"))
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
@@ -177,81 +177,89 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case DeadLetter():
             return _dead_letter(delivery, policy, is_retry=False)
         case Retry() | RetryAfter():
-            match policy.turn(delivery.attempt):
+            match policy.retry_decision(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
                     return _dead_letter(delivery, policy, is_retry=True)
                 case RetryDecision.DISCARD:
                     return Plan(FinalStatus.DROPPED, Rejected(), notice=CapReached(delivery.attempt, None))
                 case RetryDecision.BACK if isinstance(outcome, RetryAfter):
-                    return _later(outcome.delay, delivery, facts, policy)
+                    return _delayed_retry(outcome.delay, delivery, facts, policy)
                 case RetryDecision.BACK if _needs_copy(delivery, policy):
-                    return _copy_first(FinalStatus.RETRIED, Publish(_copy(delivery, facts), facts.address))
+                    return _publish_then_accept(FinalStatus.RETRIED, Publish(_copy(delivery, facts), facts.address))
                 case RetryDecision.BACK:
                     return _RETRY
 
 
-def _later(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
     match facts.delays:
         case Copies():
             copy = _copy(delivery, facts)
             return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy, facts.address)))
-        case Hold(max_delay=most):
-            held = Wait(min(delay, most))
-            cut = DelayIgnored(delay, f"the delay exceeds Hold(max_delay={most:g})", most) if delay > most else None
+        case Hold(max_delay=max_delay):
+            wait = Wait(min(delay, max_delay))
+            notice = (
+                DelayIgnored(delay, f"the delay exceeds Hold(max_delay={max_delay:g})", max_delay)
+                if delay > max_delay
+                else None
+            )
             if _needs_copy(delivery, policy):
-                return _copy_first(
-                    FinalStatus.DELAYED, held, Publish(_copy(delivery, facts), facts.address), notice=cut
+                return _publish_then_accept(
+                    FinalStatus.DELAYED, wait, Publish(_copy(delivery, facts), facts.address), notice=notice
                 )
-            return Plan(FinalStatus.DELAYED, Modified(), before=(held,), instead=Modified(), notice=cut)
+            return Plan(FinalStatus.DELAYED, Modified(), before=(wait,), instead=Modified(), notice=notice)
         case Native():
             if _needs_copy(delivery, policy):
-                return _copy_first(FinalStatus.DELAYED, Wait(delay), Publish(_copy(delivery, facts), facts.address))
-            kept, cut = _sayable(delay)
-            return Plan(FinalStatus.DELAYED, Modified(kept), notice=cut)
+                return _publish_then_accept(
+                    FinalStatus.DELAYED, Wait(delay), Publish(_copy(delivery, facts), facts.address)
+                )
+            clamped, notice = _clamp_delay(delay)
+            return Plan(FinalStatus.DELAYED, Modified(clamped), notice=notice)
         case Scheduled():
-            kept, cut = _sayable(delay)
-            return _copy_first(FinalStatus.DELAYED, Publish(_copy(delivery, facts, kept), facts.address), notice=cut)
+            clamped, notice = _clamp_delay(delay)
+            return _publish_then_accept(
+                FinalStatus.DELAYED, Publish(_copy(delivery, facts, clamped), facts.address), notice=notice
+            )
         case Stored(queue):
-            return _copy_first(FinalStatus.DELAYED, Publish(_copy(delivery, facts, delay), queue))
+            return _publish_then_accept(FinalStatus.DELAYED, Publish(_copy(delivery, facts, delay), queue))
 
 
 def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
     match outcome:
         case Ack():
-            return _UNSAYABLE_ACK
+            return _REFUSED_ACK
         case Drop():
-            return _UNSAYABLE_DROP
+            return _REFUSED_DROP
         case DeadLetter():
             return _dead_letter_after(delivery, policy, is_retry=False)
         case Retry() | RetryAfter():
-            match policy.turn(delivery.attempt):
+            match policy.retry_decision(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
                     return _dead_letter_after(delivery, policy, is_retry=True)
                 case RetryDecision.DISCARD:
                     return Plan(FinalStatus.REFUSED, None, notice=CapReached(delivery.attempt, None))
                 case RetryDecision.BACK if isinstance(outcome, RetryAfter):
-                    return _copied_later(outcome.delay, delivery, facts)
+                    return _delayed_copy(outcome.delay, delivery, facts)
                 case RetryDecision.BACK if _needs_copy(delivery, policy):
                     return Plan(FinalStatus.RETRIED, None, after=(Publish(_copy(delivery, facts), facts.address),))
                 case RetryDecision.BACK:
-                    return _UNSAYABLE_RETRY
+                    return _REFUSED_RETRY
 
 
-def _copied_later(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
-    cut: DelayIgnored | None = None
+def _delayed_copy(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
+    notice: DelayIgnored | None = None
     after: tuple[Step, ...]
     match facts.delays:
         case Scheduled():
-            kept, cut = _sayable(delay)
-            after = (Publish(_copy(delivery, facts, kept), facts.address),)
+            clamped, notice = _clamp_delay(delay)
+            after = (Publish(_copy(delivery, facts, clamped), facts.address),)
         case Stored(queue):
             after = (Publish(_copy(delivery, facts, delay), queue),)
         case _:
             after = Wait(delay), Publish(_copy(delivery, facts), facts.address)
-    return Plan(FinalStatus.DELAYED, None, after=after, notice=cut)
+    return Plan(FinalStatus.DELAYED, None, after=after, notice=notice)
 
 
-def _sayable(delay: float) -> tuple[float, DelayIgnored | None]:
+def _clamp_delay(delay: float) -> tuple[float, DelayIgnored | None]:
     """The delay as an annotation can say it, and the word that it was cut."""
     if delay <= LONGEST:
         return delay, None
@@ -269,22 +277,22 @@ def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = N
     return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 
 
-def _copy_first(line: FinalStatus, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:
+def _publish_then_accept(status: FinalStatus, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:
     """Publish, then *accept*: a rejected original would be stored a second time by the broker's own policy."""
-    return Plan(line, Accepted(), before=before, instead=Modified(), notice=notice)
+    return Plan(status, Accepted(), before=before, instead=Modified(), notice=notice)
 
 
 def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
-    letter, notice = _last_letter(delivery, policy, is_retry=is_retry)
-    return Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(letter,), instead=Modified(), notice=notice)
+    step, notice = _dead_letter_step(delivery, policy, is_retry=is_retry)
+    return Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(step,), instead=Modified(), notice=notice)
 
 
 def _dead_letter_after(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
-    letter, notice = _last_letter(delivery, policy, is_retry=is_retry)
-    return Plan(FinalStatus.DEAD_LETTERED, None, after=(letter,), notice=notice)
+    step, notice = _dead_letter_step(delivery, policy, is_retry=is_retry)
+    return Plan(FinalStatus.DEAD_LETTERED, None, after=(step,), notice=notice)
 
 
-def _last_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> tuple[Publish, Notice | None]:
+def _dead_letter_step(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> tuple[Publish, Notice | None]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     notice = dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None

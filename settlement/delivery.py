@@ -8,6 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast, runtime_checkable
 
 import attrs
 
+from settlement.aliases import keyword_aliases
 from settlement.outcomes import Duration, as_optional_seconds, seconds
 
 __all__ = [
@@ -146,17 +147,17 @@ class OutgoingMessage:
         return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery, durable=True)
 
 
-def check_message(letter: OutgoingMessage) -> None:
+def check_message(message: OutgoingMessage) -> None:
     """Raise `ValueError` where a letter holds what none can hold: for transports, before they send it."""
-    body: object = letter.body
-    key: object = letter.key
-    headers: object = letter.headers
+    body: object = message.body
+    key: object = message.key
+    headers: object = message.headers
     if not isinstance(body, bytes):
         raise ValueError(f"the message body must be bytes, not {type(body).__name__}")
     if key is not None and not isinstance(key, str):
         raise ValueError(f"the message key must be a str or None, not {type(key).__name__}")
-    if letter.deliver_after is not None:
-        seconds("deliver_after", letter.deliver_after)
+    if message.deliver_after is not None:
+        seconds("deliver_after", message.deliver_after)
     if not isinstance(headers, Mapping):
         raise ValueError(f"headers must be a mapping of str to bytes, not {type(headers).__name__}")
     pairs = cast("Mapping[object, object]", headers)
@@ -175,4 +176,4 @@ def name_of(to: str | Destination) -> str:
 
 # Released names; see docs/compatibility.md.
 Letter = OutgoingMessage
-check_letter = check_message
+check_letter = keyword_aliases(message="letter")(check_message)

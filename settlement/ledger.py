@@ -116,7 +116,7 @@ class CopiesLost:
     count: int = 1
 
 
-_FIELDS = {line: line.name.lower() for line in FinalStatus}
+_FIELDS = {status: status.name.lower() for status in FinalStatus}
 
 Entry: TypeAlias = Took | Ended | CopiesOwed | CopiesPublished | CopiesLost
 
@@ -143,8 +143,8 @@ class Balance:
     def __str__(self) -> str:
         terms = " + ".join(f"{count} {name}" for name, count in self.right)
         total = sum(count for _, count in self.right)
-        verdict = "" if self.difference == 0 else f"  (does not balance: {self.left} ≠ {total})"
-        return f"{self.left} {self.name} = {terms}{verdict}"
+        mismatch = "" if self.difference == 0 else f"  (does not balance: {self.left} ≠ {total})"
+        return f"{self.left} {self.name} = {terms}{mismatch}"
 
 
 @renamed_field("in_hand", "in_flight")
@@ -197,8 +197,8 @@ class Ledger:
         if count < 1:
             raise ValueError(f"the count of a ledger entry must be 1 or more, not {count}")
         match entry:
-            case Ended(line):
-                field = _FIELDS[line]
+            case Ended(status):
+                field = _FIELDS[status]
                 setattr(self, field, getattr(self, field) + count)
             case Took():
                 self.received += count
@@ -217,8 +217,8 @@ class Ledger:
     @property
     def deliveries(self) -> Balance:
         """The first book's equation."""
-        ends = tuple((line.value, int(getattr(self, _FIELDS[line]))) for line in FinalStatus)
-        return Balance("received", self.received, (*ends, ("in flight", self.in_flight)))
+        statuses = tuple((status.value, int(getattr(self, _FIELDS[status]))) for status in FinalStatus)
+        return Balance("received", self.received, (*statuses, ("in flight", self.in_flight)))
 
     @property
     def copies(self) -> Balance:

@@ -94,16 +94,16 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case DeadLetter():
             return _dead_letter(delivery, policy, is_retry=False)
         case Retry() | RetryAfter():
-            match policy.turn(delivery.attempt):
+            match policy.retry_decision(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
                     return _dead_letter(delivery, policy, is_retry=True)
                 case RetryDecision.DISCARD:
                     return Plan(FinalStatus.DROPPED, Reject(), notice=CapReached(delivery.attempt, None))
                 case RetryDecision.BACK:
-                    return _RETRY if isinstance(outcome, Retry) else _later(outcome.delay, delivery, facts)
+                    return _RETRY if isinstance(outcome, Retry) else _delayed_retry(outcome.delay, delivery, facts)
 
 
-def _later(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
+def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
     if isinstance(facts.delays, Native):
         return Plan(FinalStatus.DELAYED, PutBack(delay))
     headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)

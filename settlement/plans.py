@@ -172,8 +172,8 @@ class Unsayable:
         )
 
 
+# Released names; see docs/compatibility.md.
 Unsaid = Unsayable
-"""The earlier name of `Unsayable`."""
 
 
 @attrs.frozen
@@ -248,13 +248,13 @@ class Plan(Generic[V_co]):
     plain: bool = attrs.field(init=False, repr=False, eq=False)
 
     def __attrs_post_init__(self) -> None:
-        told = self.notice is not None or self.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
-        object.__setattr__(self, "plain", not (self.before or self.after or told))
+        is_reported = self.notice is not None or self.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
+        object.__setattr__(self, "plain", not (self.before or self.after or is_reported))
 
     def __str__(self) -> str:
         """The plan in words, as README's table has it."""
-        said = "no settlement" if self.verb is None else str(self.verb)
-        return " → ".join([*map(_step, self.before), said, *map(_step, self.after)])
+        action = "no settlement" if self.verb is None else str(self.verb)
+        return " → ".join([*map(_step, self.before), action, *map(_step, self.after)])
 
 
 def _step(step: Step) -> str:

@@ -139,7 +139,7 @@ class Policy:
         """Whether an undecodable message is dropped only because neither `on_undecodable` nor `dead_letter` is set."""
         return self.on_undecodable is None and self.dead_letter is None
 
-    def turn(self, attempt: int) -> RetryDecision:
+    def retry_decision(self, attempt: int) -> RetryDecision:
         """What a retry of a delivery of this attempt becomes."""
         # the table of C-3.4
         if self.max_attempts is None:
@@ -154,7 +154,7 @@ class Policy:
         An exception group is answered by its leaves when all of them have the same answer, else by `on_error`.
         What a function of the user raises or returns wrongly comes out as it is: who asks treats it as `FailFast`.
         """
-        answers = [self._evaluate(self._chosen(leaf), delivery, leaf) for leaf in leaves(error)]
+        answers = [self._evaluate(self._configured_for(leaf), delivery, leaf) for leaf in leaves(error)]
         if all(answer == answers[0] for answer in answers):
             return answers[0]
         return self._evaluate(self._default, delivery, error)
@@ -172,26 +172,29 @@ class Policy:
             return self.on_error
         return FailFast() if self.max_attempts is None and self.dead_letter is None else Retry()
 
-    def _chosen(self, error: Exception) -> FailureAnswer:
+    def _configured_for(self, error: Exception) -> FailureAnswer:
         for cls in type(error).__mro__:
             if cls in self.failures:
                 return self.failures[cls]
         return self._default
 
     def _evaluate(self, answer: FailureAnswer, delivery: Delivery[Any], error: Exception) -> Answer:
-        given: object = answer if isinstance(answer, _ANSWERS) else answer(delivery, error)
-        if not isinstance(given, _ANSWERS):
-            if isinstance(given, CoroutineType):
-                given.close()
+        action: object = answer if isinstance(answer, _ANSWERS) else answer(delivery, error)
+        if not isinstance(action, _ANSWERS):
+            if isinstance(action, CoroutineType):
+                action.close()
             raise TypeError(
                 f"a function in on_error, on_undecodable or failures must return {_CHOICES}, "
-                f"not {describe_invalid(given, _ANSWERS)}"
+                f"not {describe_invalid(action, _ANSWERS)}"
             ) from error
-        if isinstance(given, DeadLetter) and self.dead_letter is None:
+        if isinstance(action, DeadLetter) and self.dead_letter is None:
             raise ValueError(
                 "a policy function returned DeadLetter(), which requires Policy(dead_letter=...)"
             ) from error
-        return given
+        return action
+
+    # Released names; see docs/compatibility.md.
+    turn = retry_decision
 
 
 # Released names; see docs/compatibility.md.

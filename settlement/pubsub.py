@@ -118,19 +118,19 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case Drop():
             if facts.cap is None or delivery.attempt < facts.cap:
                 return _DROP
-            return _watched(_DROP_AT_CAP, delivery, facts)
+            return _warn_if_past_limit(_DROP_AT_CAP, delivery, facts)
         case DeadLetter():
             return _dead_letter(delivery, policy)
         case Retry():
-            return _watched(_RETRY, delivery, facts)
+            return _warn_if_past_limit(_RETRY, delivery, facts)
         case RetryAfter(delay) if delay > facts.max_lease:
             return Plan(FinalStatus.RETRIED, Nack(), notice=DelayBeyondLease(delay, facts.max_lease))
         case RetryAfter(delay):
             held: Plan[Verb] = Plan(FinalStatus.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
-            return _watched(held, delivery, facts)
+            return _warn_if_past_limit(held, delivery, facts)
 
 
-def _watched(nack: Plan[Verb], delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
+def _warn_if_past_limit(nack: Plan[Verb], delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
     if facts.cap is None or delivery.attempt < facts.cap + 2:
         return nack
     return attrs.evolve(nack, notice=Outlived(delivery.attempt, facts.cap))
@@ -139,5 +139,5 @@ def _watched(nack: Plan[Verb], delivery: Delivery[Any], facts: Facts) -> Plan[Ve
 def _dead_letter(delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
-    letter = Publish(OutgoingMessage.of(delivery), policy.dead_letter)
-    return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(letter,), instead=Nack())
+    step = Publish(OutgoingMessage.of(delivery), policy.dead_letter)
+    return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(step,), instead=Nack())

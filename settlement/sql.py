@@ -37,6 +37,7 @@ __all__ = [
     "AdvisoryLock",
     "Claim",
     "ClaimForm",
+    "ClaimStrategy",
     "Column",
     "Custom",
     "Delay",
@@ -125,20 +126,20 @@ class AdvisoryLock:
     @property
     def parts(self) -> tuple[str | Column, ...]:
         """The template's texts and columns, in order."""
-        found: list[str | Column] = []
+        parts: list[str | Column] = []
         try:
             for text, name, spec, conversion in Formatter().parse(self.key):
                 if text:
-                    found.append(text)
+                    parts.append(text)
                 if name == "" or spec or conversion:
                     raise ValueError("braces must contain a column name and nothing else")
                 if name is not None:
-                    found.append(Column(name))
+                    parts.append(Column(name))
         except ValueError as error:
             raise ValueError(
                 f"AdvisoryLock(key) must be a template such as 'order-{{customer}}', not {self.key!r}: {error}"
             ) from None
-        return tuple(found)
+        return tuple(parts)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -146,13 +147,15 @@ class AdvisoryLock:
         return tuple(part.name for part in self.parts if isinstance(part, Column))
 
 
-ClaimForm: TypeAlias = RowLock | Lease | AdvisoryLock
+ClaimStrategy: TypeAlias = RowLock | Lease | AdvisoryLock
+"""How a consumer reserves a row while it is in flight."""
 
-Claim: TypeAlias = ClaimForm
-"""The earlier name of `ClaimForm`."""
+# Released names; see docs/compatibility.md.
+Claim: TypeAlias = ClaimStrategy
+ClaimForm: TypeAlias = ClaimStrategy
 
 
-def lease_of(claim: ClaimForm) -> float:
+def lease_of(claim: ClaimStrategy) -> float:
     """Seconds of a lease. Raises `TypeError` for another form."""
     if not isinstance(claim, Lease):
         raise TypeError(f"the claim strategy must be a Lease, not {claim!r}")
@@ -270,7 +273,7 @@ class Facts:
     """
 
     queue: str
-    claim: ClaimForm
+    claim: ClaimStrategy
     has_attempt: bool
     has_retry_after: bool  # S-3.5
     has_group: bool  # S-4.6
@@ -286,15 +289,15 @@ class Facts:
 def check(facts: Facts, policy: Policy) -> None:
     """Refuse, by `ValueError`, a policy that the table cannot keep: half a cap, or one that nothing counts."""
     # S-4.4
-    given = policy.dead_letter_name
-    if policy.max_attempts is None and given is not None:
+    dead_letter = policy.dead_letter_name
+    if policy.max_attempts is None and dead_letter is not None:
         raise ValueError(
-            f"max_attempts must be a whole number, 1 or more, not None: {facts.queue!r} has dead_letter={given!r}, "
-            "and a queue table requires both or neither"
+            f"max_attempts must be a whole number, 1 or more, not None: {facts.queue!r} has "
+            f"dead_letter={dead_letter!r}, and a queue table requires both or neither"
         )
     if policy.max_attempts is None:
         return
-    if given is None:
+    if dead_letter is None:
         raise ValueError(
             f"dead_letter must be a name or a publisher, not None: {facts.queue!r} has "
             f"max_attempts={policy.max_attempts}, and a queue table requires both or neither"
@@ -314,11 +317,11 @@ _RETRY_COUNTED: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack(count=True))
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
     """What `outcome` means for `delivery`; pure. The policy has passed `check`."""
-    plan = _usual(outcome, delivery, facts, policy)
-    return _own(plan, outcome, facts, policy) if facts.custom else plan
+    plan = _default_plan(outcome, delivery, facts, policy)
+    return _with_custom_statement(plan, outcome, facts, policy) if facts.custom else plan
 
 
-def _own(plan: Plan[Verb], outcome: Ending, facts: Facts, policy: Policy) -> Plan[Verb]:
+def _with_custom_statement(plan: Plan[Verb], outcome: Ending, facts: Facts, policy: Policy) -> Plan[Verb]:
     """The statement of the user's own as the verb, where there is one for this event."""
     delay = group = None
     if plan.line is FinalStatus.DEAD_LETTERED:
@@ -335,7 +338,7 @@ def _own(plan: Plan[Verb], outcome: Ending, facts: Facts, policy: Policy) -> Pla
     return attrs.evolve(plan, verb=Custom(event, text, None, group))
 
 
-def _usual(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
     match outcome:
         case Ack():
             return _ACK
@@ -344,25 +347,25 @@ def _usual(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case DeadLetter():
             return _dead_letter(delivery, facts, policy, None)
         case Retry() | RetryAfter():
-            if policy.turn(delivery.attempt) is not RetryDecision.BACK:
+            if policy.retry_decision(delivery.attempt) is not RetryDecision.BACK:
                 return _dead_letter(delivery, facts, policy, policy.max_attempts)
             if isinstance(outcome, RetryAfter):
-                return _later(outcome.delay, facts)
+                return _delayed_retry(outcome.delay, facts)
             return _RETRY_COUNTED if facts.counts else _RETRY
 
 
-def _later(delay: float, facts: Facts) -> Plan[Verb]:
+def _delayed_retry(delay: float, facts: Facts) -> Plan[Verb]:
     if facts.has_retry_after:
         return Plan(FinalStatus.DELAYED, Delay(delay, facts.counts))
     notice = DelayIgnored(delay, f"{facts.queue!r} has no retry_after column; declare one with Table(retry_after=...)")
     return Plan(FinalStatus.RETRIED, PutBack(facts.counts), notice=notice)
 
 
-def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, cap: int | None) -> Plan[Verb]:
+def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, max_attempts: int | None) -> Plan[Verb]:
     to = policy.dead_letter
     if to is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
-    notice = None if cap is None else CapReached(delivery.attempt, policy.dead_letter_name)
+    notice = None if max_attempts is None else CapReached(delivery.attempt, policy.dead_letter_name)
     if isinstance(to, str):
         return Plan(FinalStatus.DEAD_LETTERED, MoveToGroup(to) if facts.has_group else MoveToTable(to), notice=notice)
     return Plan(

@@ -17,6 +17,7 @@ from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
+from settlement.aliases import keyword_aliases
 from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
 from settlement.delivery import OutgoingMessage
@@ -49,15 +50,16 @@ class MemoryBroker(StoringBroker):
         retry_header: As given.
     """
 
+    @keyword_aliases(rng="dice")
     def __init__(
         self,
         name: str = "memory",
         *,
         retry_header: str = RETRY_HEADER,
-        dice: Random | None = None,
+        rng: Random | None = None,
         log: bool = False,
     ) -> None:
-        super().__init__(name, retry_header=retry_header, dice=dice or Random(0), log=log)  # noqa: S311 -- not a secret
+        super().__init__(name, retry_header=retry_header, rng=rng or Random(0), log=log)  # noqa: S311 -- not a secret
         self._refusing = False
         self._broken_connects = 0
 
@@ -112,27 +114,28 @@ class MemoryBroker(StoringBroker):
                 task_status.started()
                 await severed.wait()
         finally:
-            self._hang_up("the connection was closed")
+            self._disconnect("the connection was closed")
         raise ConnectionBroken(f"{self.name}: the connection was severed (injected by sever_connection)")
 
     # --- what a test puts in and looks at
 
-    def fill(self, name: str, letters: Iterable[OutgoingMessage | bytes]) -> None:
+    @keyword_aliases(messages="letters")
+    def fill(self, name: str, messages: Iterable[OutgoingMessage | bytes]) -> None:
         """Store many letters at once, connected or not, past the weather."""
         store = self.store(name)
-        for letter in letters:
-            store.add(OutgoingMessage(letter) if isinstance(letter, bytes) else letter)
+        for message in messages:
+            store.add(OutgoingMessage(message) if isinstance(message, bytes) else message)
         store.wake()
 
     def ready(self, name: str) -> list[OutgoingMessage]:
         """What could be delivered now, in order."""
-        return [message.letter() for message in self.store(name).ready()]
+        return [message.as_outgoing() for message in self.store(name).ready()]
 
     def delayed(self, name: str) -> list[OutgoingMessage]:
         """What waits for its time, in order of time."""
         store = self.store(name)
         store.tick()
-        return [message.letter() for _, _, message in sorted(store.delayed, key=lambda entry: entry[:2])]
+        return [message.as_outgoing() for _, _, message in sorted(store.delayed, key=lambda entry: entry[:2])]
 
     def unsettled(self, name: str) -> int:
         """How many deliveries are in somebody's hands."""
@@ -169,7 +172,7 @@ class MemoryBroker(StoringBroker):
 
     def sever_connection(self) -> None:
         """Break the connection's life, where there is one: `ConnectionBroken` out of `run` and every link's calls."""
-        self._hang_up("the connection was severed")
+        self._disconnect("the connection was severed")
 
     def sever_delivery(self, name: str, id: str) -> bool:  # noqa: A002 -- as Delivery.id
         """Break the own connection of one delivery in hand (`SettlementMode.ALONE`): it goes back. Was it there?"""
@@ -196,48 +199,48 @@ class MemoryBroker(StoringBroker):
         unsettled until their lease ends, or the link.
         """
         store = self.store(name)
-        store.weather.broken_calls += n
+        store.faults.broken_calls += n
         store.wake()
 
     def refuse_settlements(self, name: str, n: int = 1) -> None:
         """The next `n` settlements are not applied: their deliveries stay unsettled."""
-        self.store(name).weather.refused_settlements += n
+        self.store(name).faults.refused_settlements += n
 
     def lose_confirmations(self, name: str, n: int = 1) -> None:
         """The next `n` messages are stored, but their publishers get `LinkBroken`."""
-        self.store(name).weather.lost_confirmations += n
+        self.store(name).faults.lost_confirmations += n
 
     def slow_settlements(self, name: str, seconds: Duration) -> None:
         """From now on a settlement takes so long; its verbs are carried out at its end. 0: no time."""
-        self.store(name).weather.slow_settlements = _time(seconds)
+        self.store(name).faults.slow_settlements = _latency(seconds)
 
     def slow_extensions(self, name: str, seconds: Duration) -> None:
         """From now on an extension takes so long; `math.inf`: it hangs."""
-        self.store(name).weather.slow_extensions = _time(seconds)
+        self.store(name).faults.slow_extensions = _latency(seconds)
 
     def slow_publishes(self, name: str, seconds: Duration) -> None:
         """From now on a publish takes so long; the message is stored at its end."""
-        self.store(name).weather.slow_publishes = _time(seconds)
+        self.store(name).faults.slow_publishes = _latency(seconds)
 
     def close(self, name: str) -> None:
         """Take no message any more: `PublishNotAccepted`."""
-        self.store(name).weather.closed = True
+        self.store(name).faults.closed = True
 
     def reopen(self, name: str) -> None:
         """Undo `close`."""
-        self.store(name).weather.closed = False
+        self.store(name).faults.closed = False
 
     def refuse(self, name: str) -> None:
         """Refuse links to this queue from now on: `LinkRefused`. Those that are attached stay."""
-        self.store(name).weather.refusing = True
+        self.store(name).faults.refusing = True
 
     def admit(self, name: str) -> None:
         """Undo `refuse`."""
-        self.store(name).weather.refusing = False
+        self.store(name).faults.refusing = False
 
     def break_attaches(self, name: str, n: int = 1) -> None:
         """The next `n` links break while they are attached: `LinkBroken`."""
-        self.store(name).weather.broken_attaches += n
+        self.store(name).faults.broken_attaches += n
 
     def refuse_connection(self) -> None:
         """Refuse connections from now on: `LinkRefused`. One that is open stays."""
@@ -256,7 +259,7 @@ class MemoryBroker(StoringBroker):
     def _links(self, name: str) -> list[HoldingLink]:
         return [*self.store(name).links]
 
-    def _hang_up(self, why: str) -> None:
+    def _disconnect(self, reason: str) -> None:
         if self.severed.is_set():
             return
         self.severed.set()
@@ -264,8 +267,8 @@ class MemoryBroker(StoringBroker):
             self._become(ConnectionState.DOWN)
         for store in [*self._stores.values()]:
             for link in [*store.links]:
-                link.end(ConnectionBroken, why)
+                link.end(ConnectionBroken, reason)
 
 
-def _time(seconds: Duration) -> float:
+def _latency(seconds: Duration) -> float:
     return math.inf if seconds == math.inf else _seconds("seconds", seconds)

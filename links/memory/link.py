@@ -35,28 +35,28 @@ class MemoryLink(Link[bytes]):
         self.settles = settles
         self.unsettled: dict[Received[bytes], MemoryMessage] = {}
         self.stopped = False
-        self._over: tuple[type[LinkError], str] | None = None
+        self._end_reason: tuple[type[LinkError], str] | None = None
         self._ended = trio.Event()
         self.forgotten: set[Received[bytes]] = set()
         """Unsettled still, and nothing more will be said for them: not in the caller's books."""
-        self._saying: set[Received[bytes]] = set()
+        self._settling: set[Received[bytes]] = set()
         """Their settlement is on the wire."""
         self._severed: set[Received[bytes]] = set()
         """Their own connection broke before the settlement."""
-        self._cut: set[Received[bytes]] = set()
+        self._severed_while_settling: set[Received[bytes]] = set()
         """Their own connection broke during the settlement."""
 
     # --- calls
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         """Wait for messages and hand over between 1 and `room` of them. Several may wait at once.
 
         Raises as the ABC says, and `ValueError` for a room below 1.
 
         Cancellation: nothing was taken; there is no checkpoint between taking and returning.
         """
-        if room < 1:
-            raise ValueError(f"limit must be a whole number, 1 or more, not {room!r}")
+        if limit < 1:
+            raise ValueError(f"limit must be a whole number, 1 or more, not {limit!r}")
         await trio.lowlevel.checkpoint()
         store = self.store
         while True:
@@ -65,7 +65,7 @@ class MemoryLink(Link[bytes]):
             if store.delayed or store.leases:
                 store.tick()
             if not self.stopped and (store.fresh or store.returned or (store.lapsed and store.claimable(self))):
-                return self._hand_over(store.take(room, self))
+                return self._deliver(store.take(limit, self))
             with trio.move_on_at(store.next_time()):
                 await store.changed.park()
 
@@ -78,31 +78,31 @@ class MemoryLink(Link[bytes]):
 
         Cancellation: nothing was carried out (they are carried out at the end of the time that this takes).
         """
-        store, weather = self.store, self.store.weather
-        if weather.slow_settlements:
-            await self._settle_slowly(settlements, weather.slow_settlements)
+        store, faults = self.store, self.store.faults
+        if faults.slow_settlements:
+            await self._settle_slowly(settlements, faults.slow_settlements)
         else:
             await trio.lowlevel.checkpoint_if_cancelled()
-        if self._over is not None:
+        if self._end_reason is not None:
             self._check()
         if store.leases:
             store.tick()
         verdicts: list[Verdict] = [None] * len(settlements)
-        if weather.broken_calls:
-            weather.broken_calls -= 1
+        if faults.broken_calls:
+            faults.broken_calls -= 1
             return [self._unknown(settlement) for settlement in settlements]
-        if weather.refused_settlements:
+        if faults.refused_settlements:
             return [self._maybe_refused(settlement) for settlement in settlements]
-        release, quiet = self.unsettled.pop, store.log is None
+        release, log_disabled = self.unsettled.pop, store.log is None
         put_back = False
         for index, settlement in enumerate(settlements):
             message = release(settlement.received, None)
             if message is None:
-                verdicts[index] = self._not_ours(settlement.received)
-            elif quiet and type(settlement.plan.verb) is _ACCEPT:
+                verdicts[index] = self._not_held(settlement.received)
+            elif log_disabled and type(settlement.plan.verb) is _ACCEPT:
                 pass
             else:
-                put_back |= self._carry_out(message, settlement.plan.verb)
+                put_back |= self._apply(message, settlement.plan.verb)
         if self.forgotten:
             self.forgotten.difference_update(settlement.received for settlement in settlements)
         if put_back or store.emptied:
@@ -125,8 +125,8 @@ class MemoryLink(Link[bytes]):
         """
         if self.lease is None:
             raise NotImplementedError(f"{self.store.name!r} has no lease to extend; create the queue with lease=...")
-        if self.store.weather.slow_extensions:
-            await self._on_the_wire(self.store.weather.slow_extensions)
+        if self.store.faults.slow_extensions:
+            await self._simulate_latency(self.store.faults.slow_extensions)
         else:
             await trio.lowlevel.checkpoint()
         self._check()
@@ -139,7 +139,7 @@ class MemoryLink(Link[bytes]):
                 lost.append(received)
                 continue
             if received.expires is not None and received.expires <= trio.current_time():  # it had lapsed
-                self.store.lend([received], expires, self)
+                self.store.track_leases([received], expires, self)
             received.expires = expires
         return lost
 
@@ -174,9 +174,9 @@ class MemoryLink(Link[bytes]):
 
         `orderly`, with a goodbye: what was never started counts as no delivery. A break says nothing, and all count.
         """
-        if self._over is not None:
+        if self._end_reason is not None:
             return
-        self._over = (kind, why)
+        self._end_reason = (kind, why)
         self._ended.set()
         for received, message in self.unsettled.items():
             self.store.return_unsettled(message, why, counted=received.started or not orderly)
@@ -187,7 +187,7 @@ class MemoryLink(Link[bytes]):
 
     def sever(self, received: Received[bytes]) -> None:
         """The own connection of this delivery broke."""
-        (self._cut if received in self._saying else self._severed).add(received)
+        (self._severed_while_settling if received in self._settling else self._severed).add(received)
         self.store.return_unsettled(self.release(received), "its connection broke")
         self.store.wake()
         self.lost(received, FinalStatus.UNSETTLED)
@@ -200,42 +200,42 @@ class MemoryLink(Link[bytes]):
     # --- within
 
     def _check(self) -> None:
-        if self._over is not None:
-            kind, why = self._over
+        if self._end_reason is not None:
+            kind, why = self._end_reason
             raise kind(f"{self.store.name!r} on {self.store.broker.name}: {why}")
 
     def _check_call(self) -> None:
-        weather = self.store.weather
-        if weather.broken_calls:
-            weather.broken_calls -= 1
+        faults = self.store.faults
+        if faults.broken_calls:
+            faults.broken_calls -= 1
             raise OperationFailed(
                 f"{self.store.name!r} on {self.store.broker.name}: operation failed (injected by break_calls)"
             )
 
     async def _settle_slowly(self, settlements: Sequence[Settlement], seconds: float) -> None:
-        asked = {settlement.received for settlement in settlements}
-        self._saying |= asked
+        settling = {settlement.received for settlement in settlements}
+        self._settling |= settling
         try:
-            await self._on_the_wire(seconds, asked)
+            await self._simulate_latency(seconds, settling)
         finally:
-            self._saying -= asked
+            self._settling -= settling
 
-    async def _on_the_wire(self, seconds: float, asked: set[Received[bytes]] | None = None) -> None:
+    async def _simulate_latency(self, seconds: float, settling: set[Received[bytes]] | None = None) -> None:
         """Let the call take so long, or until weather ends it."""
         deadline = trio.current_time() + seconds
-        weather = self.store.weather
+        faults = self.store.faults
         await trio.lowlevel.checkpoint()
-        while trio.current_time() < deadline and self._over is None and not weather.broken_calls:
-            if asked and asked <= self._cut:
+        while trio.current_time() < deadline and self._end_reason is None and not faults.broken_calls:
+            if settling and settling <= self._severed_while_settling:
                 return
             with trio.move_on_at(deadline):
                 await self.store.changed.park()
 
-    def _hand_over(self, messages: Sequence[MemoryMessage]) -> Sequence[Received[bytes]]:
+    def _deliver(self, messages: Sequence[MemoryMessage]) -> Sequence[Received[bytes]]:
         store, unsettled = self.store, self.unsettled
         source = store.name
         expires = None if self.lease is None else trio.current_time() + self.lease
-        handed: list[Received[bytes]] = []
+        deliveries: list[Received[bytes]] = []
         for message in messages:
             body = message.body
             delivery = new_delivery(
@@ -243,33 +243,33 @@ class MemoryLink(Link[bytes]):
             )
             received = Received(delivery, message, expires)
             unsettled[received] = message
-            handed.append(received)
+            deliveries.append(received)
         if expires is not None:
-            store.lend(handed, expires, self)
+            store.track_leases(deliveries, expires, self)
         if (held := len(unsettled) - len(self.forgotten)) > store.most_unsettled:
             store.most_unsettled = held
         if store.log is not None:
             store.log.extend(Delivered(source, message.id, message.attempt) for message in messages)
-        return handed
+        return deliveries
 
-    def _carry_out(self, message: MemoryMessage, verb: object) -> bool:
+    def _apply(self, message: MemoryMessage, action: object) -> bool:
         """Carry out one verb for a message that was released; is it ready (or will be) again?"""
-        match verb:
+        match action:
             case PutBack(delay):
-                self.store.back(message, delay=delay)
+                self.store.requeue(message, delay=delay)
             case Accept() | Reject():
                 pass
             case _:
-                raise TypeError(f"links.memory settles with Accept, PutBack or Reject, not {verb!r}")
+                raise TypeError(f"links.memory settles with Accept, PutBack or Reject, not {action!r}")
         if self.store.log is not None:
-            self.store.log.append(Settled(self.store.name, message.id, verb))
-        return isinstance(verb, PutBack)
+            self.store.log.append(Settled(self.store.name, message.id, action))
+        return isinstance(action, PutBack)
 
-    def _not_ours(self, received: Received[bytes]) -> Verdict:
+    def _not_held(self, received: Received[bytes]) -> Verdict:
         name, broker = self.store.name, self.store.broker.name
         what = f"message {received.delivery.id} of {name!r} on {broker}"
-        if received in self._cut:
-            self._cut.discard(received)
+        if received in self._severed_while_settling:
+            self._severed_while_settling.discard(received)
             return SettlementUnknown(f"{what}: connection lost during settlement; the message may be redelivered")
         if received in self._severed:
             self._severed.discard(received)
@@ -277,13 +277,13 @@ class MemoryLink(Link[bytes]):
         return LeaseLost(f"{what} is no longer held by this link; the settlement had no effect")
 
     def _maybe_refused(self, settlement: Settlement) -> Verdict:
-        received, weather = settlement.received, self.store.weather
+        received, faults = settlement.received, self.store.faults
         if received not in self.unsettled:
-            return self._not_ours(received)
-        if not weather.refused_settlements:
-            self._say(settlement)
+            return self._not_held(received)
+        if not faults.refused_settlements:
+            self._release_and_apply(settlement)
             return None
-        weather.refused_settlements -= 1
+        faults.refused_settlements -= 1
         if self.store.log is not None:
             self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, "refused"))
         return NotApplied(
@@ -294,22 +294,22 @@ class MemoryLink(Link[bytes]):
     def _unknown(self, settlement: Settlement) -> Verdict:
         received = settlement.received
         if received not in self.unsettled:
-            self._cut.discard(received)
+            self._severed_while_settling.discard(received)
             self._severed.discard(received)
-        elif self.store.broker.dice.random() < 0.5:  # noqa: PLR2004 -- a coin
-            self._say(settlement)
+        elif self.store.broker.fault_rng.random() < 0.5:  # noqa: PLR2004 -- a coin
+            self._release_and_apply(settlement)
         else:
-            self._leave(received, "call broken")
+            self._leave_unsettled(received, "call broken")
         return SettlementUnknown(
             f"message {received.delivery.id} of {self.store.name!r}: settlement interrupted (injected by "
             "break_calls); the message may be redelivered"
         )
 
-    def _say(self, settlement: Settlement) -> None:
-        self._carry_out(self.release(settlement.received), settlement.plan.verb)
+    def _release_and_apply(self, settlement: Settlement) -> None:
+        self._apply(self.release(settlement.received), settlement.plan.verb)
         self.store.wake()
 
-    def _leave(self, received: Received[bytes], why: str) -> None:
+    def _leave_unsettled(self, received: Received[bytes], why: str) -> None:
         if self.store.log is not None:
             self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, why))
         self.forget(received)  # it goes back at once where its lease has run out already

@@ -114,12 +114,12 @@ class FinalStates:
 
 def replay(log: Iterable[Entry]) -> FinalStates:
     """Follow every message through a whole log. Raises `ValueError` at the first entry that cannot be."""
-    places: dict[str, str] = {}
+    states: dict[str, str] = {}
 
     def move(entry: Entry, before: str, after: str) -> None:
-        if places.pop(entry.id, "new") != before:
+        if states.pop(entry.id, "new") != before:
             raise ValueError(f"inconsistent log: {entry!r} refers to a message that is not {before}")
-        places[entry.id] = after
+        states[entry.id] = after
 
     for entry in log:
         match entry:
@@ -136,7 +136,7 @@ def replay(log: Iterable[Entry]) -> FinalStates:
             case Settled():
                 move(entry, "unsettled", "accepted")
 
-    def at(place: str) -> tuple[str, ...]:
-        return tuple(id for id, where in places.items() if where == place)  # noqa: A001 -- as Delivery.id
+    def ids_in(state: str) -> tuple[str, ...]:
+        return tuple(id for id, current in states.items() if current == state)  # noqa: A001 -- as Delivery.id
 
-    return FinalStates(at("stored"), at("unsettled"), at("accepted"), at("rejected"))
+    return FinalStates(ids_in("stored"), ids_in("unsettled"), ids_in("accepted"), ids_in("rejected"))

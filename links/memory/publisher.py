@@ -24,7 +24,7 @@ class MemoryPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<MemoryPublisher to {self.name!r} on {self.broker.name}>"
 
-    async def send(self, letter: OutgoingMessage) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         """Store a letter, as `Publisher.send` says.
 
         Cancellation: nothing was stored (it is stored at the end of the time that this takes).
@@ -33,11 +33,11 @@ class MemoryPublisher(Publisher):
         await trio.lowlevel.checkpoint()
         await self._broker.until_up()
         store = self._broker.store(self.name)
-        if store.weather.slow_publishes:
-            await self._on_the_wire(store.weather.slow_publishes)
-        self._store(store, letter)
+        if store.faults.slow_publishes:
+            await self._simulate_latency(store.faults.slow_publishes)
+        self._store(store, message)
 
-    async def _on_the_wire(self, seconds: float) -> None:
+    async def _simulate_latency(self, seconds: float) -> None:
         severed = self._broker.severed
         with trio.move_on_after(seconds):
             await severed.wait()
@@ -46,17 +46,17 @@ class MemoryPublisher(Publisher):
                 f"{self.name!r} on {self.broker.name}: connection lost while publishing; the message was not stored"
             )
 
-    def _store(self, store: MemoryStore, letter: OutgoingMessage) -> None:
+    def _store(self, store: MemoryStore, message: OutgoingMessage) -> None:
         """There is no checkpoint in here: a message is stored and confirmed, or not."""
-        weather = store.weather
-        if weather.closed:
+        faults = store.faults
+        if faults.closed:
             raise PublishNotAccepted(
                 f"{self.name!r} on {self.broker.name} is closed until reopen() is called; the message was not stored"
             )
-        store.add(letter)
+        store.add(message)
         store.wake()
-        if weather.lost_confirmations:
-            weather.lost_confirmations -= 1
+        if faults.lost_confirmations:
+            faults.lost_confirmations -= 1
             raise LinkBroken(
                 f"{self.name!r} on {self.broker.name}: the message was stored, but the confirmation was lost "
                 "(injected by lose_confirmations)"

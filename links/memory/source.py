@@ -87,12 +87,12 @@ class MemoryQueue(Source[bytes]):
         broker, store = self._broker, self._broker.store(self.name)
         if broker.severed.is_set():
             raise ConnectionBroken(f"{subscription}: cannot attach because {broker.name} is {broker.presence.value}")
-        if store.weather.refusing:
+        if store.faults.refusing:
             raise LinkRefused(
                 f"{subscription}: {broker.name} refuses {self.name!r} until admit({self.name!r}) is called"
             )
-        if store.weather.broken_attaches:
-            store.weather.broken_attaches -= 1
+        if store.faults.broken_attaches:
+            store.faults.broken_attaches -= 1
             raise LinkBroken(
                 f"{subscription}: could not attach to {self.name!r} on {broker.name} (injected by break_attaches)"
             )

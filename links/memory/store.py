@@ -22,6 +22,7 @@ import trio
 from links.abc import Broker, Received, SettlementMode
 from links.errors import LinkError, PublishNotAccepted
 from links.memory.log import Entry, Published, Returned
+from settlement.aliases import AttributeAlias
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 
@@ -55,7 +56,7 @@ class MemoryMessage:
     attempt: int
     count: int = 0
 
-    def letter(self) -> OutgoingMessage:
+    def as_outgoing(self) -> OutgoingMessage:
         """As it was published."""
         return OutgoingMessage(self.body, self.headers, self.key)
 
@@ -114,10 +115,10 @@ class HoldingLink(Protocol):
 class StoringBroker(Broker):
     """A broker as far as it keeps messages: what its sources and publishers stand on."""
 
-    def __init__(self, name: str, *, retry_header: str, dice: Random, log: bool) -> None:
+    def __init__(self, name: str, *, retry_header: str, rng: Random, log: bool) -> None:
         super().__init__(name)
         self.retry_header = retry_header
-        self.dice = dice
+        self.fault_rng = rng
         self.log: list[Entry] | None = [] if log else None
         self.published = 0
         """How many messages were ever stored: the number of the last one."""
@@ -132,6 +133,9 @@ class StoringBroker(Broker):
             self._stores[name] = MemoryStore(name, self)
         return self._stores[name]
 
+    # Released names; see docs/compatibility.md.
+    dice = AttributeAlias("fault_rng")
+
 
 class MemoryStore:
     """One queue."""
@@ -139,7 +143,7 @@ class MemoryStore:
     def __init__(self, name: str, broker: StoringBroker) -> None:
         self.name = name
         self.broker = broker
-        self.weather = QueueFaults()
+        self.faults = QueueFaults()
         self.links: list[HoldingLink] = []
         self.fresh: deque[MemoryMessage] = deque()
         """Ready, never handed out, in order of number: the common case, without a heap."""
@@ -164,42 +168,42 @@ class MemoryStore:
 
     # --- coming in
 
-    def add(self, letter: OutgoingMessage) -> None:
+    def add(self, outgoing: OutgoingMessage) -> None:
         """Store a letter at the end of the queue. Raises `PublishNotAccepted`, and stores nothing, for what is none."""
-        headers = _checked(letter)
+        headers = _validated_headers(outgoing)
         broker = self.broker
         broker.published += 1
         number = broker.published
         copies = header_count(headers, broker.retry_header)
-        message = MemoryMessage(number, str(number), letter.body, headers, letter.key, copies, attempt(copies, 0))
+        message = MemoryMessage(number, str(number), outgoing.body, headers, outgoing.key, copies, attempt(copies, 0))
         if self.log is not None:
             self.log.append(Published(self.name, message.id))
-        if letter.deliver_after:
-            heappush(self.delayed, (trio.current_time() + letter.deliver_after, number, message))
+        if outgoing.deliver_after:
+            heappush(self.delayed, (trio.current_time() + outgoing.deliver_after, number, message))
         else:
             self.fresh.append(message)
 
     # --- going out
 
-    def take(self, room: int, link: HoldingLink) -> list[MemoryMessage]:
+    def take(self, limit: int, link: HoldingLink) -> list[MemoryMessage]:
         """Take up to `room` ready messages, in order of number; none that `link` holds itself, lapsed it may be."""
         fresh, returned = self.fresh, self.returned
         if self.lapsed:
-            self._take_over(room, link)
+            self._take_over(limit, link)
         if not returned:
-            return [fresh.popleft() for _ in range(min(room, len(fresh)))]
+            return [fresh.popleft() for _ in range(min(limit, len(fresh)))]
         taken: list[MemoryMessage] = []
-        while len(taken) < room and (returned or fresh):
+        while len(taken) < limit and (returned or fresh):
             if not fresh or (returned and returned[0][0] < fresh[0].number):
                 taken.append(heappop(returned)[1])
             else:
                 taken.append(fresh.popleft())
         return taken
 
-    def _take_over(self, room: int, link: HoldingLink) -> None:
+    def _take_over(self, limit: int, link: HoldingLink) -> None:
         """Another link comes: up to `room` messages with lapsed leases are ready."""
         held: list[tuple[int, int, Received[bytes], HoldingLink]] = []
-        while room and self.lapsed:
+        while limit and self.lapsed:
             entry = heappop(self.lapsed)
             _, _, received, holder = entry
             if not holder.is_lapsed(received):
@@ -208,7 +212,7 @@ class MemoryStore:
                 held.append(entry)
             else:
                 self.return_unsettled(holder.release(received), "lease expired")
-                room -= 1
+                limit -= 1
         for each in held:
             heappush(self.lapsed, each)
 
@@ -216,18 +220,18 @@ class MemoryStore:
         """Is there a message with a lapsed lease, for this link?"""
         return any(holder is not link and holder.is_lapsed(received) for *_, received, holder in self.lapsed)
 
-    def lend(self, handed: Sequence[Received[bytes]], expires: float, link: HoldingLink) -> None:
+    def track_leases(self, deliveries: Sequence[Received[bytes]], expires: float, link: HoldingLink) -> None:
         """Remember when these leases end."""
         if len(self.leases) > 2 * self.unsettled + _STALE:
             self.leases = [entry for entry in self.leases if entry[2] in entry[3].unsettled]
             heapify(self.leases)
-        for received in handed:
+        for received in deliveries:
             self._serial += 1
             heappush(self.leases, (expires, self._serial, received, link))
 
     # --- coming back
 
-    def back(self, message: MemoryMessage, *, delay: float = 0.0, counted: bool = True) -> None:
+    def requeue(self, message: MemoryMessage, *, delay: float = 0.0, counted: bool = True) -> None:
         """Put a message back at its old place, now or after `delay`; call `wake` after the last one."""
         if counted:
             message.count += 1
@@ -237,11 +241,11 @@ class MemoryStore:
         else:
             heappush(self.returned, (message.number, message))
 
-    def return_unsettled(self, message: MemoryMessage, why: str, *, counted: bool = True) -> None:
+    def return_unsettled(self, message: MemoryMessage, reason: str, *, counted: bool = True) -> None:
         """Put back a message for which no verb was said."""
-        self.back(message, counted=counted)
+        self.requeue(message, counted=counted)
         if self.log is not None:
-            self.log.append(Returned(self.name, message.id, why, counted))
+            self.log.append(Returned(self.name, message.id, reason, counted))
 
     def wake(self) -> None:
         """Let all who wait look again."""
@@ -308,11 +312,14 @@ class MemoryStore:
         returned = (message for _, message in self.returned)
         return sorted((*returned, *self.fresh), key=lambda message: message.number)
 
+    # Released names; see docs/compatibility.md.
+    weather = AttributeAlias("faults")
 
-def _checked(letter: OutgoingMessage) -> Mapping[str, bytes]:
+
+def _validated_headers(outgoing: OutgoingMessage) -> Mapping[str, bytes]:
     """The letter's headers, as nobody can change them any more."""
     try:
-        check_message(letter)
+        check_message(outgoing)
     except ValueError as error:
         raise PublishNotAccepted(str(error)) from None
-    return NO_HEADERS if letter.headers is NO_HEADERS else MappingProxyType(dict(letter.headers))
+    return NO_HEADERS if outgoing.headers is NO_HEADERS else MappingProxyType(dict(outgoing.headers))
