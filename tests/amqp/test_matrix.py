@@ -1,4 +1,4 @@
-"""docs/brokers.md says what brokers do, and this measures it: each cell of its tables, on each broker.
+"""docs/rabbitmq.md says what brokers do, and this measures it: each cell of its tables, on each broker.
 
 tests/run --only amqp -- -k matrix                      # the page is right, or the test says which cell is not
 UPDATE_MATRIX=1 tests/run --only amqp -- -k matrix      # the page is written anew, cell by cell
@@ -35,7 +35,7 @@ from tests.support.amqp_fixtures import PATIENCE, Place, never_lost, places
 
 pytestmark = pytest.mark.amqp
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "brokers.md"
+PAGE: Final = Path(__file__).parents[2] / "docs" / "rabbitmq.md"
 TRIES: Final = 25
 """More than any broker allows where nothing was declared."""
 PROOF: Final = PATIENCE / 2
@@ -73,7 +73,7 @@ def compare(shape: str, measured: dict[str, str]) -> None:
             page.truncate()
             page.write("\n".join(lines))
             return
-    assert found == measured, f"docs/brokers.md, column {column}: the head of this file says how to write it anew"
+    assert found == measured, f"docs/rabbitmq.md, column {column}: the head of this file says how to write it anew"
 
 
 # --- measuring
@@ -150,7 +150,7 @@ async def becomes(place: Place, said: Disposition | str) -> str:
         count = next(each.delivery_count for each in found if each.body == b"1")
         return f"{position}, {'counted' if count else 'not counted'}"
     assert [each.body for each in found] == [b"2", b"3"]
-    return f"dead letter, count {(await waiting(place, dead, 1))[0].delivery_count or 0}" if buried else "gone"
+    return f"dead letter, count {(await waiting(place, dead, 1))[0].delivery_count or 0}" if buried else "removed"
 
 
 async def say(place: Place, rigged: Rig, receiver: Receiver, arrival: Arrival, said: Disposition | str) -> None:
@@ -181,7 +181,7 @@ DISPOSITIONS: Final[dict[str, Disposition | str]] = {
     "the link is detached": "detach",
     "the session is ended": "end",
     "the connection is closed": "close",
-    "the connection breaks": "cut",
+    "the connection is lost": "cut",
 }
 
 
@@ -215,7 +215,7 @@ async def tries(place: Place, said: Disposition | str) -> int:
 
 async def limit(place: Place) -> str:
     count = await tries(place, FAILED)
-    return "none" if count == TRIES else f"{count} tries"
+    return "none" if count == TRIES else f"{count} deliveries"
 
 
 async def counts_released(place: Place) -> str:
@@ -264,7 +264,7 @@ async def missing_queue(place: Place) -> str:
         receiver = rigged.attach(Queue("nobody-made-it"))
         with contextlib.suppress(LinkRefused):
             await receiver.attached()
-            return "makes it"
+            return "creates it"
         return how_it_ended(rigged.session)
 
 
@@ -310,18 +310,18 @@ async def echoes(place: Place) -> str:
 
 
 DIFFERENCES: Final[dict[str, Callable[[Place], Awaitable[str]]]] = {
-    "a first delivery has a header section (a count)": has_header,
-    "*modified* with `x-opt-delivery-time` waits": delays,
+    "a first delivery has a delivery count": has_header,
+    "*modified* with `x-opt-delivery-time` delays redelivery": delays,
     "other annotations of *modified* stay with the message": keeps_annotations,
-    "delivery limit where none was declared": limit,
-    "*released* counts to it": counts_released,
-    "a detach counts to it": counts_detach,
+    "default delivery limit": limit,
+    "*released* counts towards the limit": counts_released,
+    "a detach counts towards the limit": counts_detach,
     "a flow with echo is answered": echoes,
-    "`broker.topic(…)` to take from": topic,
-    "a link to a queue that is not there": missing_queue,
-    "a message that no queue gets": unrouted,
-    "a message with the user-id of another": foreign_user,
-    "a message that is none": garbage,
+    "consuming from `broker.topic(…)`": topic,
+    "attaching to a missing queue": missing_queue,
+    "publishing an unroutable message": unrouted,
+    "publishing with another user's user-id": foreign_user,
+    "publishing a malformed message": garbage,
 }
 
 

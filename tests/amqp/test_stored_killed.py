@@ -21,7 +21,7 @@ from tests.support.stored_consumer import DELAYS, POINTS, Child, Where, a_child,
 pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.servers, pytest.mark.slow]
 
 SOME = [f"order {number}" for number in range(12)]
-README = Path(__file__).parents[2] / "README.md"
+PAGE = Path(__file__).parents[2] / "docs" / "amqp.md"
 DELAY = 0.2
 HOUR = 3600.0
 TOGETHER = (3, 6)
@@ -132,9 +132,9 @@ async def test_two_hundred_that_wait_when_it_is_killed(
     assert sorted(call.body for call in again) == (sorted(bodies) if stored else [])
     assert {call.attempt for call in again} == ({2} if stored else set())
     assert early == []
-    words = f"of 200 that waited at a `kill -9`, {len(again)} came again" + (", none early" if stored else "")
-    (line,) = [each for each in README.read_text().splitlines() if each.startswith(f"| `{kind}(") and "kill" in each]
-    assert words in line
+    claim = f": {len(again)} of 200 waiting messages survived `kill -9`" + (", none delivered early" if stored else "")
+    (row,) = [each for each in PAGE.read_text().splitlines() if each.startswith(f"| `{kind}(") and "kill" in each]
+    assert claim in row
 
 
 async def test_another_process_forwards_what_a_killed_one_has_stored(

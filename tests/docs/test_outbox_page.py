@@ -1,0 +1,86 @@
+"""The examples and SQL of docs/outbox.md, on every database."""
+
+from unittest.mock import ANY
+
+import pytest
+import trio
+
+from links.memory import MemoryBroker
+from links.sql import Outbox, insert
+from settlement import Ack, Retry
+from tests.support.manual_pages import Page, statements
+from tests.support.outbox_fixtures import BOTH, FINGERPRINT, made
+from tests.support.sqlite_fixtures import until
+
+PAGE = Page("outbox")
+SQL = dict(
+    zip(("sqlite", "postgresql", "mysql", "mariadb"), PAGE.blocks("sql") + 2 * PAGE.blocks("mysql"), strict=True)
+)
+
+
+@pytest.fixture
+def tables(dialect, tmp_path, request):
+    return made(dialect, tmp_path, request)
+
+
+@pytest.mark.sqlite
+@pytest.mark.servers
+def test_examples(tmp_path):
+    assert PAGE.run(tmp_path, block=0) == "relayed 1\n"
+    assert PAGE.run(tmp_path, block=1) == "a hat was sold\n"
+
+
+@pytest.mark.parametrize("dialect", BOTH)
+async def test_sql_matches_ddl_and_the_table_is_accepted(tables, dialect):
+    outbox = Outbox(PAGE.load()["RECORDS"], tables.broker())
+    outbox.register("orders", MemoryBroker().publisher("orders"))
+    assert statements(outbox.ddl()) == statements(SQL[dialect])
+    for _ in range(2):
+        tables.run(*statements(SQL[dialect]))
+    async with outbox.broker.connect():
+        assert await outbox.republish() == 0
+
+
+@pytest.mark.parametrize("dialect", BOTH)
+async def test_retried_and_dead_lettered_records_are_marked(tables, dialect):
+    names, memory = PAGE.load(), MemoryBroker()
+    tables.run("CREATE TABLE sales (item text)", *statements(SQL[dialect]))
+    outbox, sell = Outbox(names["RECORDS"], tables.broker()), names["sell"]
+    calls = []
+
+    async def handle(delivery):
+        await trio.lowlevel.checkpoint()
+        calls.append((delivery.body, delivery.attempt))
+        return Retry() if delivery.body == b"poison" or delivery.attempt == 1 else Ack()
+
+    async def produce(outbox, connection):
+        await sell(outbox, connection)
+        with tables.connection() as other:
+            poison = outbox.record(other, "orders", b"poison")
+        await outbox.send(poison)
+        await until(lambda: [marked for *_, marked in tables.rows()] == [True, True])
+        await names["announce"](outbox, memory)
+
+    names.update(handle=handle, sell=produce)
+    with tables.connection() as connection:
+        await names["main"](outbox, memory, connection)
+    (news,) = memory.store("news").ready()
+    assert dict(news.headers) == {"x-ruststream-outbox-id": b"3", FINGERPRINT: ANY}
+    assert sorted(calls) == [(b"a hat was sold", 1), (b"a hat was sold", 2), *[(b"poison", n) for n in range(1, 6)]]
+    assert len(memory.store("dead").ready()) == 1
+    assert tables.run("SELECT item FROM sales") == [("hat",)]
+
+
+@pytest.mark.parametrize("dialect", BOTH)
+async def test_relay_publishes_only_committed_rows(tables, dialect):
+    names, memory = PAGE.load(), MemoryBroker()
+    table = names["OUTGOING"]
+    tables.run(*statements(table.ddl(dialect)))
+    with tables.connection() as connection:
+        insert(connection, table, b"rolled back")
+        connection.rollback()
+        insert(connection, table, b"a", {"x": b"1"})
+    await names["relay"](tables.broker(), memory.publisher("orders"))
+    (message,) = memory.store("orders").ready()
+    assert (message.body, dict(message.headers)) == (b"a", {"x": b"1"})
+    assert tables.run("SELECT count(*) FROM outgoing") == [(0,)]

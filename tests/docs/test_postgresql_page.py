@@ -1,0 +1,44 @@
+"""The examples and SQL of docs/postgresql.md."""
+
+import pytest
+import trio
+
+from links.sql import SqlBroker
+from tests.support.manual_pages import Page, attach_with_dead_letter, statements
+from tests.support.postgres_tables import PostgresTables
+from tests.support.sqlite_fixtures import bodies, open_link
+
+PAGE = Page("postgresql")
+
+pytestmark = [pytest.mark.postgres, pytest.mark.servers]
+
+
+def test_example(database, tmp_path):
+    assert PAGE.run(tmp_path, database) == "shipping a lamp\n"
+
+
+async def test_sql_matches_ddl_and_attaches_without_warnings(database, caplog):
+    names, (sql,) = PAGE.load(), PAGE.blocks("sql")
+    assert statements(names["ORDERS"].ddl("postgresql")) == statements(sql)
+    for _ in range(2):
+        names["create_tables"](database)
+    await attach_with_dead_letter(database, names["ORDERS"])
+    assert caplog.records == []
+
+
+@pytest.mark.parametrize("notifier", ["statement", "trigger"])
+async def test_notification_wakes_a_queue_before_its_next_poll(database, notifier):
+    names, (insert, trigger) = PAGE.load(), PAGE.blocks("plpgsql")
+    names["create_tables"](database)
+    tables = PostgresTables(database)
+    if notifier == "trigger":
+        tables.run(trigger)
+        insert = insert.splitlines()[0]
+    queue = SqlBroker(database, poll_interval=600.0, listen_notify=True).queue(names["ORDERS"])
+    async with open_link(queue) as link:
+        for _ in range(2):  # the first poll needs no notification
+            with trio.fail_after(10):
+                tables.run(insert)
+                assert bodies(await link.receive(1)) == [b"a chair"]
+            with trio.move_on_after(0.3):  # let the link find the queue empty
+                await link.receive(1)

@@ -1,0 +1,124 @@
+"""The examples and option table of docs/queue-tables.md."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from actors import Subscription, open_runtime
+from links.errors import LinkRefused
+from links.sql import AdvisoryLock, SqlBroker
+from settlement import Policy, Retry
+from settlement.sql import Finish, MoveToTable
+from tests.support.manual_pages import Page, statements
+from tests.support.outbox_fixtures import BOTH, answering, made
+from tests.support.sqlite_fixtures import attached, say, until
+
+PAGE = Page("queue-tables")
+DIED_AT = {
+    "sqlite": "REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0)",
+    "postgresql": "timestamptz NOT NULL DEFAULT now()",
+    **dict.fromkeys(("mysql", "mariadb"), "DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))"),
+}
+
+
+@pytest.fixture
+def connection(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "orders.db", isolation_level=None)) as connection:
+        yield connection
+
+
+@pytest.fixture
+def broker(tmp_path):
+    return SqlBroker(f"sqlite:///{tmp_path}/orders.db")
+
+
+@pytest.fixture
+def tables(dialect, tmp_path, request):
+    """The page's tables, with a `died_at` column in the dead-letter table."""
+    tables = made(dialect, tmp_path, request)
+    *queue, dead = statements(PAGE.load()["ORDERS"].ddl(dialect))
+    tables.run(*queue, dead.replace("(", f"(died_at {DIED_AT[dialect]},", 1))
+    return tables
+
+
+@pytest.mark.sqlite
+@pytest.mark.servers
+def test_example(tmp_path):
+    assert PAGE.run(tmp_path) == "shipping a lamp\n"
+
+
+def test_option_table_matches_the_code():
+    PAGE.check_options("`queue` option", SqlBroker.queue)
+
+
+@pytest.mark.parametrize("dialect", BOTH)
+async def test_publishing_and_purging(tables, dialect):
+    names, broker = PAGE.load(), tables.broker()
+    async with broker.connect():
+        await names["publish"](broker)
+        published = sorted(body for (body,) in tables.run("SELECT body FROM orders"))
+        assert published == [b"all", b"in a minute", b"now", b"on a date", b"or none", b"with an id"]
+        policy = Policy(max_attempts=3, dead_letter="dead_orders")
+        async with attached(broker.queue(names["ORDERS"]), policy=policy) as link:
+            first, second = await link.receive(2)
+            assert await link.settle([say(first, Finish()), say(second, MoveToTable("dead_orders"))]) == [None, None]
+        assert await names["clean_up"](broker) == 0
+        assert tables.run("SELECT count(died_at) FROM dead_orders") == [(1,)]
+        long_ago = "1000000000" if dialect == "sqlite" else "'2001-09-09'"
+        tables.run(
+            f"UPDATE orders SET processed_at = {long_ago} WHERE processed_at IS NOT NULL",  # noqa: S608
+            f"UPDATE dead_orders SET died_at = {long_ago}",  # noqa: S608
+        )
+        assert await names["clean_up"](broker) == 2
+    assert tables.run("SELECT count(*) FROM orders") == [(4,)]
+    assert tables.run("SELECT count(*) FROM dead_orders") == [(0,)]
+
+
+@pytest.mark.sqlite
+def test_replay_resets_the_attempt(connection):
+    connection.executescript(PAGE.load()["ORDERS"].ddl("sqlite"))
+    connection.execute("INSERT INTO dead_orders (body, attempt) VALUES (x'61', 6)")
+    (replay,) = PAGE.blocks("sql")
+    connection.executescript(replay)
+    assert connection.execute("SELECT body, attempt FROM orders").fetchall() == [(b"a", 1)]
+    assert connection.execute("SELECT * FROM dead_orders").fetchall() == []
+
+
+@pytest.mark.sqlite
+async def test_group_keeps_a_dead_letter_in_place(connection, broker):
+    names = PAGE.load()
+    connection.executescript(names["SALES"].ddl("sqlite"))
+    connection.execute("INSERT INTO sales (state) VALUES ('live')")
+    subscription = Subscription(names["live_sales"](broker), answering(Retry()), policy=names["IN_PLACE"])
+    async with open_runtime(subscription) as runtime:
+        await until(lambda: runtime.ledger("live").dead_lettered == 1)
+    assert connection.execute("SELECT id, state FROM sales").fetchall() == [(1, "dead")]
+
+
+@pytest.mark.sqlite
+async def test_fifo_table_attaches_and_refuses_unsupported_options(connection, broker, caplog):
+    table = PAGE.load()["PAYMENTS"]
+    connection.executescript(table.ddl("sqlite"))
+    async with broker.connect(), attached(broker.queue(table, group="alice")):
+        pass
+    assert caplog.records == []
+    with pytest.raises(ValueError, match="limit must be 1"):
+        broker.queue(table, group="alice", limit=2)
+    with pytest.raises(ValueError, match="put the group into the key"):
+        broker.queue(table, group="alice", claim=AdvisoryLock("alice"))
+
+
+@pytest.mark.sqlite
+async def test_row_class_is_filled_by_column_name(connection, broker):
+    names = PAGE.load()
+    connection.execute("CREATE TABLE invoices (id INTEGER PRIMARY KEY, customer TEXT, paid INT, locked_until REAL)")
+    connection.execute("INSERT INTO invoices (customer) VALUES ('alice')")
+    queue = broker.queue(names["INVOICES"])
+    async with broker.connect(), attached(queue) as link:
+        (received,) = await link.receive(1)
+        assert received.delivery.message == names["Invoice"](1, "alice")
+    connection.execute("ALTER TABLE invoices RENAME customer TO buyer")
+    with pytest.raises(LinkRefused, match="no column 'customer' for that field of Invoice"):
+        async with broker.connect(), attached(queue):
+            pass

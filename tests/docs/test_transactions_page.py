@@ -1,0 +1,65 @@
+"""The examples of docs/transactions.md."""
+
+import pytest
+import sqlalchemy
+import sqlalchemy.orm
+
+from actors import Subscription, open_runtime
+from links.sql import insert_statement, transaction
+from tests.support.manual_pages import Page, statements
+from tests.support.outbox_fixtures import BOTH, made
+from tests.support.postgres_tables import PostgresTables
+from tests.support.sqlite_fixtures import until
+
+PAGE = Page("transactions")
+
+
+@pytest.fixture
+def tables(dialect, tmp_path, request):
+    tables = made(dialect, tmp_path, request)
+    tables.run("CREATE TABLE customers (name text)", *statements(PAGE.load()["ORDERS"].ddl(dialect)))
+    return tables
+
+
+@pytest.mark.postgres
+@pytest.mark.servers
+def test_example_commits_only_the_acknowledged_attempt(database, tmp_path):
+    assert PAGE.run(tmp_path, database) == "[('a lamp', 2)]\n"
+
+
+@pytest.mark.parametrize("dialect", BOTH)
+def test_insert_commits_with_the_callers_transaction(tables):
+    with tables.connection() as connection:
+        PAGE.load()["register"](connection)
+        assert tables.run("SELECT body FROM orders") == []
+    assert tables.run("SELECT body FROM orders") == [(b"a welcome gift",)]
+    assert tables.run("SELECT name FROM customers") == [("Ada",)]
+
+
+@pytest.mark.parametrize("dialect", BOTH)
+async def test_insert_statement_in_a_handler_transaction(tables, dialect):
+    table, broker = PAGE.load()["ORDERS"], tables.broker()
+    style = "named" if dialect == "sqlite" else "pyformat"
+
+    async def handler(delivery):
+        async with transaction(delivery) as connection:
+            await connection.execute(*insert_statement(dialect, table, b"second", delay=3600, style=style))
+
+    async with open_runtime(Subscription(broker.queue(table), handler)) as runtime:
+        await broker.publisher(table).publish(b"first")
+        await until(lambda: runtime.ledger("orders").acked == 1)
+    assert tables.run("SELECT body FROM orders") == [(b"second",)]
+
+
+@pytest.mark.postgres
+@pytest.mark.servers
+def test_insert_statement_in_a_sqlalchemy_session(database):
+    names, tables = PAGE.load(), PostgresTables(database)
+    tables.run(names["ORDERS"].ddl("postgresql"))
+    engine = sqlalchemy.create_engine(database.replace("postgresql://", "postgresql+psycopg://"))
+    try:
+        with sqlalchemy.orm.Session(engine) as session, session.begin():
+            names["order_with_sqlalchemy"](session)
+    finally:
+        engine.dispose()
+    assert [row["body"] for row in tables.rows("orders")] == [b"a desk"]

@@ -1,0 +1,55 @@
+"""Read the transport pages of the manual and run their code blocks."""
+
+import inspect
+import re
+from pathlib import Path
+from typing import Any
+
+from links.sql import SqlBroker, Table
+from settlement import Policy
+from tests.support.programs import ROOT, python
+from tests.support.sqlite_fixtures import attached
+
+
+class Page:
+    """A Markdown file in docs/, by its name without the suffix."""
+
+    def __init__(self, name: str) -> None:
+        self.text = (ROOT / "docs" / f"{name}.md").read_text()
+
+    def blocks(self, language: str) -> list[str]:
+        return re.findall(rf"```{language}\n(.*?)```", self.text, re.DOTALL)
+
+    def load(self) -> dict[str, Any]:
+        """Execute all Python blocks in one namespace, as an import would, and return the namespace."""
+        names: dict[str, Any] = {"__name__": __name__}
+        for block in self.blocks("python"):
+            exec(block, names)  # noqa: S102 -- our own page
+        return names
+
+    def run(self, folder: Path, *arguments: str, block: int = 0) -> str:
+        """Run one Python block as a script and return its output. It must succeed without logging a warning."""
+        result = python(folder, "-c", self.blocks("python")[block], *arguments)
+        assert (result.returncode, result.stderr) == (0, ""), result.stderr
+        return result.stdout
+
+    def check_options(self, heading: str, function: Any, **names: Any) -> None:
+        """Check that the table with this first heading lists the keyword options of `function` and their defaults."""
+        table = self.text.partition(f"| {heading} |")[2].partition("\n\n")[0]
+        rows = re.findall(r"^\| `(\w+)` \| `(.*?)` \|", table, re.MULTILINE)
+        documented = {name: eval(default, names) for name, default in rows}  # noqa: S307 -- our own page
+        parameters = inspect.signature(function).parameters.values()
+        actual = {each.name: each.default for each in parameters if each.kind is each.KEYWORD_ONLY}
+        assert documented == actual, f"the page has {documented}, the code has {actual}"
+
+
+def statements(sql: str) -> list[str]:
+    """Split SQL into statements, without comments and with normalized whitespace."""
+    return [" ".join(each.split()) for each in re.sub(r"--.*", "", sql).split(";") if each.strip()]
+
+
+async def attach_with_dead_letter(url: str, table: Table[Any]) -> None:
+    """Attach and detach, which makes the library inspect the table and `dead_orders`."""
+    queue = SqlBroker(url).queue(table)
+    async with queue.broker.connect(), attached(queue, policy=Policy(max_attempts=3, dead_letter="dead_orders")):
+        pass
