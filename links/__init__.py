@@ -1,1 +1,4 @@
-"""Where deliveries come from and letters go to: one subpackage per transport, `abc` and `errors` for all."""
+"""The transports: `links.amqp`, `links.sql`, `links.pubsub` and `links.memory`.
+
+`links.abc` and `links.errors` define the interface that they share. `links.testing` is its conformance suite.
+"""

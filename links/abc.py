@@ -1,7 +1,11 @@
-"""What a transport implements: a broker, its sources and publishers, and the link that is one life of a source.
+"""The interface that a transport implements.
 
-Cancellation: every coroutine here says what it leaves behind. A link shields three things and no more, each with a
-deadline: its goodbye, the giving back of a half-taken `receive`, and a SQL settlement with its COMMIT or ROLLBACK.
+A `Broker` manages the connection. A `Source` describes a queue on it, and attaches a `Link` that receives and settles
+messages. A `Publisher` sends messages. The runtime passes all durations to these classes as seconds.
+
+Each async method documents the effect of cancelling it. A link may shield only three operations from cancellation, each
+with a deadline: closing, releasing the messages of an interrupted `receive`, and a SQL settlement with its COMMIT or
+ROLLBACK.
 """
 
 from __future__ import annotations
@@ -68,11 +72,12 @@ def require_trio(what: str) -> None:
 
 
 class SettlementMode(Enum):
-    """How a link wants its verbs said.
+    """How the runtime groups calls to `Link.settle`.
 
     Attributes:
-        TOGETHER: Verbs that are ready at once are said by one call (AMQP, SQL lease, Pub/Sub).
-        ALONE: Each delivery has a connection of its own; its worker says its verb (SQL row lock, advisory lock).
+        TOGETHER: All pending settlements are passed to one call. Used by AMQP, Pub/Sub and SQL leases.
+        ALONE: Each worker settles its delivery separately, because each delivery has a dedicated connection. Used by
+            SQL row locks and advisory locks.
     """
 
     TOGETHER = "together"
@@ -81,15 +86,17 @@ class SettlementMode(Enum):
 
 @attrs.define(eq=False)
 class Received(Generic[R]):
-    """One message as the link handed it over. Compared by identity.
+    """A delivery, together with the state that its link and the runtime share. Compared by identity.
 
     Attributes:
-        delivery: What the handler gets.
-        token: The link's own handle; nobody else looks at it.
-        expires: When the lease ends, on `trio.current_time()`; moved forward by `Link.extend`; None: there is no lease.
-        started: A handler was called for it. What was never started goes back uncounted, where the transport can.
-        unreadable: Why the transport itself could not read the message; then `delivery.message` must not be used.
-        claim: The same object for those that end by one commit: a batch has those of one. None: each ends by itself.
+        delivery: The delivery for the handler.
+        token: Private state of the link.
+        expires: When the lease expires, on the `trio.current_time()` clock, or None without a lease. `Link.extend`
+            updates it.
+        started: Whether the handler was called. If not, releasing the delivery should not count as an attempt.
+        unreadable: The error, if the transport could not parse the message. `delivery.message` is then invalid.
+        claim: An object shared by deliveries that one commit settles. A batch never mixes claims. None if the delivery
+            is settled independently.
     """
 
     delivery: Delivery[R]
@@ -102,11 +109,11 @@ class Received(Generic[R]):
 
 @attrs.define(eq=False)
 class Settlement:
-    """Say the verb of this plan for this delivery.
+    """A request to settle one delivery.
 
     Attributes:
-        received: Which delivery.
-        plan: Its verb is said; its other steps are not the link's.
+        received: The delivery to settle.
+        plan: The plan. The link applies only `plan.verb`; the runtime runs the other steps.
     """
 
     received: Received[Any]
@@ -114,16 +121,18 @@ class Settlement:
 
 
 Verdict: TypeAlias = SettlementError | None
-"""None: the verb was said. Else why not."""
+"""The result of one settlement: None on success, otherwise the error."""
 
 Lost: TypeAlias = Callable[[Received[Any], FinalStatus], None]
-"""How a link tells that a delivery is no longer ours, and in which line it ends: `UNSETTLED` where its own connection
-broke, `SUPERSEDED` where the other side took it back. A plain call; nothing happens where it has ended already.
-The runtime's function may be called without the line, which means `UNSETTLED`."""
+"""A synchronous callback, `lost(received, status)`, by which a link reports that it no longer holds a delivery.
+
+The status is `UNSETTLED` if the delivery's dedicated connection was lost, and `SUPERSEDED` if the broker took the
+delivery back. The runtime's callback defaults to `UNSETTLED`, and ignores deliveries that have a final status.
+"""
 
 
 def accepting_line(lost: Callable[..., None]) -> Lost:
-    """Adapt a `lost` function of the earlier form, `lost(received)`; return any other unchanged."""
+    """Wrap a one-argument `lost(received)` callback so that it accepts a status. Return any other unchanged."""
     if argument_problem(lost, "received", "line"):
         return lambda received, _: lost(received)
     return lost
@@ -133,13 +142,18 @@ def _ignore_degraded(what: str, why: str | None) -> None: ...
 
 
 class Link(InheritsKeywordAliases, ABC, Generic[R]):
-    """One attached link: one life.
+    """An attachment to a source, which receives and settles messages until it is detached or lost.
+
+    A link is never reused. After a failure, the runtime calls `Source.attach` for a new one.
 
     Attributes:
-        spreads: Wake as many workers as there are deliveries, so that verbs are said together; else one by one.
-        proves: Verbs get no answer: they were said when `settle` returns, and `proved` tells when they were seen.
-        degraded: Set by the runtime: `degraded(what, why)`, a plain call, says what does not work now and ends neither
-            the life nor a call, such as a row that cannot be claimed; `why` None: it works again.
+        spreads: If True, the runtime wakes one worker per delivery at once, so that their settlements can be batched.
+            If False, it wakes workers one at a time.
+        proves: True if the broker does not reply to settlements. `settle` then only sends them, and the runtime calls
+            `proved` to confirm them.
+        degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
+            fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
+            is resolved.
     """
 
     spreads: bool = False
@@ -149,99 +163,170 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     @abstractmethod
     @keyword_aliases(limit="room")
     async def receive(self, limit: int) -> Sequence[Received[R]]:
-        """Wait for messages and hand over between 1 and `limit` of them.
+        """Wait for messages.
 
-        Raises `LinkBroken` or `ConnectionBroken` when the life is over, `OperationFailed` when this call alone failed.
+        Args:
+            limit: The maximum number of messages to return.
 
-        Cancellation: all or nothing; cancelled, it has taken nothing, or gives back what it took (bounded, shielded).
+        Returns:
+            Between 1 and `limit` deliveries.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+            OperationFailed: If only this call failed.
+
+        Cancellation:
+            No message is consumed. Any that were already claimed are released, in a shielded scope with a deadline.
         """
 
     @abstractmethod
     def stop(self) -> None:
-        """Take nothing more: a drain has begun. `receive` is not called again."""
+        """Stop fetching messages, because a drain has started. The runtime will not call `receive` again."""
 
     @abstractmethod
     @keyword_aliases(settlements="orders")
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        """Say the verb of each settlement, in this order, and give one verdict for each.
+        """Apply settlement actions in order.
 
-        Two calls may be under way at once, for different deliveries. Every link accepts the argument by position, as
-        `orders=` and as `settlements=`.
+        Calls for different deliveries can run concurrently.
 
-        Raises `LinkBroken` or `ConnectionBroken` only where the life is over; then every one is unknown.
+        Args:
+            settlements: The deliveries and their plans.
 
-        Cancellation: each settlement is unknown.
+        Returns:
+            One result per settlement, in order: None on success, otherwise a `SettlementError`.
+
+        Raises:
+            LinkBroken: If the link was lost. All results are then unknown.
+            ConnectionBroken: If the connection was lost. All results are then unknown.
+
+        Cancellation:
+            All results are unknown.
         """
 
     async def flush(self) -> None:
-        """Wait until what was settled is on the wire: at concurrency 1 the next handler waits for it.
+        """Wait until earlier settlements have been written to the connection. Does nothing by default.
 
-        Raises as `settle`. Cancellation: it is there or not.
+        With `concurrency=1`, the runtime waits for this before it calls the handler again.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+
+        Cancellation:
+            The settlements may or may not have been written.
         """
 
     async def proved(self) -> None:
-        """Wait until the other side has shown that it saw every verb that was said before this call (`proves`).
+        """Wait for evidence that the broker has read every settlement sent before this call.
 
-        Raises as `settle`. Cancellation: nobody knows.
+        Implement this method if `proves` is True.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+
+        Cancellation:
+            The settlements remain unconfirmed.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement proved() if it sets proves=True")
 
     def let_go(self, received: Received[R]) -> None:
-        """Release a delivery that needs no settlement (at most once) after its handler; calls `forget` by default."""
+        """Release an at-most-once delivery after its handler has finished. Calls `forget` by default.
+
+        Args:
+            received: The delivery, which needs no settlement.
+        """
         self.forget(received)
 
     def forget(self, received: Received[R]) -> None:
-        """Nothing is said for this one, now or later: it was superseded, given up, or settled on arrival. A plain call.
+        """Stop tracking a delivery that will never be settled. Does nothing by default.
 
-        Told once, while the life goes on, for each delivery that ends neither by a verdict nor by `give_back`.
+        While the link is attached, the runtime calls this once for each delivery that ends through neither `settle` nor
+        `give_back`.
+
+        Args:
+            received: A delivery that was superseded, abandoned or settled on arrival.
         """
 
     def undo(self, received: Received[R]) -> None:
-        """Undo what its handler wrote by this link: other steps come before the verb of this one. A plain call."""
+        """Roll back what the handler wrote through this link. Does nothing by default.
+
+        Args:
+            received: A delivery whose plan has steps to run before the settlement.
+        """
 
     async def until_broken(self) -> NoReturn:
-        """Wait until this life is over, and raise what ended it: heard also while nothing else is asked of the link.
+        """Wait until the link fails, so that the runtime notices even if no other call is in progress.
 
-        A link that learns of it by its other calls alone waits for ever. Cancellation: nothing was done.
+        The default waits forever, which suits a link that detects failures only in its other methods.
+
+        Raises:
+            LinkError: The error that ended the link.
+
+        Cancellation:
+            Has no effect on the link.
         """
         await trio.sleep_forever()
 
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
-        """Extend the leases, move `expires` of those that were confirmed, and return those that are lost.
+        """Renew leases, and update `expires` for each renewal that the broker confirms.
 
-        Raises as `receive`; after `OperationFailed` the old expiry holds. It is not called for a delivery whose
-        `settle` is
-        under way; a `settle` that comes while it runs is the link's to put behind it.
+        Implement this method if `Source.lease` is set. It is never called for a delivery that is being settled. If
+        `settle` is called during a renewal, the link must apply the settlement after the renewal.
 
-        Cancellation: the old expiry holds.
+        Args:
+            held: The deliveries whose leases to renew.
+
+        Returns:
+            The deliveries whose leases are lost.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+            OperationFailed: If only this call failed. The previous expiry times still apply.
+
+        Cancellation:
+            The previous expiry times still apply.
         """
-        # DESIGN 3.4
         raise NotImplementedError(f"{type(self).__name__} must implement extend() if its source has a lease")
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
-        """Give these back now, where the transport can, uncounted where not `started` (AMQP: only those are).
+        """Release deliveries for immediate redelivery, if the transport can. Does nothing by default.
 
-        Raises as `receive`; after `OperationFailed` they go back with the link's goodbye, or when their lease ends.
+        A delivery that was not `started` should not count as an attempt. AMQP releases only those deliveries.
 
-        Cancellation: what was not given back goes back with the link's goodbye.
+        Args:
+            unsettled: The deliveries to release.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+            OperationFailed: If only this call failed. The deliveries are released when the link closes or their leases
+                expire.
+
+        Cancellation:
+            The remaining deliveries are released when the link closes.
         """
 
 
 class Source(InheritsKeywordAliases, ABC, Generic[R]):
-    """Where deliveries come from: a queue, a topic, a table, a subscription. Constructing one does no I/O.
+    """A queue, topic, table or subscription to consume from. Constructing a source does no I/O.
 
     Attributes:
-        name: The address; the default name of a subscription.
-        broker: Where it is.
-        settles: How the link wants its verbs said; together by default.
-        at_most_once: Each delivery was settled when it arrived; its place returns when its handler ended.
-        lease: Seconds for which a received delivery is ours unless extended; None: until the link ends.
-        held: How many deliveries may wait before their verb at once; None: as many as are in hand.
-        copies: How many copies may wait for their time at once; 0: no plan of this source has a step after its verb.
-        store: Where its delayed copies wait (`Stored`): the runtime publishes what is due there, as `forwarded` says,
-            by a subscription of its own; one for all sources whose stores are one `place`.
-        decodes: The source can find a valid message undecodable, so the runtime warns of a default drop as it does
-            for a subscription with a decoder.
+        name: The address, which is also the default name of a subscription.
+        broker: The broker that the source belongs to.
+        settles: How the runtime groups settlements. Defaults to `SettlementMode.TOGETHER`.
+        at_most_once: Whether deliveries are settled on arrival. Each still occupies an in-flight slot until its handler
+            finishes.
+        lease: Seconds for which a delivery is reserved unless renewed, or None if it is reserved until the link closes.
+        held: The maximum number of deliveries waiting in `Plan.before` steps, or None for no separate limit.
+        copies: The maximum number of waiting retry copies, or 0 if no plan of this source has `Plan.after` steps.
+        store: The source in which `Stored` keeps delayed copies, if any. The runtime consumes it with an internal
+            subscription, one per `place`, and publishes due copies as `forwarded` specifies.
+        decodes: Whether the source can find a valid message undecodable. If so, the runtime warns about the default
+            `on_undecodable`, as it does for a subscription with a decoder.
     """
 
     name: str
@@ -255,16 +340,36 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     decodes: bool = False
 
     def renewal(self) -> float:
-        """Seconds until the next renewal of all leases, asked before each: a third of a lease, where not said else."""
+        """Return the seconds until leases are next renewed, a third of `lease` by default. Called before each wait."""
         return (self.lease or 0.0) / 3
 
     @abstractmethod
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """How many may be unsettled at once, as said or for so many handlers of `size`; `ValueError` for too many."""
+        """Compute the maximum number of unsettled deliveries.
+
+        Args:
+            concurrency: The number of concurrent handler calls.
+            size: The number of deliveries per handler call.
+
+        Returns:
+            The configured limit, or a default that suits the arguments.
+
+        Raises:
+            ValueError: If the source cannot support that many deliveries.
+        """
 
     @abstractmethod
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-        """The decision table of this transport, with this source's facts filled in; pure."""
+        """Turn an outcome into a plan for this source, without I/O or side effects.
+
+        Args:
+            outcome: The handler's outcome, or the policy's action after a failure.
+            delivery: The delivery to settle.
+            policy: The subscription's policy.
+
+        Returns:
+            A plan whose settlement action this source's links can apply.
+        """
 
     @abstractmethod
     @keyword_aliases(close_timeout="goodbye")
@@ -278,48 +383,84 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         limit: int = 1,
         size: int = 1,
     ) -> AbstractAsyncContextManager[Link[R]]:
-        """Attach a link for one life; on the way out it detaches and gives back what is unsettled, within
-        `close_timeout`.
+        """Attach a link for the duration of an `async with` block.
 
-        `limit`: how many deliveries may be unsettled at once, 1 or more; `size`: how many a handler takes at once. An
-        override that does not declare these two is called without them.
+        On exit, the link detaches and releases its unsettled deliveries. An override that does not declare `limit` and
+        `size` is called without them.
 
-        What the policy will ask of this transport is looked at here: a dead-letter table that is not there is refused.
+        Args:
+            subscription: The subscription name to show in errors and logs.
+            lost: The callback for a delivery that the link loses while it stays attached.
+            close_timeout: The maximum number of seconds that detaching may take.
+            policy: The subscription's policy. Verify here that what it needs exists, such as a dead-letter table.
+            limit: The maximum number of unsettled deliveries, at least 1.
+            size: The number of deliveries per handler call.
 
-        Raises `LinkRefused` naming subscription, address or table, and the way out; `LinkBroken`, `ConnectionBroken`.
+        Returns:
+            An async context manager that yields the link.
 
-        Cancellation: attached or not, nothing stays held beyond the goodbye.
+        Raises:
+            LinkRefused: If the server refuses. The message names the subscription, the address and the remedy.
+            LinkBroken: If attaching failed transiently.
+            ConnectionBroken: If the connection was lost.
+
+        Cancellation:
+            Everything acquired so far is released within `close_timeout`.
         """
 
     def check(self, policy: Policy) -> None:
-        """Refuse a policy that this transport cannot carry out: `ValueError`, naming argument and legal range."""
+        """Check, without I/O, that this source supports a policy. Accepts every policy by default.
+
+        Args:
+            policy: The subscription's policy.
+
+        Raises:
+            ValueError: If the policy is unsupported. The message names the option and its valid values.
+        """
 
     def brokers(self) -> Sequence[Broker]:
-        """The brokers that this source needs open: its own, and those that its copies are stored on."""
+        """Return the brokers that must be open: the source's broker, and any that stores its delayed copies."""
         return (self.broker,)
 
     @property
     def place(self) -> Hashable:
-        """Where it takes from: the same for sources of one broker that take each other's deliveries."""
+        """The identity of the underlying queue. It is equal for sources of one broker that compete for messages."""
         return self
 
     def storage(self) -> tuple[Source[Any], Publisher]:
-        """This source as a `store`, and a publisher that keeps `deliver_after`; `ValueError` where it cannot."""
+        """Prepare this source to keep delayed copies for `Stored`.
+
+        Returns:
+            The source to use as a `store`, and a publisher to it that honors `deliver_after`.
+
+        Raises:
+            ValueError: If this source cannot store delayed messages, which is the default.
+        """
         raise ValueError(
             f"{self.name!r} on {self.broker.name} cannot store delayed messages; pass a SQL queue table to Stored()"
         )
 
     def forwarded(self, delivery: Delivery[Any]) -> Publish:
-        """What a delivery of its `store` is published as; pure. Raises `ValueError` for what is no stored copy."""
+        """Convert a due copy into a publish step, without I/O. Implement this method if `store` is set.
+
+        Args:
+            delivery: A delivery from `store`.
+
+        Returns:
+            The message to publish and its destination.
+
+        Raises:
+            ValueError: If the delivery is not a stored copy.
+        """
         raise NotImplementedError(f"{type(self).__name__} must implement forwarded() if it sets store")
 
 
 class Publisher(InheritsKeywordAliases, ABC):
-    """Publishes to one address. A `Destination`: it may be a policy's dead letter, also of another transport.
+    """A sender of messages to one address. It can also serve as `Policy.dead_letter`, even on another transport.
 
     Attributes:
-        broker: Where it publishes.
-        name: The address, for errors and logs; never a credential.
+        broker: The broker to publish to.
+        name: The address to show in errors and logs. It never contains credentials.
     """
 
     broker: Broker
@@ -328,15 +469,28 @@ class Publisher(InheritsKeywordAliases, ABC):
     async def publish(
         self, body: bytes, headers: Mapping[str, bytes] = NO_HEADERS, *, key: str | None = None
     ) -> str | None:
-        """Publish a message; returns when the broker has confirmed it: the id that it got there, where that is told.
+        """Publish a message and wait for the broker to confirm it.
 
-        In weather it waits for the connection's next life: bound it with a scope of your own. Raises `NotConnected`
-        before the broker is opened and after it was closed, `RuntimeError` in another `trio.run` than the one it is
-        open in (a thread comes in by `trio.from_thread.run(publisher.publish, …)`), `PublishNotAccepted` where the
-        broker does not take the message, `LinkBroken` where the connection broke while the message was on the wire (it
-        may or may not have arrived, and is never sent again by itself).
+        If the connection is down, this method waits for a reconnect. It has no timeout, so use `trio.fail_after` if you
+        need one. From another thread, call it through `trio.from_thread.run`.
 
-        Cancellation: the message was published or not.
+        Args:
+            body: The message body.
+            headers: The message headers, with `str` names and `bytes` values.
+            key: The ordering or partition key, if any.
+
+        Returns:
+            The id that the broker assigned to the message, or None if it reports none.
+
+        Raises:
+            NotConnected: If the broker is not open.
+            PublishNotAccepted: If the message is invalid or the broker rejects it.
+            LinkBroken: If the connection was lost before the confirmation. The message may or may not have arrived, and
+                is not sent again automatically.
+            RuntimeError: If called outside the `trio.run` in which the broker is open.
+
+        Cancellation:
+            The message may or may not have been published.
         """
         require_trio("publish()")
         return await self.send(OutgoingMessage(body, headers, key))
@@ -344,17 +498,27 @@ class Publisher(InheritsKeywordAliases, ABC):
     @abstractmethod
     @keyword_aliases(message="letter")
     async def send(self, message: OutgoingMessage) -> str | None:
-        """Publish a letter; as `publish`."""
+        """Publish an `OutgoingMessage`. This method waits and raises in the same way as `publish`.
+
+        Args:
+            message: The message to publish.
+
+        Returns:
+            The id that the broker assigned to the message, or None if it reports none.
+
+        Cancellation:
+            The message may or may not have been published.
+        """
 
 
 class ConnectionState(Enum):
-    """Is this broker open, and is there a connection now?
+    """The state of a broker's connection.
 
     Attributes:
-        NEW: Not opened yet.
-        DOWN: Open, between two connections.
-        UP: Connected.
-        CLOSED: It was open; a runtime may open it again.
+        NEW: The broker has never been opened.
+        DOWN: The broker is open, and is connecting or waiting to reconnect.
+        UP: The broker is connected.
+        CLOSED: The broker was closed. It can be opened again.
     """
 
     NEW = "not opened yet"
@@ -364,10 +528,14 @@ class ConnectionState(Enum):
 
 
 class Broker(InheritsKeywordAliases, ABC):
-    """A broker: sources and publishers on it, and one connection at a time. Constructing one does no I/O.
+    """A client for one server, which creates sources and publishers and manages their connection.
+
+    Constructing a broker does no I/O. `actors.open_runtime`, `actors.connected` or `connect` opens it.
 
     Attributes:
-        name: The URL without credentials, for errors and logs.
+        name: The URL without credentials, to show in errors and logs.
+        state: The current `ConnectionState`.
+        connection_count: The number of times that the broker has connected.
     """
 
     name: str
@@ -382,31 +550,61 @@ class Broker(InheritsKeywordAliases, ABC):
 
         self._changed = trio.Event()
         self._opened_in_run: trio.lowlevel.TrioToken | None = None
-        """The `trio.run` that it is open in."""
 
     @abstractmethod
     @keyword_aliases(close_timeout="goodbye")
     async def run(
         self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """One life of the connection: connect, report `started` between `with self.up()`, run until cancelled.
+        """Connect once, and keep the connection until it fails or the task is cancelled.
 
-        Raises `LinkRefused` where the other side says no, `ConnectionBroken` when the life is over.
+        After connecting, an implementation enters `with self.up():` and calls `task_status.started()` inside it.
 
-        Cancellation: the connection is closed within `close_timeout`.
+        Args:
+            close_timeout: The maximum number of seconds that closing may take.
+            task_status: Supplied by `trio.Nursery.start`.
+
+        Raises:
+            LinkRefused: If the server refuses the connection.
+            ConnectionBroken: If the connection cannot be established or is lost.
+
+        Cancellation:
+            The connection is closed within `close_timeout`.
         """
 
     @abstractmethod
     def publisher(self, to: str) -> Publisher:
-        """A publisher to this address; no I/O. Raises `ValueError` for an empty name."""
+        """Create a publisher, without I/O.
+
+        Args:
+            to: The address to publish to.
+
+        Returns:
+            A publisher that works while this broker is open.
+
+        Raises:
+            ValueError: If `to` is empty.
+        """
 
     @keyword_aliases(close_timeout="goodbye")
     @asynccontextmanager
     async def connect(self, close_timeout: Duration = 5.0) -> AsyncGenerator[None, None]:
-        """Open this broker for the block, for one life: a runtime inside shares it and does not close it.
+        """Connect for the duration of an `async with` block, without reconnecting.
 
-        When the connection breaks, the block is cancelled and `ConnectionBroken` leaves it. A connection that shall
-        outlive weather is kept by a runtime, or by `actors.connected(broker)`. An exception of the block leaves bare.
+        To reconnect after transient failures, use `actors.connected(broker)` instead, or let a runtime open the broker.
+        A runtime inside the block shares this connection and does not close it. An exception from the block propagates
+        without being wrapped in an `ExceptionGroup`.
+
+        Args:
+            close_timeout: The maximum time that closing may take, in seconds or as a `timedelta`.
+
+        Raises:
+            LinkRefused: If the server refuses the connection.
+            ConnectionBroken: If the connection cannot be established or is lost. The block is cancelled first.
+            RuntimeError: If the broker is already open, or if called outside trio.
+
+        Cancellation:
+            The connection is closed within `close_timeout`.
         """
         with self.opened():
             async with in_background(partial(self.run, as_seconds(close_timeout))):
@@ -414,7 +612,11 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @contextmanager
     def opened(self) -> Generator[None, None, None]:
-        """Somebody keeps this broker open for the block. Raises `RuntimeError` where somebody already does."""
+        """Mark the broker as open for the duration of a `with` block. The caller is responsible for calling `run`.
+
+        Raises:
+            RuntimeError: If the broker is already open, or if called outside trio.
+        """
         require_trio("opening a broker")
         if self.is_open:
             raise RuntimeError(f"{self.name} is already open; use the existing connection, or create a second broker")
@@ -427,7 +629,7 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @contextmanager
     def up(self) -> Generator[None, None, None]:
-        """There is a connection for the block; for implementations of `run`."""
+        """Mark the broker as connected for the duration of a `with` block. Implementations of `run` call this."""
         self.lives += 1
         self._become(ConnectionState.UP)
         try:
@@ -437,14 +639,21 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @property
     def is_open(self) -> bool:
-        """Does somebody keep this broker open?"""
+        """Whether the broker is open. An open broker may be temporarily disconnected."""
         return self.presence in (ConnectionState.DOWN, ConnectionState.UP)
 
     async def until_up(self, after: int = 0) -> None:
-        """Wait for a connection, later than life number `after`. Does not yield if there is one.
+        """Wait until the broker is connected. If it already is, return without a checkpoint.
 
-        Raises `NotConnected` where nobody keeps this broker open, and `RuntimeError` in another `trio.run` than the one
-        it is open in: a thread comes in by `trio.from_thread.run`. Cancellation: nothing was done.
+        Args:
+            after: Also wait until `connection_count` exceeds this number.
+
+        Raises:
+            NotConnected: If the broker is not open, or closes during the wait.
+            RuntimeError: If called outside the `trio.run` in which the broker is open.
+
+        Cancellation:
+            Has no effect on the connection.
         """
         require_trio("using a broker")
         if self.is_open:
@@ -458,7 +667,11 @@ class Broker(InheritsKeywordAliases, ABC):
             await self._changed.wait()
 
     def check_same_run(self) -> None:
-        """Raise `RuntimeError` in another `trio.run` than the one that this broker is open in."""
+        """Check that the caller is in the `trio.run` that opened this broker.
+
+        Raises:
+            RuntimeError: If the caller is in another `trio.run`, or outside trio.
+        """
         require_trio("using a broker")
         if self._opened_in_run is not trio.lowlevel.current_trio_token():
             raise RuntimeError(

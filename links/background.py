@@ -1,4 +1,4 @@
-"""A task that runs beside a block, such as a connection's: shared by `links.abc` and the transports."""
+"""Run a task, such as a connection, for the duration of an `async with` block."""
 
 from __future__ import annotations
 
@@ -15,10 +15,16 @@ __all__ = ["in_background"]
 
 @asynccontextmanager
 async def in_background(task: Callable[..., Any]) -> AsyncGenerator[None, None]:
-    """Run `task` (which reports started) beside the block, cancel it after the block; what it raises cancels the block.
+    """Start a task, run it concurrently with the block, and cancel it when the block exits.
 
-    Errors leave as their writers expect: the block's own exception bare, the task's own bare when it is alone, both
-    as a group. Cancellation: both are cancelled; the task is waited for.
+    If the task raises, the block is cancelled. A single exception from either one propagates without being wrapped in
+    an `ExceptionGroup`. If both fail, their exceptions are raised as a group.
+
+    Args:
+        task: An async function that calls `task_status.started()`. The block is entered after that call.
+
+    Cancellation:
+        Cancels both the block and the task, and waits for the task to finish.
     """
     try:
         async with trio.open_nursery() as nursery:

@@ -1,22 +1,24 @@
-"""Whose fault it is. Transports map their library's errors to these, and keep the original as `__cause__`.
+"""The exceptions that all transports share.
+
+A transport translates its driver's exceptions into these, and keeps the original as `__cause__`::
 
     LinkError
-    ├── LinkBroken             weather: this link's life is over, the next one may do better
-    ├── ConnectionBroken       weather: the connection's life is over, and with it the lives of its links
-    ├── OperationFailed             weather: one call failed, the link lives on
-    ├── LinkRefused            they said no: the queue is missing, the password is wrong, the table has no such column
-    ├── NotConnected           nobody has opened this broker, or it was closed
-    ├── PublishNotAccepted     they did not take this message
-    └── SettlementError        one delivery's verb
-        ├── LeaseLost          refused: the delivery is somebody else's now
-        ├── AlreadySettled     nothing can be said: its sender had settled the message before it came
-        ├── NotApplied         not carried out: the delivery stays unsettled
-        └── SettlementUnknown  said, and no answer came
-            └── TransactionEnded   the handler ended the transaction that was lent to it
+    ├── LinkBroken             transient: the link was lost
+    ├── ConnectionBroken       transient: the connection was lost, with all its links
+    ├── OperationFailed        transient: one call failed; the link is still usable
+    ├── LinkRefused            missing queue or column, wrong password, and so on
+    ├── NotConnected           the broker is not open
+    ├── PublishNotAccepted     the message was not published
+    └── SettlementError        one delivery could not be settled
+        ├── LeaseLost          another consumer may have the message
+        ├── AlreadySettled     the sender had already settled it
+        ├── NotApplied         the delivery stays unsettled
+        └── SettlementUnknown  the settlement was sent but not confirmed
+            └── TransactionEnded   the handler committed or rolled back itself
 
-A `TransactionUsageError` is a mistake of the program, not of the other side: a `RuntimeError`.
+`TransactionUsageError` reports a bug in the application, so it derives from `RuntimeError` instead.
 
-No message, repr or note of these holds a credential.
+Messages, reprs and notes of these exceptions never contain credentials.
 """
 
 from __future__ import annotations
@@ -43,61 +45,70 @@ __all__ = [
 
 
 class LinkError(Exception):
-    """Anything that a transport says went wrong outside this program."""
+    """The base class of the errors that a transport reports."""
 
 
 class LinkBroken(LinkError):
-    """A link's life is over: its supervisor starts the next one. Its deliveries are unsettled or unknown."""
+    """The link was lost. The runtime attaches a new one, and records its deliveries as unsettled or unknown.
+
+    If `publish` raises this error, the message may or may not have reached the broker.
+    """
 
 
 class ConnectionBroken(LinkError):
-    """A connection's life is over. No subclass of `LinkBroken`: a link's supervisor does not count it."""
+    """The connection was lost or could not be established.
 
-    # DESIGN 4
+    This is not a subclass of `LinkBroken`, because it must not count towards the restart limit of a link.
+    """
 
 
 class OperationFailed(LinkError):
-    """One call failed and changed nothing that its caller holds; the link lives on, try again."""
+    """One operation failed and can be retried. The link and its deliveries are unaffected."""
 
 
 class LinkRefused(LinkError):
-    """The other side said no. At start-up that is final; later it is weather, within the supervisor's patience."""
+    """The server refused a connection or link, for example because of a wrong password or a missing queue.
+
+    At start-up this error is fatal. Later the runtime treats it as transient, and retries within its restart limits.
+    """
 
 
 class NotConnected(LinkError):
-    """The broker was not opened yet, or is closed: enter `open_runtime`, or `actors.connected(broker)`."""
+    """The broker is not open. Use it inside `open_runtime` or `actors.connected`."""
 
 
 class PublishNotAccepted(LinkError):
-    """The message was not taken: it is nowhere but with you."""
+    """The message was invalid or the broker rejected it, so it was not published."""
 
 
 class SettlementError(LinkError):
-    """What became of one delivery's verb, where it was not simply said. A verdict of `Link.settle`, never raised."""
+    """The base class for the failed settlement of one delivery. `Link.settle` returns these rather than raising
+    them.
+    """
 
 
 class LeaseLost(SettlementError):
-    """The lease ran out or the ack id was refused: the delivery belongs to somebody else, nothing was changed."""
+    """The settlement had no effect, because the lease or ack id expired. Another consumer may have the message."""
 
 
 class AlreadySettled(SettlementError):
-    """The message came settled, although at least once was asked for: nothing can be said of it, and it is gone."""
+    """The sender settled the message although at-least-once delivery was requested. It will not be redelivered."""
 
 
 class NotApplied(SettlementError):
-    """The verb was not carried out: the delivery stays unsettled and comes back."""
+    """The settlement was not applied, so the delivery is still unsettled."""
 
 
 class SettlementUnknown(SettlementError):
-    """The verb was said and its answer lost: settled or not, the message may come back."""
+    """The settlement was sent but not confirmed, so the message may be redelivered."""
 
 
 class TransactionEnded(SettlementUnknown):
-    """The handler has committed or rolled back the transaction that was lent to it: what stands, nobody here knows."""
+    """The handler committed or rolled back its handler transaction, so the library cannot tell what was stored."""
 
 
 class TransactionUsageError(RuntimeError):
-    """A connection that was lent to a handler is used when it is lent no more."""
+    """A handler transaction was misused, for example by using its connection after the `async with` block."""
 
 
 # Released names; see docs/compatibility.md.

@@ -1,4 +1,10 @@
-"""The vocabulary of trio-settlement, and its decisions. Pure: no trio, no broker, no clock, no await."""
+"""Outcomes, policies and the other values that handlers work with.
+
+A handler receives a `Delivery` and returns `Ack`, `Retry`, `RetryAfter` or `Drop`. A `Policy` sets the retry limit, the
+dead-letter destination and the response to exceptions. A `Ledger` counts what happened.
+
+This package does no I/O, reads no clock and does not import trio.
+"""
 
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage

@@ -1,42 +1,39 @@
-"""The decision table of `links.amqp`: everything that decides the fate of an AMQP 1.0 delivery lives here.
+"""Decide how each outcome is settled on AMQP 1.0.
 
-This file knows no broker and no clock. *Counted* means that the delivery carries a header section, so that the broker
-counts its redeliveries; D is the dead letter; a *copy* is the letter as it arrived, its retry-count header set to the
-attempt of the delivery that is copied, so that a copy and a redelivery count alike.
+A *retry copy* is the original message with its retry-count header set to the current attempt, so that copies and
+redeliveries count alike. The broker counts redeliveries only for a message that has an AMQP header section. If a
+message has none and `max_attempts` is set, a retry *needs a copy*, because the limit would otherwise never be reached.
 
 At least once:
 
-| outcome | below the cap, or none | cap reached with D, or D without a cap | cap reached without D |
-|---|---|---|---|
-| `Ack` | accepted | accepted | accepted |
-| `Drop` | rejected | rejected | rejected |
-| `Retry` | modified; capped but not counted: publish a copy, then accepted | publish to D, then accepted | rejected |
-| `RetryAfter(d)` | see `delays` | as `Retry`; d is ignored | as `Retry`; d is ignored |
-| `DeadLetter` | publish to D, then accepted | publish to D, then accepted | no such policy |
+* `Ack`: accepted.
+* `Drop`: rejected.
+* `Retry`: modified. If it needs a copy, the copy is published and the original is then accepted.
+* `RetryAfter`: depends on `delays`; see below.
+* `DeadLetter`: published to the dead-letter destination, then accepted.
 
-| `delays` | `RetryAfter(d)` below the cap, or none |
-|---|---|
-| `Copies()` | rejected, wait d, publish a copy: a stop before that loses the message |
-| `Hold(n, max_delay)` | wait d or max_delay, then modified; capped but not counted: publish a copy, then accepted |
-| `Native()` | modified, to be delivered after d; capped but not counted: wait d, publish a copy, then accepted |
-| `Scheduled(annotation)` | publish a copy that the broker keeps for d, then accepted |
-| `Stored(queue)` | publish a copy to the table, which keeps it for d, then accepted |
+At the retry limit, `Retry` and `RetryAfter` act as `DeadLetter`, or as `Drop` if there is no dead-letter destination.
+With `dead_letter` but no `max_attempts`, they always act as `DeadLetter`. In these cases the delay is ignored.
+Otherwise `RetryAfter` does the following:
 
-`Native` and `Scheduled` cut d to `LONGEST`, with a warning: their annotations are milliseconds in 64 bits.
+* `Copies`: reject, wait, publish a copy. The message is lost if the process dies before the copy is published.
+* `Hold`: wait for at most `max_delay`, then act as `Retry`.
+* `Native`: settle as modified, with a delivery time. If the retry needs a copy: wait, publish the copy, accept.
+* `Scheduled`: publish a copy that the broker delays, then accept.
+* `Stored`: insert a copy into a queue table that delays it, then accept.
 
-Where a drain ends before a step that stands before the verb succeeded, *modified* is said instead.
+`Native` and `Scheduled` shorten the delay to `LONGEST`, with a warning. If a drain ends before the steps that precede a
+settlement have succeeded, the delivery is settled as modified instead.
 
-At most once every delivery was accepted on arrival, and nothing more can be said of it. What needs saying is refused
-(and the message is gone), what can be published is published after:
+At most once, every delivery was accepted on arrival, so only publishing is still possible:
 
-| outcome | below the cap, or none | cap reached with D, or D without a cap | cap reached without D |
-|---|---|---|---|
-| `Ack`, `Drop` | refused | refused | refused |
-| `Retry` | refused; capped but not counted: publish a copy | publish to D | refused |
-| `RetryAfter(d)` | wait d (or let `Scheduled`, `Stored` keep it), publish a copy | publish to D | refused |
-| `DeadLetter` | publish to D | publish to D | no such policy |
+* `Ack` and `Drop`: no effect; recorded as *refused*.
+* `Retry`: a copy is published if the retry needs one. Otherwise the message is gone, and is recorded as *refused*.
+* `RetryAfter`: a copy is published after the delay, or immediately with `Scheduled` and `Stored`, which delay it.
+* `DeadLetter`: published to the dead-letter destination.
+
+The retry limit applies in the same way in both modes.
 """
-# DESIGN 6
 
 from __future__ import annotations
 
@@ -70,9 +67,7 @@ __all__ = [
 
 @attrs.frozen
 class Accepted:
-    """The message leaves the queue."""
-
-    # A-1.1
+    """The AMQP *accepted* disposition, which removes the message from the queue."""
 
     def __str__(self) -> str:
         return "accepted"
@@ -80,15 +75,14 @@ class Accepted:
 
 @attrs.frozen
 class Modified:
-    """The message is ready again; its delivery-count grows by one.
+    """The AMQP *modified* disposition, which requeues the message and increments its delivery-count.
 
-    Said with delivery-failed true and undeliverable-here false, never as *released*.
+    It is sent with delivery-failed true and undeliverable-here false. A retry never uses *released*.
 
     Attributes:
-        deliver_after: Seconds from now, for the annotation `x-opt-delivery-time` (`Native`); None: no annotation.
+        deliver_after: The delay in seconds for the `x-opt-delivery-time` annotation that `Native` uses, or None to send
+            no annotation.
     """
-
-    # A-1.2
 
     deliver_after: float | None = attrs.field(default=None, converter=as_optional_seconds)
 
@@ -98,9 +92,10 @@ class Modified:
 
 @attrs.frozen
 class Rejected:
-    """The message leaves the queue, into the broker's own dead letter if that has one; no error condition."""
+    """The AMQP *rejected* disposition, without an error condition.
 
-    # A-1.6
+    The broker deletes the message, or dead-letters it if the queue is configured for that.
+    """
 
     def __str__(self) -> str:
         return "rejected"
@@ -114,8 +109,8 @@ class Settle(Enum):
     """When a delivery is settled.
 
     Attributes:
-        AT_LEAST_ONCE: After the handler, by its outcome.
-        AT_MOST_ONCE: Accepted on arrival, before the handler.
+        AT_LEAST_ONCE: After the handler returns, according to its outcome.
+        AT_MOST_ONCE: On arrival, before the handler runs. A crash loses the message.
     """
 
     AT_LEAST_ONCE = "at least once"
@@ -128,20 +123,21 @@ AT_MOST_ONCE = Settle.AT_MOST_ONCE
 _COPIES = Copies()
 
 LONGEST: Final = 9e15
-"""Seconds that an annotation of a delay, or of the time when it is over, can say; 285 million years."""
+"""The longest delay in seconds, about 285 million years. Delay annotations hold milliseconds in 64 bits."""
 
 
 @attrs.frozen
 class Facts:
-    """What the source is like; the same for each of its deliveries.
-
-    Raises `ValueError` for `Hold` or `Native` at most once: what was accepted on arrival cannot be held.
+    """The settings of an AMQP source that `decide` depends on.
 
     Attributes:
-        address: Where copies go: the subscription's own address.
-        delays: Who keeps a message while `RetryAfter(delay)` runs; `Copies()` by default.
-        settle: When a delivery is settled; at least once by default.
-        retry_header: The header that counts copies; a name of 1 character or more.
+        address: The address of the source, to which retry copies are published.
+        delays: How `RetryAfter` is implemented. Defaults to `Copies()`.
+        settle: When a delivery is settled. Defaults to `AT_LEAST_ONCE`.
+        retry_header: The name of the header in which retry copies count attempts.
+
+    Raises:
+        ValueError: If `Hold` or `Native` is combined with `AT_MOST_ONCE`. Both need an unsettled delivery.
     """
 
     address: str | Destination
@@ -166,7 +162,20 @@ _REFUSED_RETRY: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("R
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
-    """What `outcome` means for `delivery`; pure."""
+    """Turn an outcome into a plan, without I/O or side effects.
+
+    Args:
+        outcome: The handler's outcome, or the policy's action after a failure.
+        delivery: The delivery to settle.
+        facts: The settings of the source.
+        policy: The subscription's policy.
+
+    Returns:
+        The settlement action and the steps around it.
+
+    Raises:
+        ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
+    """
     if facts.settle is AT_MOST_ONCE:
         return _at_most_once(outcome, delivery, facts, policy)
     match outcome:
@@ -260,14 +269,14 @@ def _delayed_copy(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[V
 
 
 def _clamp_delay(delay: float) -> tuple[float, DelayIgnored | None]:
-    """The delay as an annotation can say it, and the word that it was cut."""
+    """Limit the delay to `LONGEST`, and return it with a notice if it was shortened."""
     if delay <= LONGEST:
         return delay, None
     return LONGEST, DelayIgnored(delay, "the delay does not fit in a 64-bit AMQP annotation", LONGEST)
 
 
 def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
-    """Would *modified* leave the attempt as it is, so that a cap were never reached?"""
+    """Return whether *modified* might leave the attempt unchanged, so that the retry limit would never be reached."""
     return policy.max_attempts is not None and delivery.redelivery_count is None
 
 
@@ -278,7 +287,7 @@ def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = N
 
 
 def _publish_then_accept(status: FinalStatus, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:
-    """Publish, then *accept*: a rejected original would be stored a second time by the broker's own policy."""
+    """Accept the original after `before`. Rejecting it would let the broker dead-letter a duplicate."""
     return Plan(status, Accepted(), before=before, instead=Modified(), notice=notice)
 
 

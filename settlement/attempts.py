@@ -1,10 +1,9 @@
-"""The brokers' counters, and the one number that a handler sees: the attempt, 1 on the first delivery.
+"""Compute `Delivery.attempt` from the retry-count header and the broker's redelivery count.
 
-Rule: attempt = retry-count header (0 if absent) + the broker's count (0 if absent) + 1,
-and the header of every copy is the attempt of the delivery that is copied. So the attempt never falls, and any
-mix of `Retry` and `RetryAfter` under a cap of n calls the handler exactly n times.
+The attempt is the sum of both plus 1, and a missing value counts as 0. The header of a retry copy is the attempt of the
+delivery that it replaces. The attempt therefore never decreases, and with `max_attempts=n` any mix of `Retry` and
+`RetryAfter` calls the handler exactly n times.
 """
-# DESIGN 6, Counting
 
 from __future__ import annotations
 
@@ -14,14 +13,24 @@ from collections.abc import Mapping
 __all__ = ["RETRY_HEADER", "attempt", "copied_headers", "header_count"]
 
 RETRY_HEADER = "x-ruststream-retry-count"
-"""The family's name, so that its services on the same queue count alike; configurable per broker."""
+"""The default name of the retry-count header.
+
+The RustStream messaging framework uses the same name, so services built on either can share a queue.
+"""
 
 _DECIMAL = re.compile(rb"[0-9]{1,18}")
 
 
 def header_count(headers: Mapping[str, bytes], name: str = RETRY_HEADER) -> int:
-    """How many copies stand behind this message: a decimal ASCII integer, anything else counts as absent."""
-    # C-2.3
+    """Read the retry count from the headers of a message.
+
+    Args:
+        headers: The message headers.
+        name: The name of the retry-count header.
+
+    Returns:
+        The count, or 0 if the header is missing or is not a decimal ASCII integer of at most 18 digits.
+    """
     value = headers.get(name)
     if value is None or not _DECIMAL.fullmatch(value):
         return 0
@@ -29,10 +38,27 @@ def header_count(headers: Mapping[str, bytes], name: str = RETRY_HEADER) -> int:
 
 
 def attempt(copies: int, redeliveries: int | None) -> int:
-    """The attempt of a delivery whose header counts `copies` and whose broker counts `redeliveries` (or does not)."""
+    """Compute the attempt number of a delivery.
+
+    Args:
+        copies: The value of the retry-count header.
+        redeliveries: The broker's redelivery count, or None if it reports none.
+
+    Returns:
+        The attempt, which is 1 for a first delivery.
+    """
     return copies + (redeliveries or 0) + 1
 
 
 def copied_headers(headers: Mapping[str, bytes], attempt: int, name: str = RETRY_HEADER) -> Mapping[str, bytes]:
-    """The headers of a copy of a delivery: its own, with the retry count set to that delivery's attempt."""
+    """Build the headers of a retry copy.
+
+    Args:
+        headers: The headers of the original delivery.
+        attempt: The attempt of the original delivery.
+        name: The name of the retry-count header.
+
+    Returns:
+        A copy of `headers` with the retry count set to `attempt`.
+    """
     return {**headers, name: b"%d" % attempt}

@@ -11,7 +11,7 @@ __all__ = ["argument_problem", "signature_of", "sync_call_problem"]
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return `inspect.signature(function)`, also where an annotation names a type that only a type checker imports."""
+    """Return `inspect.signature(function)`, even if an annotation names a type that only a type checker imports."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format  # noqa: PLC0415 -- new in 3.14
 

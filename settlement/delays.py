@@ -1,9 +1,7 @@
-"""Who keeps a message while `RetryAfter(delay)` runs: each an explicit choice of the subscription.
+"""Delay strategies, which decide where a message waits during `RetryAfter`. Pass one to a source as `delays=`.
 
-`Copies()` is the default on AMQP and the only one that can lose a message: the original is gone before its copy is
-published, and the copy waits in this process. The others are crash-safe.
+`Copies()` is the default on AMQP, and the only strategy that can lose a message in a crash.
 """
-# DESIGN 6
 
 from __future__ import annotations
 
@@ -30,11 +28,16 @@ def _max_delay(delay: Duration) -> float:
 
 @attrs.frozen
 class Copies:
-    """Reject the original, wait in this process, publish a copy.
+    """Delay a message by rejecting it, waiting in this process and then publishing a retry copy.
+
+    During the delay the message exists only in memory, so a crash loses it.
 
     Attributes:
-        max_waiting: How many copies may wait at once, 1 or more, 10,000 by default; the next delivery waits for room
-            before its verb is said. Else `ValueError`.
+        max_waiting: The maximum number of waiting copies; 10,000 by default. At this limit, further delayed deliveries
+            stay unsettled until there is capacity.
+
+    Raises:
+        ValueError: If `max_waiting` is not an integer of at least 1.
     """
 
     max_waiting: int = attrs.field(default=10_000, converter=_max_waiting)
@@ -42,12 +45,16 @@ class Copies:
 
 @attrs.frozen
 class Hold:
-    """Keep the delivery unsettled for the delay, then hand it back.
+    """Delay a message by leaving it unsettled, and return it to the queue when the delay is over.
 
     Attributes:
-        max_held: How many deliveries may be held at once, 1 or more; the next one waits for a place, and its handler's
-            slot with it. The link's credit grows by as many.
-        max_delay: Seconds, above 0, 600 by default. A longer delay is cut to this, with a warning.
+        max_held: The maximum number of held deliveries, which is added to the link's credit. At this limit, the next
+            delayed delivery occupies a handler slot until there is capacity.
+        max_delay: The longest delay, in seconds or as a `timedelta`; 600 seconds by default. Longer delays are
+            shortened to this value, with a warning.
+
+    Raises:
+        ValueError: If `max_held` is not an integer of at least 1, or `max_delay` is not positive and finite.
     """
 
     max_held: int = attrs.field(converter=_max_held)
@@ -56,16 +63,18 @@ class Hold:
 
 @attrs.frozen
 class Native:
-    """The broker itself hands the message out later."""
+    """Delay a message by asking the broker to redeliver it later. The broker must support delayed redelivery."""
 
 
 @attrs.frozen
 class Scheduled:
-    """Publish a copy now, with the broker's own annotation for delayed delivery, then accept the original.
+    """Delay a message by publishing a retry copy that the broker delivers later, then accepting the original.
 
     Attributes:
-        annotation: The broker's name for it, such as `x-opt-delivery-delay`, in milliseconds from now; 1 character or
-            more.
+        annotation: The broker's annotation for a delay in milliseconds, such as `x-opt-delivery-delay`.
+
+    Raises:
+        ValueError: If `annotation` is empty.
     """
 
     annotation: str
@@ -77,12 +86,14 @@ class Scheduled:
 
 @attrs.frozen
 class Stored:
-    """Store a copy as a row of a SQL queue table, then accept the original; the runtime forwards what is due.
+    """Delay a message by storing a retry copy in a SQL queue table, then accepting the original.
+
+    The runtime publishes each copy to its original queue when it is due.
 
     Attributes:
-        queue: Where it is stored: a queue of its own that nobody else takes from, `sql_broker.queue(table)`. It may be
-            shared by the queues of one broker, and by several processes. Its table has the roles payload (bytes),
-            headers and retry_after.
+        queue: A dedicated `sql_broker.queue(table)` that none of your subscriptions consumes. Several queues of one
+            broker, and several processes, can share it. The table needs `payload` (bytes), `headers` and `retry_after`
+            columns.
     """
 
     queue: Destination

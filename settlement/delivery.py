@@ -1,4 +1,4 @@
-"""The two values that carry a message: a `Delivery` comes in, a `OutgoingMessage` goes out."""
+"""Incoming messages (`Delivery`) and outgoing messages (`OutgoingMessage`)."""
 
 from __future__ import annotations
 
@@ -31,31 +31,32 @@ NO_HEADERS: Mapping[str, bytes] = MappingProxyType({})
 
 @attrs.frozen(eq=False, kw_only=True, weakref_slot=False)
 class Delivery(Generic[T]):
-    """One message, handed to a handler once. It has no method that acts: the handler answers by its return value.
+    """One delivery of a message to a handler.
 
-    Compared by identity: two deliveries of one message are two deliveries.
+    A delivery is immutable and has no `ack` method: the handler settles it by returning an outcome. Deliveries compare
+    by identity, so a redelivery is not equal to the first delivery.
 
     Attributes:
-        body: The bytes as the broker delivered them.
-        message: What `decode` made of the body; without a decoder, what the source hands out (bytes, or a row).
-        headers: Text names to bytes; names are the broker's, values are not decoded.
-        attempt: 1 on the first delivery; how it is counted is the transport's: see its table.
-        redelivery_count: How often the broker says that it delivered before; None where the broker does not count.
-        source: The name of the queue, table or subscription it came from.
-        id: The broker's name for the message, for logs: a delivery tag, a row's key, a message id.
-        key: The ordering or partition key, where there is one.
+        body: The raw bytes of the message.
+        message: The result of the subscription's `decode` function. Without one, the bytes or the table row.
+        headers: The message headers. Values are undecoded bytes.
+        attempt: The attempt number, starting at 1. Each transport documents what it counts as an attempt.
+        redelivery_count: The number of earlier deliveries that the broker reports, or None if it reports none.
+        source: The name of the queue, table or subscription that the message came from.
+        id: An identifier for logs: the delivery tag, row key or message id.
+        key: The ordering or partition key, if any.
     """
 
     body: bytes
     message: T
-    headers: Mapping[str, bytes]  # C-10.1
-    attempt: int  # C-2.1
+    headers: Mapping[str, bytes]
+    attempt: int
     redelivery_count: int | None
     source: str
     id: str
     key: str | None
     _handle: Any = attrs.field(default=None, repr=False)
-    """The transport's own handle; nobody else looks at it. Kept when the message is decoded."""
+    """Private state of the transport. Decoding preserves it."""
 
 
 _Draft: Any = attrs.make_class(
@@ -66,13 +67,13 @@ _Draft: Any = attrs.make_class(
     eq=False,
     weakref_slot=False,
 )
-"""A delivery that is not frozen yet: the same fields in the same slots, so that it can become one.
+"""A mutable class with the slot layout of `Delivery`, so that assigning `__class__` converts an instance.
 
-A frozen class sets each of its fields by a call of `object.__setattr__`, which makes it cost three times as much.
+A frozen class sets each field through `object.__setattr__`, which makes construction three times slower.
 """
 
 
-def new_delivery(  # noqa: PLR0917 -- by position, since keywords would cost more than the fields
+def new_delivery(  # noqa: PLR0917 -- keywords would cost more than setting the fields
     body: bytes,
     message: T,
     headers: Mapping[str, bytes],
@@ -83,7 +84,11 @@ def new_delivery(  # noqa: PLR0917 -- by position, since keywords would cost mor
     key: str | None,
     handle: Any = None,
 ) -> Delivery[T]:
-    """As `Delivery(...)`, for links, which make one for each message: at a third of its price."""
+    """Create a `Delivery` about three times faster than its constructor does.
+
+    Transports call this for every message. The arguments are the attributes of `Delivery`, followed by the transport's
+    private `handle`.
+    """
     delivery: Delivery[T] = _Draft(body, message, headers, attempt, redelivery_count, source, id, key, handle)
     try:
         delivery.__class__ = Delivery
@@ -93,7 +98,15 @@ def new_delivery(  # noqa: PLR0917 -- by position, since keywords would cost mor
 
 
 def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
-    """The same delivery, with its message decoded."""
+    """Attach a decoded message to a delivery.
+
+    Args:
+        delivery: The delivery as it was received.
+        message: The decoder's result.
+
+    Returns:
+        A new delivery that differs only in `message`.
+    """
     return new_delivery(
         delivery.body,
         message,
@@ -109,28 +122,29 @@ def decoded(delivery: Delivery[Any], message: T) -> Delivery[T]:
 
 @runtime_checkable
 class Destination(Protocol):
-    """Where a letter may go: something with a name. A publisher of any transport is one."""
+    """A named target for outgoing messages. Every publisher implements this protocol."""
 
     @property
     def name(self) -> str:
-        """The address, for errors and logs; never a credential."""
+        """The address to show in errors and logs. It never contains credentials."""
         ...
 
 
 @attrs.frozen(eq=False)
 class OutgoingMessage:
-    """What is published: a user's message, a copy, a dead letter.
+    """A message to publish: a new message, a retry copy or a dead letter.
 
     Attributes:
-        body: Bytes.
-        headers: Text names to bytes; none by default.
-        key: The ordering or partition key, where there is one; None by default.
-        deliver_after: Seconds that the receiving side shall wait itself (`Scheduled`, `Stored`); None: at once.
-        original: The delivery that this is a copy of, so that a publisher of the same transport can pass on its raw
-            form.
+        body: The message body.
+        headers: The message headers, with `str` names and `bytes` values. Empty by default.
+        key: The ordering or partition key, if any.
+        deliver_after: How long the destination should delay delivery, in seconds or as a `timedelta`. `Scheduled` and
+            `Stored` use it. None means no delay.
+        original: The delivery that this message copies, if any. It lets a publisher of the same transport forward the
+            raw message.
         durable: Ask the broker to keep the message across a restart, because it replaces one that is being removed.
-            Transports without such a flag ignore it, and so does `AmqpBroker(durable=False)`. False by default: the
-            publisher's own setting applies.
+            Transports without such a flag ignore it, and so does `AmqpBroker(durable=False)`. If False, the default,
+            the publisher's setting applies.
     """
 
     body: bytes
@@ -142,13 +156,27 @@ class OutgoingMessage:
 
     @classmethod
     def of(cls, delivery: Delivery[Any], *, deliver_after: Duration | None = None) -> OutgoingMessage:
-        """Return a `durable` message that replaces `delivery`, with its body, headers and key unchanged."""
-        # C-4.9
+        """Create a message that replaces a delivery.
+
+        Args:
+            delivery: The delivery to copy.
+            deliver_after: How long the destination should delay delivery, in seconds or as a `timedelta`.
+
+        Returns:
+            A `durable` message with the same body, headers and key.
+        """
         return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery, durable=True)
 
 
 def check_message(message: OutgoingMessage) -> None:
-    """Raise `ValueError` where a letter holds what none can hold: for transports, before they send it."""
+    """Validate a message. Transports call this before sending.
+
+    Args:
+        message: The message to validate.
+
+    Raises:
+        ValueError: If the body, the key or a header has the wrong type, or the delay is negative or not finite.
+    """
     body: object = message.body
     key: object = message.key
     headers: object = message.headers
@@ -170,7 +198,7 @@ def check_message(message: OutgoingMessage) -> None:
 
 
 def name_of(to: str | Destination) -> str:
-    """The name under which errors and logs speak of a destination."""
+    """Return the name to show in errors and logs for `to`, which is a name or a publisher."""
     return to if isinstance(to, str) else to.name
 
 

@@ -1,4 +1,4 @@
-"""What to do with exception groups: look at their leaves, and raise what is alone in one without it. Pure."""
+"""Helpers that flatten and unwrap exception groups."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ E = TypeVar("E", bound=BaseException)
 
 
 def leaves(error: E) -> list[E]:
-    """The exceptions in a group, however deep; of anything else, itself."""
+    """Return the exceptions in a possibly nested group, or `[error]` if `error` is not a group."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     group = cast("BaseExceptionGroup[E]", error)
@@ -18,13 +18,13 @@ def leaves(error: E) -> list[E]:
 
 
 def alone(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """What a group holds, where that is one thing; else the group."""
+    """Return the only member of `group`, or the group itself if it has several."""
     first, *others = group.exceptions
     return group if others else first
 
 
 def raise_bare(error: BaseException) -> NoReturn:
-    """Raise `error` out of the group that it came in, with the context it had before."""
+    """Raise `error`, taken from a group that is being handled, without making that group its `__context__`."""
     context = error.__context__
     try:
         raise error

@@ -1,14 +1,14 @@
-"""The two books: every delivery ends in exactly one line, and the books balance at every stop.
+"""The ledger: counters that account for every delivery and every retry copy of a subscription.
 
-Deliveries: received = acked + retried + delayed + dropped + dead-lettered + refused + superseded + unsettled + unknown
-            + in hand.
-Copies:     owed = published + lost + waiting.
+Each delivery ends in exactly one final status, so two equations hold::
 
-`Ledger` is a fold over `Entry` values, and knows nothing else. *Received* is entered by who takes deliveries over from
-a link, the ends by who learns of them; *in hand* and *waiting* are counted from what is really there, so that no side
-of an equation is derived from the other.
+    received = acked + retried + delayed + dropped + dead-lettered
+               + refused + superseded + unsettled + unknown + in flight
+    owed = published + lost + waiting
+
+No term is derived from the others. Arrivals and final statuses are recorded separately, and *in flight* and *waiting*
+count the objects that actually exist. A delivery that the runtime loses track of therefore shows up as an imbalance.
 """
-# DESIGN 3.9
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ class FinalStatus(Enum):
     """How a delivery ended.
 
     Attributes:
-        ACKED: It was handled and has left the queue.
-        RETRIED: It is back in its queue, or is copied there, without a delay.
-        DELAYED: It comes again when its delay is over.
-        DROPPED: It has left the queue unhandled: `Drop`, or the cap without a dead letter.
-        DEAD_LETTERED: It went to the dead letter.
-        REFUSED: At most once: an outcome that cannot be said, or none.
-        SUPERSEDED: The lease was lost or the ack id refused: it is somebody else's now.
-        UNSETTLED: Nothing was said for it: it comes back.
-        UNKNOWN: A verb was said and no answer came: it may come back.
+        ACKED: The message was handled and removed from the queue.
+        RETRIED: The message was requeued or republished without a delay.
+        DELAYED: The message will be delivered again after a delay.
+        DROPPED: The message was removed by `Drop`, or at the retry limit without a dead-letter destination.
+        DEAD_LETTERED: The message was moved to the dead-letter destination.
+        REFUSED: The message was settled on arrival (at most once), so its outcome, if it had one, had no effect.
+        SUPERSEDED: The lease was lost or the broker took the delivery back. Another consumer may have the message.
+        UNSETTLED: The delivery was not settled, so the broker will redeliver the message.
+        UNKNOWN: A settlement was sent but not confirmed, so the broker may redeliver the message.
     """
 
     ACKED = "acked"
@@ -61,10 +61,10 @@ class FinalStatus(Enum):
 
 @attrs.frozen
 class Took:
-    """`count` deliveries were taken over from the link.
+    """A ledger entry for deliveries that were received from the link.
 
     Attributes:
-        count: 1 or more.
+        count: The number of deliveries, at least 1.
     """
 
     count: int
@@ -72,11 +72,11 @@ class Took:
 
 @attrs.frozen
 class Ended:
-    """`count` deliveries ended in `line`.
+    """A ledger entry for deliveries that reached a final status.
 
     Attributes:
-        line: How they ended.
-        count: 1 or more; 1 by default.
+        line: The final status.
+        count: The number of deliveries, at least 1.
     """
 
     line: FinalStatus
@@ -85,10 +85,10 @@ class Ended:
 
 @attrs.frozen
 class CopiesOwed:
-    """The originals of `count` copies are gone (or may be): the copies must be published.
+    """A ledger entry for copies that must be published, because their originals may already be removed.
 
     Attributes:
-        count: 1 or more; 1 by default.
+        count: The number of copies, at least 1.
     """
 
     count: int = 1
@@ -96,10 +96,10 @@ class CopiesOwed:
 
 @attrs.frozen
 class CopiesPublished:
-    """The broker has confirmed `count` copies.
+    """A ledger entry for copies that the broker has confirmed.
 
     Attributes:
-        count: 1 or more; 1 by default.
+        count: The number of copies, at least 1.
     """
 
     count: int = 1
@@ -107,10 +107,10 @@ class CopiesPublished:
 
 @attrs.frozen
 class CopiesLost:
-    """The goodbye ended before `count` copies were confirmed: these messages are gone. *Lost* has no other sense.
+    """A ledger entry for messages that were lost, because the close timeout expired before their copies were confirmed.
 
     Attributes:
-        count: 1 or more; 1 by default.
+        count: The number of copies, at least 1.
     """
 
     count: int = 1
@@ -123,12 +123,12 @@ Entry: TypeAlias = Took | Ended | CopiesOwed | CopiesPublished | CopiesLost
 
 @attrs.frozen
 class Balance:
-    """One equation: `left` against the sum of `right`.
+    """One equation of the ledger. `str(balance)` formats it for a log.
 
     Attributes:
-        name: What is balanced: `received`, or `owed`.
-        left: The count on the left.
-        right: The lines on the right, each a name and its count.
+        name: The name of the total, `received` or `owed`.
+        left: The total.
+        right: The `(name, count)` pairs that should add up to the total.
     """
 
     name: str
@@ -137,7 +137,7 @@ class Balance:
 
     @property
     def difference(self) -> int:
-        """0 when the book balances; above 0: that many are missing on the right."""
+        """The total minus the sum of the terms: 0 if balanced, positive if items are unaccounted for."""
         return self.left - sum(count for _, count in self.right)
 
     def __str__(self) -> str:
@@ -150,24 +150,26 @@ class Balance:
 @renamed_field("in_hand", "in_flight")
 @attrs.define
 class Ledger:
-    """The two books of one subscription, folded in place.
+    """Counters that account for every delivery and every retry copy of one subscription.
+
+    `Runtime.ledger` returns a snapshot. A message that is delivered three times counts as three deliveries.
 
     Attributes:
-        received: Deliveries taken over from the link.
-        acked: `Ack()`, or None, was said.
-        retried: Put back, or copied, without a delay.
-        delayed: `RetryAfter(delay)` was said.
-        dropped: `Drop` was said, or the cap was reached without a dead letter.
-        dead_lettered: They went to the dead letter.
-        refused: At most once: an outcome that cannot be said, or none.
-        superseded: The lease was lost, or the other side took them back: they are somebody else's now.
-        unsettled: Nothing was said for them: they come back.
-        unknown: A verb was said and no answer came: they may come back.
-        in_flight: Counted from the deliveries that are open (`snapshot`), not from the other lines.
-        owed: Copies whose originals are gone, or may be (`Copies()`, at most once).
+        received: Deliveries received from the link.
+        acked: Deliveries acknowledged after `Ack()` or None.
+        retried: Deliveries requeued or republished without a delay.
+        delayed: Deliveries postponed by `RetryAfter`.
+        dropped: Deliveries removed by `Drop`, or at the retry limit without a dead-letter destination.
+        dead_lettered: Deliveries moved to the dead-letter destination.
+        refused: At-most-once deliveries whose outcome, if they had one, had no effect.
+        superseded: Deliveries whose lease was lost, or that the broker took back.
+        unsettled: Deliveries that ended without a settlement. The broker will redeliver them.
+        unknown: Deliveries whose settlement was sent but not confirmed. The broker may redeliver them.
+        in_flight: Deliveries without a final status when the snapshot was taken.
+        owed: Copies that had to be published after their originals were settled, with `Copies()` or at most once.
         published: Copies that the broker has confirmed.
-        lost: Copies that were not confirmed when the goodbye ended: these messages are gone.
-        waiting: Counted from the copies that are there (`snapshot`), not from the other lines.
+        lost: Copies that were still unconfirmed when the close timeout expired. These messages are lost.
+        waiting: Copies not yet confirmed when the snapshot was taken.
     """
 
     received: int = 0
@@ -192,7 +194,14 @@ class Ledger:
         return self.in_hand
 
     def enter(self, entry: Entry) -> None:
-        """Fold one entry in. A count below 1 is a `ValueError`."""
+        """Add an entry to the counters.
+
+        Args:
+            entry: The entry to record.
+
+        Raises:
+            ValueError: If the entry's count is less than 1.
+        """
         count = entry.count
         if count < 1:
             raise ValueError(f"the count of a ledger entry must be 1 or more, not {count}")
@@ -211,24 +220,32 @@ class Ledger:
 
     @keyword_aliases(in_flight="in_hand")
     def snapshot(self, *, in_flight: int, waiting: int) -> Ledger:
-        """A copy that no later entry changes, with what is open now."""
+        """Copy the counters.
+
+        Args:
+            in_flight: The current number of deliveries without a final status.
+            waiting: The current number of unconfirmed copies.
+
+        Returns:
+            A ledger that later entries do not affect.
+        """
         return attrs.evolve(self, in_flight=in_flight, waiting=waiting)
 
     @property
     def deliveries(self) -> Balance:
-        """The first book's equation."""
+        """The equation that compares `received` with the final statuses plus `in_flight`."""
         statuses = tuple((status.value, int(getattr(self, _FIELDS[status]))) for status in FinalStatus)
         return Balance("received", self.received, (*statuses, ("in flight", self.in_flight)))
 
     @property
     def copies(self) -> Balance:
-        """The second book's equation."""
+        """The equation `owed = published + lost + waiting`."""
         right = (("published", self.published), ("lost", self.lost), ("waiting", self.waiting))
         return Balance("owed", self.owed, right)
 
     @property
     def balanced(self) -> bool:
-        """Do both books balance?"""
+        """Whether both equations hold."""
         return self.deliveries.difference == 0 and self.copies.difference == 0
 
 

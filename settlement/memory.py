@@ -1,17 +1,17 @@
-"""The decision table of `links.memory`: everything that decides the fate of an in-memory delivery lives here.
+"""Decide how each outcome is settled on the in-memory transport.
 
-This file knows no broker and no clock. The in-memory queue counts deliveries itself and delays natively, so a
-cap works without copies; `delays=Copies()` behaves as AMQP does by default, so that what AMQP can lose can be seen in
-virtual time.
+* `Ack`: accept.
+* `Drop`: reject.
+* `Retry`: put back.
+* `RetryAfter`: put back after the delay. With `Copies()`: reject, wait, publish a retry copy.
+* `DeadLetter`: publish to the dead-letter destination, then accept.
 
-| outcome | below the cap, or none | cap reached, or a dead letter without a cap |
-|---|---|---|
-| `Ack` | accept | accept |
-| `Retry` | put back | dead letter published, then accept; without a dead letter: reject |
-| `RetryAfter(d)` | put back after d; with `Copies()`: reject, wait d, publish a copy | as `Retry`; d is ignored |
-| `Drop` | reject | reject |
+At the retry limit, `Retry` and `RetryAfter` act as `DeadLetter`, or as `Drop` if there is no dead-letter destination.
+With `dead_letter` but no `max_attempts`, they always act as `DeadLetter`. In these cases the delay is ignored.
+
+The queue counts and delays deliveries itself, so it needs no copies. `delays=Copies()` imitates the AMQP default, so
+that tests can reproduce its message loss in virtual time.
 """
-# C-11.1
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "Verb", "decide"]
 
 @attrs.frozen
 class Accept:
-    """The message leaves the queue."""
+    """The settlement action that removes a message from the queue."""
 
     def __str__(self) -> str:
         return "accept"
@@ -40,10 +40,10 @@ class Accept:
 
 @attrs.frozen
 class PutBack:
-    """The message is ready again after `delay` seconds; its delivery count grows by one.
+    """The settlement action that requeues a message and increments its delivery count.
 
     Attributes:
-        delay: Seconds, 0 or more; 0 by default: now.
+        delay: Seconds until the message is ready again. Defaults to 0.
     """
 
     delay: float = attrs.field(default=0.0, converter=as_seconds)
@@ -54,7 +54,7 @@ class PutBack:
 
 @attrs.frozen
 class Reject:
-    """The message leaves the queue; the log says that it was rejected."""
+    """The settlement action that removes a message from the queue and logs it as rejected."""
 
     def __str__(self) -> str:
         return "reject"
@@ -66,12 +66,12 @@ Delays: TypeAlias = Native | Copies
 
 @attrs.frozen
 class Facts:
-    """What the source is like; the same for each of its deliveries.
+    """The settings of an in-memory source that `decide` depends on.
 
     Attributes:
-        queue: Where copies go: the subscription's own queue.
-        delays: Who keeps a message while `RetryAfter(delay)` runs; the queue itself by default.
-        retry_header: The header that counts copies.
+        queue: The name of the queue, to which retry copies are published.
+        delays: How `RetryAfter` is implemented. Defaults to `Native()`.
+        retry_header: The name of the header in which retry copies count attempts.
     """
 
     queue: str
@@ -85,7 +85,20 @@ _RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack())
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
-    """What `outcome` means for `delivery`; pure."""
+    """Turn an outcome into a plan, without I/O or side effects.
+
+    Args:
+        outcome: The handler's outcome, or the policy's action after a failure.
+        delivery: The delivery to settle.
+        facts: The settings of the source.
+        policy: The subscription's policy.
+
+    Returns:
+        The settlement action and the steps around it.
+
+    Raises:
+        ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
+    """
     match outcome:
         case Ack():
             return _ACK

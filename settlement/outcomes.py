@@ -1,9 +1,8 @@
-"""What a handler may answer: four plain values, orders to the runtime.
+"""The four outcomes that a handler can return: `Ack`, `Retry`, `RetryAfter` and `Drop`.
 
-There is deliberately no fifth. *Unsettled* is what is true when nobody answered (the handler was
-cancelled, the process died), so no handler can return it.
+*Unsettled* is deliberately not an outcome. It is the state of a delivery whose handler never returned, because it was
+cancelled or the process died.
 """
-# CORE C-1.1, DESIGN 0.4
 
 from __future__ import annotations
 
@@ -21,13 +20,25 @@ Duration: TypeAlias = float | timedelta
 
 
 def seconds(name: str, value: object, *, zero: bool = True) -> float:
-    """Return `value` as a float of seconds, or raise `ValueError` that names the argument and its range."""
+    """Validate a duration and convert it to seconds.
+
+    Args:
+        name: The argument name to show in the error.
+        value: A number of seconds or a `timedelta`.
+        zero: Whether zero is allowed.
+
+    Returns:
+        The duration in seconds.
+
+    Raises:
+        ValueError: If `value` has another type, is negative or not finite, or is zero when that is not allowed.
+    """
     legal = "a finite number of seconds, 0 or more" if zero else "a finite number of seconds above 0"
     if isinstance(value, bool) or not isinstance(value, int | float | timedelta):
         raise ValueError(f"{name} must be {legal}, not {value!r}")
     try:
         number = value.total_seconds() if isinstance(value, timedelta) else float(value)
-    except OverflowError:  # an int beyond every float, such as 2**attempt of a message that never ends
+    except OverflowError:  # an int too large for a float, such as 2**attempt after very many retries
         number = math.inf
     if not math.isfinite(number) or number < 0 or (number == 0 and not zero):
         raise ValueError(f"{name} must be {legal}, not {value!r}")
@@ -46,16 +57,12 @@ def as_optional_seconds(duration: Duration | None) -> float | None:
 
 @attrs.frozen
 class Ack:
-    """The message was handled: it leaves the queue. A handler that returns `None` says the same."""
-
-    # C-1.2
+    """Acknowledge the message, which removes it from the queue. Returning None has the same effect."""
 
 
 @attrs.frozen
 class Retry:
-    """Hand the message out again, now; the attempt grows by one, the cap applies."""
-
-    # C-1.4
+    """Deliver the message again without a delay. The retry counts towards `Policy.max_attempts`."""
 
 
 def _delay(delay: Duration) -> float:
@@ -64,46 +71,54 @@ def _delay(delay: Duration) -> float:
 
 @attrs.frozen
 class RetryAfter:
-    """Hand the message out again, not before `delay` has passed.
-
-    Raises `ValueError` for a delay that is negative, NaN or infinite. Zero is legal.
+    """Deliver the message again after a delay. The retry counts towards `Policy.max_attempts`.
 
     Attributes:
-        delay: Seconds, finite, 0 or more, counted from the moment when the outcome is carried out.
-    """
+        delay: The delay, in seconds or as a `timedelta`; stored as seconds. It starts when the runtime applies the
+            outcome. Zero is allowed.
 
-    # C-1.9
+    Raises:
+        ValueError: If `delay` is negative, NaN, infinite or not a duration.
+    """
 
     delay: float = attrs.field(converter=_delay)
 
 
 @attrs.frozen
 class Drop:
-    """The message is of no use: it leaves the queue, into the broker's own dead letter if that has one.
+    """Remove the message from the queue without retrying it.
+
+    The library does not send it to `Policy.dead_letter`. The message survives only if the broker itself dead-letters
+    it, or if a queue table keeps processed rows.
 
     Attributes:
-        reason: For logs and observers (`actors.events.GivenUp`); no broker is told. Empty by default.
+        reason: Text for the log and for the `actors.events.GivenUp` event. It is not sent to the broker.
     """
-
-    # C-1.4
 
     reason: str = ""
 
 
 Outcome: TypeAlias = Ack | Retry | RetryAfter | Drop
-"""What a handler returns."""
+"""The return type of a handler."""
 
 _OUTCOMES = frozenset({Ack, Retry, RetryAfter, Drop})
 
 
 def is_outcome(value: object) -> TypeGuard[Outcome]:
-    """Is this one of the four? (By exact class: a look-alike is a mistake of the handler.)"""
-    # C-1.3
+    """Return whether `value` is an instance of one of the four outcome classes. Subclasses do not count."""
     return type(value) in _OUTCOMES
 
 
 def no_outcome(value: object, name: str | None = None) -> TypeError:
-    """A handler's mistake, answered like an exception of its own. `name`: the subscription's, or the handler's."""
+    """Build the error for a handler that returned something other than an outcome.
+
+    Args:
+        value: The handler's return value.
+        name: The name of the subscription or handler, used as a prefix.
+
+    Returns:
+        An error that the runtime treats as if the handler had raised it.
+    """
     prefix = "" if name is None else f"{name}: "
     got = describe_invalid(value, _OUTCOMES)
     return TypeError(f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {got}")

@@ -1,10 +1,8 @@
-"""A decision is a value: what is done before the one thing that is said to the broker, that thing, what is done after.
+"""Plans, which describe how an outcome is applied: steps before the settlement, the settlement, and steps after it.
 
-Who carries it out: *before* belongs to the delivery, a task of its own walks it while lease and place
-are kept; the *verb* belongs to the link's life, the settler says it; *after* belongs to the subscription and outlives
-lives.
+The steps before run while the delivery keeps its lease and its in-flight slot. The settlement action is sent on the
+link that received the delivery. The steps after belong to the subscription, so they survive a reconnect.
 """
-# DESIGN 0.3
 
 from __future__ import annotations
 
@@ -37,24 +35,22 @@ V_co = TypeVar("V_co", covariant=True)
 
 @attrs.frozen
 class Wait:
-    """Let `seconds` pass. A drain cuts it short.
+    """A plan step that waits. A drain ends the wait early.
 
     Attributes:
-        seconds: 0 or more.
+        seconds: How long to wait; 0 or more.
     """
-
-    # DESIGN 4
 
     seconds: float = attrs.field(converter=as_seconds)
 
 
 @attrs.frozen
 class Publish:
-    """Publish `letter` to `to`, and go on when the broker has confirmed it.
+    """A plan step that publishes a message and waits for the broker's confirmation.
 
     Attributes:
-        letter: What is published.
-        to: A name on the delivery's own broker, or a publisher of another one.
+        letter: The message to publish.
+        to: An address on the delivery's broker, or a publisher on any broker.
     """
 
     letter: OutgoingMessage
@@ -66,14 +62,12 @@ Step: TypeAlias = Wait | Publish
 
 @attrs.frozen
 class CapReached:
-    """The delivery was the last that `max_attempts` allows: a warning, once per delivery.
+    """A notice that a delivery is not retried, because it reached `Policy.max_attempts`. Logged as a warning.
 
     Attributes:
-        attempt: Of this delivery.
-        to: Where it goes; None where the broker's own policy decides.
+        attempt: The attempt number of the delivery.
+        to: The name of the dead-letter destination. If None, the message is deleted unless the broker dead-letters it.
     """
-
-    # C-3.5
 
     attempt: int
     to: str | None
@@ -90,15 +84,13 @@ class CapReached:
 
 @attrs.frozen
 class DelayIgnored:
-    """`RetryAfter(delay)` cannot be kept here and becomes a plain retry, or is cut to `kept` seconds.
+    """A notice that the delay of a `RetryAfter` was shortened or ignored.
 
     Attributes:
-        delay: Seconds that were asked for.
-        why: In words.
-        kept: Seconds that are kept; 0: none.
+        delay: The requested delay in seconds.
+        why: The reason, as text for the log.
+        kept: The delay that applies instead, in seconds. 0 means an immediate retry.
     """
-
-    # S-3.5
 
     delay: float
     why: str
@@ -112,14 +104,12 @@ class DelayIgnored:
 
 @attrs.frozen
 class DelayBeyondLease:
-    """A delay above `max_lease`: an error, nacked at once instead.
+    """A notice that a Pub/Sub delivery is nacked without its delay, which exceeds `max_lease`. Logged as an error.
 
     Attributes:
-        requested: Seconds that were asked for.
-        lease: Seconds of `max_lease`.
+        requested: The requested delay in seconds.
+        lease: The value of `max_lease` in seconds.
     """
-
-    # P-2.6
 
     requested: float
     lease: float
@@ -133,12 +123,12 @@ class DelayBeyondLease:
 
 @attrs.frozen
 class TooLong:
-    """A copy or a dead letter is longer than its broker takes: the original goes back to its queue instead.
+    """A notice that a retry copy or dead letter is too large for the broker, so the original is requeued instead.
 
     Attributes:
-        to: The address.
-        length: Bytes.
-        most: Bytes that the broker takes.
+        to: The address of the destination.
+        length: The size of the message in bytes.
+        most: The broker's size limit in bytes.
     """
 
     to: str
@@ -155,13 +145,11 @@ class TooLong:
 
 @attrs.frozen
 class Unsayable:
-    """At most once: the outcome cannot be said, the message was let go on arrival.
+    """A notice that an outcome had no effect, because the message was settled on arrival (at most once).
 
     Attributes:
-        outcome: The outcome's name, such as `Retry`.
+        outcome: The name of the outcome, such as `Retry`.
     """
-
-    # A-2.2, A-2.3, A-2.5
 
     outcome: str
 
@@ -178,14 +166,12 @@ Unsaid = Unsayable
 
 @attrs.frozen
 class Outlived:
-    """The service goes on delivering well above the cap: its dead-letter policy has no effect.
+    """A notice that Pub/Sub keeps delivering a message well past the limit of its dead-letter policy.
 
     Attributes:
-        attempt: Of this delivery.
-        cap: What the service's dead-letter policy allows.
+        attempt: The attempt number of the delivery.
+        cap: The number of attempts that the dead-letter policy allows.
     """
-
-    # DESIGN 6, Pub/Sub
 
     attempt: int
     cap: int
@@ -226,17 +212,17 @@ def dead_letter_notice(attempt: int, max_attempts: int | None, to: str | Destina
 
 @attrs.frozen
 class Plan(Generic[V_co]):
-    """What one outcome means on one transport for one delivery.
+    """The work that applies an outcome to one delivery on one transport.
 
     Attributes:
-        line: The line of the ledger that the delivery ends in, once the verb was said.
-        verb: The one thing that is said to the broker; None: nothing is (at most once).
-        before: Steps before the verb, in order: while they are walked, lease and place are kept.
-        after: Steps after it, in order: they outlive the link's life.
-        instead: Said (and booked *retried*) where a drain ends before a step of `before` succeeded; set whenever
-            `before` is.
-        notice: What a log line must say of it.
-        plain: Nothing but a verb, and nothing to tell anybody.
+        line: The final status to record once the delivery is settled.
+        verb: The transport's settlement action, or None if the delivery was settled on arrival (at most once).
+        before: Steps to run in order before settling. The delivery keeps its lease and in-flight slot meanwhile.
+        after: Steps to run in order after settling. They continue if the link reconnects.
+        instead: The settlement action to use if a drain ends before the `before` steps succeed. The delivery is then
+            recorded as *retried*. Required if `before` is not empty.
+        notice: A notice to log and report to observers, if any.
+        plain: Whether the plan has no steps and nothing to log. Computed from the other attributes.
     """
 
     line: FinalStatus
@@ -252,7 +238,7 @@ class Plan(Generic[V_co]):
         object.__setattr__(self, "plain", not (self.before or self.after or is_reported))
 
     def __str__(self) -> str:
-        """The plan in words, as README's table has it."""
+        """Describe the steps and the settlement action in order."""
         action = "no settlement" if self.verb is None else str(self.verb)
         return " → ".join([*map(_step, self.before), action, *map(_step, self.after)])
 

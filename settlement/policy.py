@@ -1,7 +1,4 @@
-"""What a subscription wants done with retries that run out and with failures that are no outcome.
-
-Pure: a policy answers, somebody else carries it out.
-"""
+"""Policies for retry limits, dead letters and handler failures. A policy decides; the runtime acts."""
 
 from __future__ import annotations
 
@@ -21,7 +18,18 @@ __all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Polic
 
 
 def positive(name: str, value: object) -> int:
-    """Return `value` as an int of 1 or more, or raise `ValueError` that names the argument and its range."""
+    """Validate a positive integer.
+
+    Args:
+        name: The argument name to show in the error.
+        value: The value to validate.
+
+    Returns:
+        `value`, unchanged.
+
+    Raises:
+        ValueError: If `value` is not an `int` of at least 1, or is a `bool`.
+    """
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
         raise ValueError(f"{name} must be a whole number, 1 or more, not {value!r}")
     return value
@@ -29,37 +37,41 @@ def positive(name: str, value: object) -> int:
 
 @attrs.frozen
 class FailFast:
-    """Leave the delivery unsettled and end the runtime with `HandlerFailed`."""
+    """A failure action that leaves the delivery unsettled and stops the runtime with `HandlerFailed`.
+
+    Use it in a `Policy`. A handler cannot return it.
+    """
 
 
 @attrs.frozen
 class DeadLetter:
-    """To the dead letter now, whatever the attempt. Needs a policy with `dead_letter`."""
+    """A failure action that moves the message to `Policy.dead_letter` without further attempts.
+
+    Use it in a `Policy` that sets `dead_letter`. A handler cannot return it.
+    """
 
 
 Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter
-"""What a decision table decides about: the four outcomes, and a policy's `DeadLetter`."""
+"""The input of a transport's `decide` function: an outcome or `DeadLetter`."""
 
 Answer: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast
-"""What a policy answers to a failure."""
+"""A failure action: an outcome, `DeadLetter` or `FailFast`."""
 
 FailureAnswer: TypeAlias = Answer | Callable[[Delivery[Any], Exception], Answer]
-"""An answer, or a function of the delivery and the error that gives one."""
+"""A failure action, or a synchronous function of `(delivery, error)` that returns one."""
 
 _ANSWERS = (Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast)
 _CHOICES = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or FailFast()"
 
 
 class RetryDecision(Enum):
-    """What becomes of a delivery that shall be retried.
+    """What happens to a delivery whose outcome is `Retry` or `RetryAfter`.
 
     Attributes:
-        BACK: Back to the subscription.
-        DEAD_LETTER: To the dead letter.
-        DISCARD: Refused without requeue: the broker's own policy decides.
+        BACK: The message is retried.
+        DEAD_LETTER: The message is moved to the dead-letter destination.
+        DISCARD: The message is rejected. The broker deletes it, or dead-letters it if configured to.
     """
-
-    # C-3.4
 
     BACK = "back to the subscription"
     DEAD_LETTER = "to the dead letter"
@@ -72,29 +84,48 @@ def _frozen(failures: Mapping[type[Exception], FailureAnswer]) -> Mapping[type[E
 
 @attrs.frozen(kw_only=True)
 class Policy:
-    """The cap, the dead letter, and the answers to failures of one subscription.
+    """The retry limit, dead-letter destination and failure handling of a subscription.
 
-    Raises `ValueError` for a cap below 1, an empty dead letter, an answer that is none, or `DeadLetter()` without
-    `dead_letter`. Some transports need both halves of a cap (SQL, Pub/Sub); they say so when a subscription is made.
+    Set `max_attempts` and `dead_letter` together. SQL and Pub/Sub subscriptions require both or neither. AMQP and
+    in-memory subscriptions accept each combination:
 
-    An answer may be a synchronous function, called as `function(delivery, error)`. One that is async or does not accept
-    these two arguments is a `ValueError`.
+    * Both: a message is retried until attempt `max_attempts`, and is then dead-lettered.
+    * Only `max_attempts`: after the last attempt the message is **deleted**, unless the broker dead-letters it.
+    * Only `dead_letter`: **nothing is retried**. The first `Retry` or `RetryAfter`, and by default the first exception,
+      dead-letters the message. Set `max_attempts` to allow retries.
+    * Neither: retries are unlimited, and by default an exception stops the runtime.
+
+    `on_error`, `on_undecodable` and the values of `failures` are *failure actions*: `Ack()`, `Retry()`,
+    `RetryAfter(delay)`, `Drop()`, `DeadLetter()` or `FailFast()`. Each can also be a synchronous function that takes
+    the delivery and the exception, and returns an action::
+
+        def back_off(delivery: Delivery, error: Exception) -> RetryAfter:
+            return RetryAfter(2**delivery.attempt)
+
+        Policy(max_attempts=5, dead_letter="orders.dead", on_error=back_off)
+
+    If that function raises or returns anything else, the runtime stops and the delivery stays unsettled.
 
     Attributes:
-        max_attempts: How many calls of the handler a message gets, 1 or more; None, the default: no cap. Read only when
-            a retry is asked for.
-        dead_letter: A name on the delivery's own broker, 1 character or more, or a publisher of another one; None, the
-            default: none of ours.
-        on_error: The answer to an exception. None: `Retry()` where a cap or a dead letter is declared, else
-            `FailFast()`.
-        on_undecodable: The answer to a message that cannot be decoded; the handler is not called. None: `DeadLetter()`
-            where a dead letter is declared, so that a message that nobody could read is kept, else `Drop()`. With
-            that default a bug in a decoder drops every message, so the runtime warns at start-up. `FailFast()` keeps
-            the message; an explicit `Drop()` drops it without the warning.
-        failures: Answers by exception class, looked up along the exception's MRO; before `on_error`. Empty by default.
+        max_attempts: The retry limit: the number of attempts per message, including the first. It is checked only when
+            a retry is requested, so it does not stop redeliveries after a crash. None by default; see above.
+        dead_letter: The dead-letter destination: a name on the subscription's broker, or a publisher on any broker.
+            None by default.
+        on_error: The action when the handler raises. Defaults to `Retry()`, which does not wait, if `max_attempts` or
+            `dead_letter` is set, and to `FailFast()` otherwise.
+        on_undecodable: The action when a message cannot be decoded; the handler is not called. Defaults to
+            `DeadLetter()` if `dead_letter` is set, and to `Drop()` otherwise. With the latter default a bug in a
+            decoder drops every message, so the runtime warns at start-up. `FailFast()` keeps the message, and an
+            explicit `Drop()` silences the warning.
+        failures: Actions for specific exception classes, which take precedence over `on_error`. The closest class in
+            the exception's MRO wins.
+
+    Raises:
+        ValueError: If `max_attempts` is less than 1, `dead_letter` is empty, an action or exception class is invalid,
+            `DeadLetter()` is used without `dead_letter`, or a function is async or cannot take two arguments.
     """
 
-    max_attempts: int | None = None  # C-3.3
+    max_attempts: int | None = None
     dead_letter: str | Destination | None = None
     on_error: FailureAnswer | None = None
     on_undecodable: FailureAnswer | None = None
@@ -131,7 +162,7 @@ class Policy:
 
     @property
     def dead_letter_name(self) -> str | None:
-        """The dead letter's name, for logs."""
+        """The name of the dead-letter destination, or None if there is none."""
         return None if self.dead_letter is None else name_of(self.dead_letter)
 
     @property
@@ -140,8 +171,14 @@ class Policy:
         return self.on_undecodable is None and self.dead_letter is None
 
     def retry_decision(self, attempt: int) -> RetryDecision:
-        """What a retry of a delivery of this attempt becomes."""
-        # the table of C-3.4
+        """Apply the retry limit to a requested retry.
+
+        Args:
+            attempt: The attempt number of the delivery.
+
+        Returns:
+            Whether to retry, dead-letter or discard the message.
+        """
         if self.max_attempts is None:
             return RetryDecision.BACK if self.dead_letter is None else RetryDecision.DEAD_LETTER
         if attempt < self.max_attempts:
@@ -149,10 +186,22 @@ class Policy:
         return RetryDecision.DISCARD if self.dead_letter is None else RetryDecision.DEAD_LETTER
 
     def failed(self, delivery: Delivery[Any], error: Exception) -> Answer:
-        """The answer to an exception out of the handler.
+        """Choose the action for an exception that the handler raised.
 
-        An exception group is answered by its leaves when all of them have the same answer, else by `on_error`.
-        What a function of the user raises or returns wrongly comes out as it is: who asks treats it as `FailFast`.
+        For an exception group, each contained exception is looked up separately. If their actions differ, `on_error`
+        decides for the whole group. An exception from a policy function propagates, and the runtime then stops as it
+        does for `FailFast`.
+
+        Args:
+            delivery: The delivery that was being handled.
+            error: The handler's exception.
+
+        Returns:
+            The action from `failures`, from `on_error`, or the default.
+
+        Raises:
+            TypeError: If a policy function returns something other than an action.
+            ValueError: If a policy function returns `DeadLetter()` and `dead_letter` is not set.
         """
         answers = [self._evaluate(self._configured_for(leaf), delivery, leaf) for leaf in leaves(error)]
         if all(answer == answers[0] for answer in answers):
@@ -160,7 +209,19 @@ class Policy:
         return self._evaluate(self._default, delivery, error)
 
     def undecodable(self, delivery: Delivery[Any], error: Exception) -> Answer:
-        """The answer to a message that cannot be decoded."""
+        """Choose the action for a message that cannot be decoded.
+
+        Args:
+            delivery: The undecoded delivery.
+            error: The decoding error.
+
+        Returns:
+            The action from `on_undecodable`, or the default.
+
+        Raises:
+            TypeError: If a policy function returns something other than an action.
+            ValueError: If a policy function returns `DeadLetter()` and `dead_letter` is not set.
+        """
         answer = self.on_undecodable
         if answer is None:
             answer = Drop() if self.drops_undecodable_by_default else DeadLetter()

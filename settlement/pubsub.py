@@ -1,21 +1,18 @@
-"""The decision table of `links.pubsub`: everything that decides the fate of a Pub/Sub delivery lives here.
+"""Decide how each outcome is settled on Pub/Sub.
 
-This file knows no service and no clock. The service moves messages and applies the cap itself: a nack at the cap is
-its dead letter, so no retry copy is ever published and `Retry` reads no cap.
+Pub/Sub enforces the retry limit itself: it moves a message to the dead-letter topic when the last attempt is nacked.
+The library therefore publishes no retry copies.
 
-| outcome | cap unknown, or attempt below it | attempt at the cap or above |
-|---|---|---|
-| `Ack` | acknowledged | acknowledged |
-| `Drop` | acknowledged | nacked, so that the service moves it to the dead-letter topic |
-| `Retry` | nacked | nacked |
-| `RetryAfter(d)`, d ≤ max_lease | wait d under the lease, then nacked | the same |
-| `RetryAfter(d)`, d > max_lease | nacked at once, an error in the log | the same |
-| `DeadLetter` | publish to the dead letter, then acknowledged | the same |
+* `Ack`: acknowledge.
+* `Drop`: acknowledge. At or above a known retry limit, nack, so that Pub/Sub dead-letters the message.
+* `Retry`: nack.
+* `RetryAfter`: keep the lease for the delay, then nack. If the delay exceeds `max_lease`, nack immediately and log an
+  error.
+* `DeadLetter`: publish to the dead-letter topic, then acknowledge.
 
-Where a drain ends before a step that stands before the verb succeeded, the delivery is nacked instead. A nack at
-attempt ≥ cap + 2 carries a notice that the service's dead-letter policy has no effect.
+If a drain ends before the steps that precede a settlement have succeeded, the delivery is nacked instead. A nack two or
+more attempts past the limit logs a warning that the dead-letter policy is not working.
 """
-# P-2.10; DESIGN 6
 
 from __future__ import annotations
 
@@ -32,13 +29,12 @@ from settlement.policy import DeadLetter, Ending, Policy
 __all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "Verb", "check", "decide"]
 
 CAP_RANGE = range(5, 101)
-"""The caps that the service accepts in a dead-letter policy: 5 to 100."""
-# P-3.5
+"""The values of `max_attempts` that a Pub/Sub dead-letter policy accepts: 5 to 100."""
 
 
 @attrs.frozen
 class Acknowledge:
-    """The message leaves the subscription."""
+    """The settlement action that removes a message from the subscription."""
 
     def __str__(self) -> str:
         return "acknowledged"
@@ -46,7 +42,10 @@ class Acknowledge:
 
 @attrs.frozen
 class Nack:
-    """The message comes again after the retry policy's wait, or goes to the dead-letter topic at the cap."""
+    """The settlement action that returns a message to Pub/Sub.
+
+    Pub/Sub redelivers it according to the subscription's retry policy, or dead-letters it at the retry limit.
+    """
 
     def __str__(self) -> str:
         return "nacked"
@@ -61,25 +60,33 @@ def _max_lease(max_lease: Duration) -> float:
 
 @attrs.frozen
 class Facts:
-    """What the source is like; the same for each of its deliveries.
+    """The settings of a Pub/Sub source that `decide` depends on.
 
     Attributes:
-        subscription: Its name, for errors.
-        cap: As declared, or as read from the service at start-up; None: there is none, or it could not be read.
-        max_lease: Seconds, above 0: the longest delay that a delivery is held for.
+        subscription: The subscription name to show in errors.
+        cap: The retry limit, as declared or as read from Pub/Sub at start-up. None if absent or unreadable.
+        max_lease: The longest delay for which a delivery is held, in seconds or as a `timedelta`.
+
+    Raises:
+        ValueError: If `max_lease` is not positive and finite.
     """
 
     subscription: str
-    cap: int | None  # P-3.1
+    cap: int | None
     max_lease: float = attrs.field(default=3600.0, converter=_max_lease)
 
 
 def check(facts: Facts, policy: Policy) -> None:
-    """Refuse, by `ValueError`, a policy that the service cannot keep.
+    """Check that Pub/Sub can enforce a policy.
 
-    That is half a cap, a cap outside 5 to 100, or a publisher as dead letter: the service moves messages to topics.
+    Args:
+        facts: The settings of the source.
+        policy: The subscription's policy.
+
+    Raises:
+        ValueError: If only one of `max_attempts` and `dead_letter` is set, `max_attempts` is outside 5 to 100, or
+            `dead_letter` is a publisher rather than a topic name.
     """
-    # P-3.5
     cap, to = policy.max_attempts, policy.dead_letter
     name = facts.subscription
     if to is not None and not isinstance(to, str):
@@ -111,7 +118,20 @@ _RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, Nack())
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
-    """What `outcome` means for `delivery`; pure. The policy has passed `check`."""
+    """Turn an outcome into a plan, without I/O or side effects.
+
+    Args:
+        outcome: The handler's outcome, or the policy's action after a failure.
+        delivery: The delivery to settle.
+        facts: The settings of the source.
+        policy: The subscription's policy, which must have passed `check`.
+
+    Returns:
+        The settlement action and the steps around it.
+
+    Raises:
+        ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
+    """
     match outcome:
         case Ack():
             return _ACK

@@ -1,22 +1,19 @@
-"""The decision table of `links.sql`: everything that decides the fate of a claimed row lives here.
+"""Claim strategies, and how each outcome is settled on a SQL queue table.
 
-This file knows no database and no clock. The row itself is moved, put back or finished; no copy is ever published.
-*Counts* says whether the settling statement adds one to the attempt: it does under a row lock on a table that has the
-column; a lease and an advisory lock have counted when they took the row. D is the dead letter.
+A settlement changes the row itself, so there are no retry copies.
 
-| outcome | below the cap, or none | cap reached |
-|---|---|---|
-| `Ack` | finish | finish |
-| `Drop` | finish | finish |
-| `Retry` | put back (counts) | D is a name: move the row there; D is a publisher: publish to it, then finish |
-| `RetryAfter(d)` | due after d (counts); no retry_after column: put back (counts) | as `Retry`; d is ignored |
-| `DeadLetter` | as the cap reached | as the cap reached |
+* `Ack` and `Drop`: mark the row as processed, or delete it.
+* `Retry`: release the row.
+* `RetryAfter`: release the row with a due time. Without a `retry_after` column, act as `Retry`.
+* `DeadLetter`: move the row to the dead-letter destination. A name refers to a group if the table has groups, and
+  otherwise to a table with the same columns. If the destination is a publisher, publish the message and then finish the
+  row. If a drain ends before the message is published, release the row instead.
 
-A statement of the user's own for ack, drop, retry, retry_after or dead_letter is carried out in place of the verb.
-A name means a group where the table has groups, else another table with the same columns. Where a drain ends
-before the letter was published, the row is put back instead.
+At the retry limit, `Retry` and `RetryAfter` act as `DeadLetter`, and the delay is ignored.
+
+`RowLock` increments the attempt column when it releases a row. `Lease` and `AdvisoryLock` increment it when they claim
+the row. A custom statement for one of the `EVENTS` replaces the built-in settlement action.
 """
-# S-4.8; S-4.1; S-4.6
 
 from __future__ import annotations
 
@@ -60,17 +57,18 @@ ISOLATIONS = ("read uncommitted", "read committed", "repeatable read", "serializ
 
 @attrs.frozen
 class RowLock:
-    """A transaction that holds the row stays open until the delivery is settled; a crash spends no attempt.
+    """Claim a row by locking it in a transaction that stays open until the delivery is settled.
+
+    A crash does not use up an attempt.
 
     Attributes:
-        isolation: The transaction's isolation level, in lower case, of those that the server has:
-            "read committed", the default, "repeatable read", "serializable", and on MySQL and MariaDB "read
-            uncommitted". Above the default a COMMIT may fail by
-            what others do meanwhile, and at "serializable" claims alone make it fail where there are several places:
-            the row comes back then, and its handler is called again.
-    """
+        isolation: The isolation level, in lower case: "read committed" (the default), "repeatable read", "serializable"
+            or, on MySQL and MariaDB, "read uncommitted". At levels stricter than the default, concurrent transactions
+            can make the COMMIT fail; at "serializable", concurrent claims are enough. The row is then delivered again.
 
-    # S-4.3; S-8.7
+    Raises:
+        ValueError: If `isolation` is not one of these levels.
+    """
 
     isolation: str = "read committed"
 
@@ -85,10 +83,16 @@ def _duration(duration: Duration) -> float:
 
 @attrs.frozen
 class Lease:
-    """The claim writes an expiry into the row, and a keeper renews it; a crash spends one attempt.
+    """Claim a row by writing an expiry time into it, which the runtime renews until the delivery is settled.
+
+    A crash uses up one attempt.
 
     Attributes:
-        duration: Seconds, above 0. The keeper renews at a third of it.
+        duration: The length of the lease, in seconds or as a `timedelta`; 30 seconds by default. The lease is renewed
+            after a third of this time.
+
+    Raises:
+        ValueError: If `duration` is not positive and finite.
     """
 
     duration: float = attrs.field(default=30.0, converter=_duration)
@@ -96,10 +100,10 @@ class Lease:
 
 @attrs.frozen
 class Column:
-    """A column in the template of a key.
+    """A column reference in the key template of an `AdvisoryLock`.
 
     Attributes:
-        name: As it is in the table.
+        name: The column name.
     """
 
     name: str
@@ -107,13 +111,16 @@ class Column:
 
 @attrs.frozen
 class AdvisoryLock:
-    """The claim takes a named lock of the server; a crash spends one attempt.
+    """Claim a row by taking a named lock. Rows with the same key are never processed concurrently.
 
-    Rows with the same key are never in work at once. Raises `ValueError` for a template that is none.
+    A crash uses up one attempt.
 
     Attributes:
-        key: A template of 1 character or more with columns in braces, such as `"order-{customer}"`; a brace itself is
-            written twice. NULL counts as an empty text.
+        key: A template with column names in braces, such as `"order-{customer}"`. Double a brace to include it
+            literally. NULL is treated as an empty string.
+
+    Raises:
+        ValueError: If `key` is empty or is not a valid template.
     """
 
     key: str
@@ -125,7 +132,7 @@ class AdvisoryLock:
 
     @property
     def parts(self) -> tuple[str | Column, ...]:
-        """The template's texts and columns, in order."""
+        """The literal strings and column references of the template, in order."""
         parts: list[str | Column] = []
         try:
             for text, name, spec, conversion in Formatter().parse(self.key):
@@ -143,7 +150,7 @@ class AdvisoryLock:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns in it."""
+        """The names of the columns that the template uses."""
         return tuple(part.name for part in self.parts if isinstance(part, Column))
 
 
@@ -156,7 +163,17 @@ ClaimForm: TypeAlias = ClaimStrategy
 
 
 def lease_of(claim: ClaimStrategy) -> float:
-    """Seconds of a lease. Raises `TypeError` for another form."""
+    """Get the duration of a lease.
+
+    Args:
+        claim: The claim strategy.
+
+    Returns:
+        The duration in seconds.
+
+    Raises:
+        TypeError: If `claim` is not a `Lease`.
+    """
     if not isinstance(claim, Lease):
         raise TypeError(f"the claim strategy must be a Lease, not {claim!r}")
     return claim.duration
@@ -164,7 +181,7 @@ def lease_of(claim: ClaimStrategy) -> float:
 
 @attrs.frozen
 class Finish:
-    """The row is marked as processed, or deleted where the table has no such column."""
+    """The settlement action that sets a row's `processed_at` column, or deletes the row if there is none."""
 
     def __str__(self) -> str:
         return "finish"
@@ -172,10 +189,10 @@ class Finish:
 
 @attrs.frozen
 class PutBack:
-    """The row is free again, now.
+    """The settlement action that releases a row for immediate redelivery.
 
     Attributes:
-        count: Does this statement add one to the attempt?
+        count: Whether the statement increments the attempt column.
     """
 
     count: bool
@@ -186,11 +203,11 @@ class PutBack:
 
 @attrs.frozen
 class Delay:
-    """The row is free again, and not due before `seconds` have passed by the database's clock.
+    """The settlement action that releases a row for redelivery after a delay.
 
     Attributes:
-        seconds: 0 or more, by the database's clock.
-        count: Does this statement add one to the attempt?
+        seconds: The delay, measured by the database's clock.
+        count: Whether the statement increments the attempt column.
     """
 
     seconds: float = attrs.field(converter=as_seconds)
@@ -202,13 +219,11 @@ class Delay:
 
 @attrs.frozen
 class MoveToGroup:
-    """The row becomes one of `group`, in the same table; its attempt stays.
+    """The settlement action that moves a row to another group of its table. The attempt is unchanged.
 
     Attributes:
-        group: Its new group.
+        group: The destination group.
     """
-
-    # S-4.7
 
     group: str
 
@@ -218,13 +233,11 @@ class MoveToGroup:
 
 @attrs.frozen
 class MoveToTable:
-    """The row leaves this table for `table`, which has the same columns; its attempt stays.
+    """The settlement action that moves a row to a table with the same columns. The attempt is unchanged.
 
     Attributes:
-        table: Its new table.
+        table: The destination table.
     """
-
-    # S-4.7
 
     table: str
 
@@ -233,18 +246,18 @@ class MoveToTable:
 
 
 EVENTS = ("ack", "drop", "retry", "retry_after", "dead_letter")
-"""What a statement of the user's own may stand for."""
+"""The settlements that a custom statement can replace."""
 
 
 @attrs.frozen
 class Custom:
-    """A statement of the user's own is carried out in place of ours.
+    """The settlement action that executes a custom statement instead of the built-in one.
 
     Attributes:
-        event: What for, one of `EVENTS`.
-        text: The statement.
-        delay: Seconds, of retry_after; else None.
-        group: The dead letter's name, of dead_letter; else None, which is the row's own group.
+        event: The settlement that is replaced; one of `EVENTS`.
+        text: The SQL statement.
+        delay: The delay in seconds for `retry_after`, otherwise None.
+        group: The destination name for `dead_letter`. Otherwise None, which means the row's current group.
     """
 
     event: str
@@ -261,34 +274,41 @@ Verb: TypeAlias = Finish | PutBack | Delay | MoveToGroup | MoveToTable | Custom
 
 @attrs.frozen
 class Facts:
-    """What the source is like; the same for each of its deliveries.
+    """The settings of a SQL source that `decide` depends on.
 
     Attributes:
-        queue: The table's name, or its group's, for errors.
-        claim: How a row is held while it is in hand.
-        has_attempt: Has the table an attempt column?
-        has_retry_after: Has the table a retry_after column? Without one no delay can be kept.
-        has_group: Has the table groups? Then a dead letter is one, else another table.
-        custom: Statements of the user's own, by their event; none by default.
+        queue: The table or group name to show in errors.
+        claim: The claim strategy.
+        has_attempt: Whether the table has an `attempt` column.
+        has_retry_after: Whether the table has a `retry_after` column, which delays require.
+        has_group: Whether the table has groups. If so, a dead-letter name refers to a group, otherwise to a table.
+        custom: Custom statements by event name. Empty by default.
     """
 
     queue: str
     claim: ClaimStrategy
     has_attempt: bool
-    has_retry_after: bool  # S-3.5
-    has_group: bool  # S-4.6
-    custom: Mapping[str, str] = attrs.field(factory=dict[str, str])  # S-10.1
+    has_retry_after: bool
+    has_group: bool
+    custom: Mapping[str, str] = attrs.field(factory=dict[str, str])
 
     @property
     def counts(self) -> bool:
-        """Does the settling statement count?"""
-        # S-4.1
+        """Whether the settlement, rather than the claim, increments the attempt column."""
         return self.has_attempt and isinstance(self.claim, RowLock)
 
 
 def check(facts: Facts, policy: Policy) -> None:
-    """Refuse, by `ValueError`, a policy that the table cannot keep: half a cap, or one that nothing counts."""
-    # S-4.4
+    """Check that a queue table can enforce a policy.
+
+    Args:
+        facts: The settings of the source.
+        policy: The subscription's policy.
+
+    Raises:
+        ValueError: If only one of `max_attempts` and `dead_letter` is set, or `max_attempts` is set and the table has
+            no `attempt` column.
+    """
     dead_letter = policy.dead_letter_name
     if policy.max_attempts is None and dead_letter is not None:
         raise ValueError(
@@ -316,13 +336,26 @@ _RETRY_COUNTED: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack(count=True))
 
 
 def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
-    """What `outcome` means for `delivery`; pure. The policy has passed `check`."""
+    """Turn an outcome into a plan, without I/O or side effects.
+
+    Args:
+        outcome: The handler's outcome, or the policy's action after a failure.
+        delivery: The delivery to settle.
+        facts: The settings of the source.
+        policy: The subscription's policy, which must have passed `check`.
+
+    Returns:
+        The settlement action and the steps around it.
+
+    Raises:
+        ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
+    """
     plan = _default_plan(outcome, delivery, facts, policy)
     return _with_custom_statement(plan, outcome, facts, policy) if facts.custom else plan
 
 
 def _with_custom_statement(plan: Plan[Verb], outcome: Ending, facts: Facts, policy: Policy) -> Plan[Verb]:
-    """The statement of the user's own as the verb, where there is one for this event."""
+    """Replace the plan's settlement action with the custom statement for its event, if there is one."""
     delay = group = None
     if plan.line is FinalStatus.DEAD_LETTERED:
         event, group = "dead_letter", policy.dead_letter_name
@@ -333,7 +366,7 @@ def _with_custom_statement(plan: Plan[Verb], outcome: Ending, facts: Facts, poli
     text = facts.custom.get(event)
     if text is None:
         return plan
-    if delay is not None:  # whatever keeps it, it is no column of ours
+    if delay is not None:  # the custom statement stores the delay, so no retry_after column is needed
         return Plan(FinalStatus.DELAYED, Custom(event, text, delay))
     return attrs.evolve(plan, verb=Custom(event, text, None, group))
 

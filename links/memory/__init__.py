@@ -1,4 +1,7 @@
-"""The reference transport: a broker in this process, in virtual time if need be, with weather on demand."""
+"""An in-process transport for tests, with fault injection and support for trio's virtual clock.
+
+Start with `MemoryBroker`. This package is also the reference implementation of `links.abc`.
+"""
 
 from links.memory.broker import MemoryBroker
 from links.memory.link import MemoryLink

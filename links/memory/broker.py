@@ -1,8 +1,4 @@
-"""A broker in this process: queues that count, lease and delay on trio's clock, and weather on demand.
-
-The messages live in the broker, not in a connection: lives come and go. Everything that is not a coroutine is a plain
-synchronous call that takes effect at once, for tests.
-"""
+"""The in-memory broker, with methods for inspecting queues and injecting faults."""
 
 from __future__ import annotations
 
@@ -31,23 +27,24 @@ _NATIVE = Native()
 
 
 class MemoryBroker(StoringBroker):
-    """Queues in memory, and one connection at a time.
+    """A broker that keeps its queues in memory.
 
-    A queue is there once something was published to it, or it was asked for. All is forgotten with the object.
+    A queue is created on first use. Messages survive reconnects, and last as long as this object. Leases and delays use
+    trio's clock. The methods that inspect queues or inject faults are synchronous and take effect immediately.
 
     Args:
-        name: For errors and logs.
-        retry_header: The header that counts copies.
-        dice: Decides what became of settlements that broke on the wire; the same each time by default.
-        log: Keep a list of everything that happens, in `log`.
+        name: The name to show in errors and logs.
+        retry_header: The name of the header in which retry copies count attempts.
+        rng: The random generator that decides which settlements `break_calls` lets through. The default has a fixed
+            seed.
+        log: Whether to record every queue event in the `log` attribute.
 
     Attributes:
-        log: A list of `links.memory.Entry`, which `links.memory.replay` reads; None: nothing is logged, which costs
-            nothing. A list may be assigned at any time.
-        published: How many messages were ever stored: the number of the last one.
-        severed: Set while there is no connection.
-        dice: As given.
-        retry_header: As given.
+        log: The list of `links.memory.Entry` values for `links.memory.replay`, or None if recording is off. Assign a
+            list at any time to start recording.
+        published: The total number of messages stored so far.
+        severed: A `trio.Event` that is set while there is no connection.
+        retry_header: The name of the retry-count header.
     """
 
     @keyword_aliases(rng="dice")
@@ -66,7 +63,7 @@ class MemoryBroker(StoringBroker):
     def __repr__(self) -> str:
         return f"<MemoryBroker {self.name}: {self.presence.value}, {len(self._stores)} queues>"
 
-    # --- what a user calls
+    # --- sources, publishers and the connection
 
     def queue(
         self,
@@ -77,19 +74,37 @@ class MemoryBroker(StoringBroker):
         limit: int | None = None,
         settles: SettlementMode = SettlementMode.TOGETHER,
     ) -> MemoryQueue:
-        """A source of deliveries. Raises `ValueError` that names the argument and its legal range.
+        """Create a source that consumes a queue.
 
         Args:
-            name: 1 character or more.
-            delays: `Native()`, by default: the queue itself keeps a delayed message; or `Copies()`, as AMQP does.
-            lease: Seconds, above 0, for which a delivery is ours unless extended; None: until the link ends.
-            limit: How many deliveries may be unsettled at once, 1 or more; by default 2 × concurrency × size.
-            settles: How verbs are said; together by default.
+            name: The queue name.
+            delays: How `RetryAfter` is implemented. With `Native()`, the default, the queue delays the message.
+                `Copies()` imitates the AMQP default.
+            lease: How long a delivery is reserved unless renewed, in seconds or as a `timedelta`. If None, it is
+                reserved until the link closes.
+            limit: The maximum number of unsettled deliveries. Defaults to 2 × concurrency × batch size.
+            settles: How the runtime groups settlements.
+
+        Returns:
+            A source to pass to a subscription.
+
+        Raises:
+            ValueError: If `name` is empty, `delays` is unsupported, or `lease` or `limit` is not positive.
         """
         return MemoryQueue(self, name, delays=delays, lease=lease, limit=limit, settles=settles)
 
     def publisher(self, to: str) -> MemoryPublisher:
-        """A publisher to this queue, which is made by the first message. Raises `ValueError` for an empty name."""
+        """Create a publisher.
+
+        Args:
+            to: The queue name. The first message creates the queue.
+
+        Returns:
+            A publisher that works while this broker is open.
+
+        Raises:
+            ValueError: If `to` is empty.
+        """
         return MemoryPublisher(self, to)
 
     async def run(
@@ -98,9 +113,10 @@ class MemoryBroker(StoringBroker):
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """One life of the connection.
+        """Simulate one connection; see `links.abc.Broker.run`.
 
-        Cancellation: the links that are still attached end with `ConnectionBroken`; that takes no time.
+        Cancellation:
+            Links that are still attached fail immediately with `ConnectionBroken`.
         """
         await trio.lowlevel.checkpoint()
         if self._refusing:
@@ -117,65 +133,85 @@ class MemoryBroker(StoringBroker):
             self._disconnect("the connection was closed")
         raise ConnectionBroken(f"{self.name}: the connection was severed (injected by sever_connection)")
 
-    # --- what a test puts in and looks at
+    # --- filling and inspecting queues
 
     @keyword_aliases(messages="letters")
     def fill(self, name: str, messages: Iterable[OutgoingMessage | bytes]) -> None:
-        """Store many letters at once, connected or not, past the weather."""
+        """Add messages to a queue directly. This needs no connection and ignores injected faults.
+
+        Args:
+            name: The queue name.
+            messages: The messages, or just their bodies.
+
+        Raises:
+            PublishNotAccepted: If a message is invalid. The messages before it are stored.
+        """
         store = self.store(name)
         for message in messages:
             store.add(OutgoingMessage(message) if isinstance(message, bytes) else message)
         store.wake()
 
     def ready(self, name: str) -> list[OutgoingMessage]:
-        """What could be delivered now, in order."""
+        """Return the messages of queue `name` that can be delivered now, in delivery order."""
         return [message.as_outgoing() for message in self.store(name).ready()]
 
     def delayed(self, name: str) -> list[OutgoingMessage]:
-        """What waits for its time, in order of time."""
+        """Return the messages of queue `name` that are not due yet, earliest first."""
         store = self.store(name)
         store.tick()
         return [message.as_outgoing() for _, _, message in sorted(store.delayed, key=lambda entry: entry[:2])]
 
     def unsettled(self, name: str) -> int:
-        """How many deliveries are in somebody's hands."""
+        """Return the number of unsettled deliveries of queue `name`."""
         self.store(name).tick()
         return self.store(name).unsettled
 
     def held(self, name: str) -> list[str]:
-        """The ids of the deliveries that are in somebody's hands."""
+        """Return the ids of the unsettled deliveries of queue `name`."""
         self.store(name).tick()
         return [message.id for link in self.store(name).links for message in link.unsettled.values()]
 
     def most_unsettled(self, name: str) -> int:
-        """How many deliveries one link had in hand at once, at most.
+        """Return the highest number of deliveries that one link to queue `name` has had in flight.
 
-        Without those that a verdict had left unsettled: they have no place under the limit.
+        Deliveries that were abandoned after a failed settlement are excluded, because they occupy no in-flight slot.
         """
         return self.store(name).most_unsettled
 
     async def until_empty(self, name: str) -> None:
-        """Wait until nothing is ready, delayed or unsettled.
+        """Wait until a queue has no ready, delayed or unsettled messages.
 
-        Cancellation: nothing was done.
+        Args:
+            name: The queue name.
+
+        Cancellation:
+            Has no effect on the queue.
         """
         await trio.lowlevel.checkpoint()
         while not self.store(name).is_empty:
             await self.store(name).emptied.park()
 
-    # --- weather
+    # --- fault injection
 
     def sever(self, name: str) -> None:
-        """Break every link life on this queue: `LinkBroken`; what is unsettled goes back."""
+        """Fail every link to queue `name` with `LinkBroken`, and requeue their unsettled deliveries."""
         for link in self._links(name):
             link.end(LinkBroken, "severed")
 
     def sever_connection(self) -> None:
-        """Break the connection's life, where there is one: `ConnectionBroken` out of `run` and every link's calls."""
+        """Fail the current connection, if any. `run` and the calls of every link raise `ConnectionBroken`."""
         self._disconnect("the connection was severed")
 
     def sever_delivery(self, name: str, id: str) -> bool:  # noqa: A002 -- as Delivery.id
-        """Break the own connection of one delivery in hand (`SettlementMode.ALONE`): it goes back. Was it there?"""
+        """Simulate the loss of one delivery's dedicated connection, which requeues the message.
+
+        Args:
+            name: The queue name.
+            id: The `Delivery.id`.
+
+        Returns:
+            True if a link in `SettlementMode.ALONE` held the delivery. Otherwise False, and nothing happens.
+        """
         for link in self._links(name):
             for received, message in link.unsettled.items():
                 if message.id == id and link.settles is SettlementMode.ALONE:
@@ -184,7 +220,7 @@ class MemoryBroker(StoringBroker):
         return False
 
     def expire(self, name: str) -> None:
-        """All leases on this queue are lost now."""
+        """Expire every lease on queue `name` now, and requeue those messages."""
         store = self.store(name)
         for link in self._links(name):
             if link.lease is not None:
@@ -193,68 +229,96 @@ class MemoryBroker(StoringBroker):
         store.wake()
 
     def break_calls(self, name: str, n: int = 1) -> None:
-        """The next `n` calls of `receive`, `extend` and `settle`, in flight or to come, fail alone.
+        """Fail the next calls of `receive`, `extend` or `settle`, including those in progress. The link stays usable.
 
-        Orders that were on the wire are unknown; the dice say which of them were carried out. The others stay
-        unsettled until their lease ends, or the link.
+        `receive` and `extend` raise `OperationFailed`. `settle` returns `SettlementUnknown` for every delivery, and
+        applies a random subset. The rest stay unsettled until their lease expires or the link closes.
+
+        Args:
+            name: The queue name.
+            n: The number of calls to fail.
         """
         store = self.store(name)
         store.faults.broken_calls += n
         store.wake()
 
     def refuse_settlements(self, name: str, n: int = 1) -> None:
-        """The next `n` settlements are not applied: their deliveries stay unsettled."""
+        """Fail the next `n` settlements on queue `name` with `NotApplied`. Their deliveries stay unsettled."""
         self.store(name).faults.refused_settlements += n
 
     def lose_confirmations(self, name: str, n: int = 1) -> None:
-        """The next `n` messages are stored, but their publishers get `LinkBroken`."""
+        """Make the next `n` publishes to queue `name` store their message and then raise `LinkBroken`."""
         self.store(name).faults.lost_confirmations += n
 
     def slow_settlements(self, name: str, seconds: Duration) -> None:
-        """From now on a settlement takes so long; its verbs are carried out at its end. 0: no time."""
+        """Add latency to every later `settle` call. Settlements take effect at the end of the call.
+
+        Args:
+            name: The queue name.
+            seconds: The latency, in seconds or as a `timedelta`. 0 removes it, and `math.inf` makes the call hang.
+
+        Raises:
+            ValueError: If `seconds` is negative or NaN.
+        """
         self.store(name).faults.slow_settlements = _latency(seconds)
 
     def slow_extensions(self, name: str, seconds: Duration) -> None:
-        """From now on an extension takes so long; `math.inf`: it hangs."""
+        """Add latency to every later lease renewal.
+
+        Args:
+            name: The queue name.
+            seconds: The latency, in seconds or as a `timedelta`. 0 removes it, and `math.inf` makes the call hang.
+
+        Raises:
+            ValueError: If `seconds` is negative or NaN.
+        """
         self.store(name).faults.slow_extensions = _latency(seconds)
 
     def slow_publishes(self, name: str, seconds: Duration) -> None:
-        """From now on a publish takes so long; the message is stored at its end."""
+        """Add latency to every later publish. The message is stored at the end of the call.
+
+        Args:
+            name: The queue name.
+            seconds: The latency, in seconds or as a `timedelta`. 0 removes it, and `math.inf` makes the call hang.
+
+        Raises:
+            ValueError: If `seconds` is negative or NaN.
+        """
         self.store(name).faults.slow_publishes = _latency(seconds)
 
     def close(self, name: str) -> None:
-        """Take no message any more: `PublishNotAccepted`."""
+        """Make publishing to queue `name` raise `PublishNotAccepted` until `reopen` is called."""
         self.store(name).faults.closed = True
 
     def reopen(self, name: str) -> None:
-        """Undo `close`."""
+        """Let queue `name` accept messages again after `close`."""
         self.store(name).faults.closed = False
 
     def refuse(self, name: str) -> None:
-        """Refuse links to this queue from now on: `LinkRefused`. Those that are attached stay."""
+        """Make attaching to queue `name` raise `LinkRefused` until `admit` is called. Existing links keep working."""
         self.store(name).faults.refusing = True
 
     def admit(self, name: str) -> None:
-        """Undo `refuse`."""
+        """Let queue `name` accept links again after `refuse`."""
         self.store(name).faults.refusing = False
 
     def break_attaches(self, name: str, n: int = 1) -> None:
-        """The next `n` links break while they are attached: `LinkBroken`."""
+        """Fail the next `n` attempts to attach to queue `name` with `LinkBroken`."""
         self.store(name).faults.broken_attaches += n
 
     def refuse_connection(self) -> None:
-        """Refuse connections from now on: `LinkRefused`. One that is open stays."""
+        """Make connecting raise `LinkRefused` until `admit_connection` is called. An existing connection stays up."""
         self._refusing = True
 
     def admit_connection(self) -> None:
-        """Undo `refuse_connection`."""
+        """Accept connections again after `refuse_connection`."""
         self._refusing = False
 
     def break_connects(self, n: int = 1) -> None:
-        """The next `n` connections break while they are opened: `ConnectionBroken`."""
+        """Fail the next `n` connection attempts with `ConnectionBroken`."""
         self._broken_connects += n
 
-    # --- within
+    # --- internals
 
     def _links(self, name: str) -> list[HoldingLink]:
         return [*self.store(name).links]
@@ -263,7 +327,7 @@ class MemoryBroker(StoringBroker):
         if self.severed.is_set():
             return
         self.severed.set()
-        if self.presence is ConnectionState.UP:  # before `run` comes to it: nobody publishes on a broken connection
+        if self.presence is ConnectionState.UP:  # don't wait for `run` to wake, or a publish could slip through
             self._become(ConnectionState.DOWN)
         for store in [*self._stores.values()]:
             for link in [*store.links]:

@@ -1,8 +1,7 @@
-"""One life of a `MemoryQueue`.
+"""The link of a `MemoryQueue`.
 
-It owns the deliveries that it handed over and that are unsettled. It has no task of its own, and its goodbye is
-synchronous: `end` puts back what is unsettled. A late settlement of an older hand-over of the same message, also of an
-older life, finds its delivery no longer among `unsettled`, and so changes nothing.
+A link owns its unsettled deliveries. It has no task, and `end` closes it synchronously. A late settlement for an
+earlier delivery of a message has no effect, because that delivery is no longer in `unsettled`.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _ACCEPT = Accept
 
 
 class MemoryLink(Link[bytes]):
-    """One attached link."""
+    """A link to an in-memory queue, created by `MemoryQueue.attach`."""
 
     def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: SettlementMode) -> None:
         self.store = store
@@ -38,22 +37,24 @@ class MemoryLink(Link[bytes]):
         self._end_reason: tuple[type[LinkError], str] | None = None
         self._ended = trio.Event()
         self.forgotten: set[Received[bytes]] = set()
-        """Unsettled still, and nothing more will be said for them: not in the caller's books."""
+        """Unsettled deliveries that the caller has abandoned. They do not count as in flight."""
         self._settling: set[Received[bytes]] = set()
-        """Their settlement is on the wire."""
+        """Deliveries whose settlement is in progress."""
         self._severed: set[Received[bytes]] = set()
-        """Their own connection broke before the settlement."""
+        """Deliveries whose dedicated connection was lost before the settlement."""
         self._severed_while_settling: set[Received[bytes]] = set()
-        """Their own connection broke during the settlement."""
+        """Deliveries whose dedicated connection was lost during the settlement."""
 
-    # --- calls
+    # --- the Link interface
 
     async def receive(self, limit: int) -> Sequence[Received[bytes]]:
-        """Wait for messages and hand over between 1 and `room` of them. Several may wait at once.
+        """Wait for up to `limit` messages; see `links.abc.Link.receive`. Concurrent calls are allowed.
 
-        Raises as the ABC says, and `ValueError` for a room below 1.
+        Raises:
+            ValueError: If `limit` is less than 1.
 
-        Cancellation: nothing was taken; there is no checkpoint between taking and returning.
+        Cancellation:
+            No message is consumed, because there is no checkpoint between taking messages and returning them.
         """
         if limit < 1:
             raise ValueError(f"limit must be a whole number, 1 or more, not {limit!r}")
@@ -70,13 +71,14 @@ class MemoryLink(Link[bytes]):
                 await store.changed.park()
 
     def stop(self) -> None:
-        """Take nothing more; a `receive` that waits goes on waiting until it is cancelled."""
+        """Stop delivering messages. A pending `receive` keeps waiting until it is cancelled."""
         self.stopped = True
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        """Carry out the verbs.
+        """Apply settlement actions; see `links.abc.Link.settle`.
 
-        Cancellation: nothing was carried out (they are carried out at the end of the time that this takes).
+        Cancellation:
+            Nothing is settled, because the actions are applied after any simulated latency.
         """
         store, faults = self.store, self.store.faults
         if faults.slow_settlements:
@@ -110,18 +112,20 @@ class MemoryLink(Link[bytes]):
         return verdicts
 
     async def until_broken(self) -> NoReturn:
-        """Wait until this life is over, and raise what ended it.
+        """Wait until the link ends, and raise the error that ended it.
 
-        Cancellation: nothing was done.
+        Cancellation:
+            Has no effect on the link.
         """
         await self._ended.wait()
         self._check()
         raise AssertionError("unreachable: _check() raises once the link has ended")
 
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
-        """Extend the leases: each confirmed one ends a whole lease from now.
+        """Renew each lease for its full duration from now; see `links.abc.Link.extend`.
 
-        Cancellation: the old expiry holds.
+        Cancellation:
+            The previous expiry times still apply.
         """
         if self.lease is None:
             raise NotImplementedError(f"{self.store.name!r} has no lease to extend; create the queue with lease=...")
@@ -138,13 +142,13 @@ class MemoryLink(Link[bytes]):
             if received not in self.unsettled:
                 lost.append(received)
                 continue
-            if received.expires is not None and received.expires <= trio.current_time():  # it had lapsed
+            if received.expires is not None and received.expires <= trio.current_time():  # already expired
                 self.store.track_leases([received], expires, self)
             received.expires = expires
         return lost
 
     def forget(self, received: Received[bytes]) -> None:
-        """Nothing will be said for this one: it goes back when its lease ends, or the link."""
+        """Abandon a delivery. It is requeued when its lease expires or the link closes."""
         if received in self.unsettled:
             self.forgotten.add(received)
             if self.is_lapsed(received):
@@ -152,14 +156,15 @@ class MemoryLink(Link[bytes]):
                 self.store.wake()
 
     def is_lapsed(self, received: Received[bytes]) -> bool:
-        """Has its lease run out, and is it unsettled with this link all the same?"""
+        """Return whether this link still holds the delivery although its lease has expired."""
         expires = received.expires
         return received in self.unsettled and expires is not None and expires <= trio.current_time()
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        """Give these back now; one whose handler was never started counts as no delivery.
+        """Requeue deliveries now. Only those whose handler was started count as an attempt.
 
-        Cancellation: they were given back all the same.
+        Cancellation:
+            The deliveries are requeued anyway.
         """
         for received in unsettled:
             if received in self.unsettled:
@@ -167,12 +172,15 @@ class MemoryLink(Link[bytes]):
         self.store.wake()
         await trio.lowlevel.checkpoint()
 
-    # --- what befalls it
+    # --- called by the broker and the queue
 
     def end(self, kind: type[LinkError], why: str, *, orderly: bool = False) -> None:
-        """This life is over: what is unsettled goes back, and every call raises `kind` from now on.
+        """Close the link and requeue its unsettled deliveries.
 
-        `orderly`, with a goodbye: what was never started counts as no delivery. A break says nothing, and all count.
+        Args:
+            kind: The class of the error that later calls raise.
+            why: The reason, for that error and for the broker's log.
+            orderly: True for a clean detach, in which only started deliveries count as an attempt. Otherwise all count.
         """
         if self._end_reason is not None:
             return
@@ -186,18 +194,18 @@ class MemoryLink(Link[bytes]):
         self.store.wake()
 
     def sever(self, received: Received[bytes]) -> None:
-        """The own connection of this delivery broke."""
+        """Simulate the loss of a delivery's dedicated connection: requeue the message and call `lost`."""
         (self._severed_while_settling if received in self._settling else self._severed).add(received)
         self.store.return_unsettled(self.release(received), "its connection broke")
         self.store.wake()
         self.lost(received, FinalStatus.UNSETTLED)
 
     def release(self, received: Received[bytes]) -> MemoryMessage:
-        """It is unsettled with this link no longer."""
+        """Remove a delivery from this link and return its message, without requeueing it."""
         self.forgotten.discard(received)
         return self.unsettled.pop(received)
 
-    # --- within
+    # --- internals
 
     def _check(self) -> None:
         if self._end_reason is not None:
@@ -221,7 +229,7 @@ class MemoryLink(Link[bytes]):
             self._settling -= settling
 
     async def _simulate_latency(self, seconds: float, settling: set[Received[bytes]] | None = None) -> None:
-        """Let the call take so long, or until weather ends it."""
+        """Sleep for `seconds`, or until an injected fault interrupts the call."""
         deadline = trio.current_time() + seconds
         faults = self.store.faults
         await trio.lowlevel.checkpoint()
@@ -253,7 +261,7 @@ class MemoryLink(Link[bytes]):
         return deliveries
 
     def _apply(self, message: MemoryMessage, action: object) -> bool:
-        """Carry out one verb for a message that was released; is it ready (or will be) again?"""
+        """Apply a settlement action to a released message, and return whether it was requeued."""
         match action:
             case PutBack(delay):
                 self.store.requeue(message, delay=delay)
@@ -296,7 +304,7 @@ class MemoryLink(Link[bytes]):
         if received not in self.unsettled:
             self._severed_while_settling.discard(received)
             self._severed.discard(received)
-        elif self.store.broker.fault_rng.random() < 0.5:  # noqa: PLR2004 -- a coin
+        elif self.store.broker.fault_rng.random() < 0.5:  # noqa: PLR2004 -- even odds
             self._release_and_apply(settlement)
         else:
             self._leave_unsettled(received, "call broken")
@@ -312,4 +320,4 @@ class MemoryLink(Link[bytes]):
     def _leave_unsettled(self, received: Received[bytes], why: str) -> None:
         if self.store.log is not None:
             self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, why))
-        self.forget(received)  # it goes back at once where its lease has run out already
+        self.forget(received)  # requeues it immediately if the lease has already expired

@@ -1,7 +1,6 @@
-"""What was said in a `MemoryBroker`, as an append-only list of small values: the truth at the queue.
+"""The event log of a `MemoryBroker`, which records what happened from the queue's point of view.
 
-`replay` reads one from its beginning, and proves that every message was finished once at most, never handed out to two
-at once, and never lost from sight.
+`replay` verifies that no message was removed twice, held by two consumers at once, or left unaccounted for.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ __all__ = ["Delivered", "Entry", "FinalStates", "Published", "Returned", "Settle
 
 @attrs.frozen
 class Published:
-    """The message was stored.
+    """A log entry for a message that was stored.
 
     Attributes:
-        queue: Its name.
-        id: The message's.
+        queue: The queue name.
+        id: The message id.
     """
 
     queue: str
@@ -31,12 +30,12 @@ class Published:
 
 @attrs.frozen
 class Delivered:
-    """The message was handed over: it is unsettled from here.
+    """A log entry for a message that was delivered, and is now unsettled.
 
     Attributes:
-        queue: Its name.
-        id: The message's.
-        attempt: 1 or more.
+        queue: The queue name.
+        id: The message id.
+        attempt: The attempt number, starting at 1.
     """
 
     queue: str
@@ -46,12 +45,12 @@ class Delivered:
 
 @attrs.frozen
 class Settled:
-    """The verb was carried out (whether its sayer learnt of it or not).
+    """A log entry for a settlement that was applied, whether or not the consumer received a confirmation.
 
     Attributes:
-        queue: Its name.
-        id: The message's.
-        verb: What was carried out.
+        queue: The queue name.
+        id: The message id.
+        verb: The settlement action.
     """
 
     queue: str
@@ -61,12 +60,12 @@ class Settled:
 
 @attrs.frozen
 class SettlementFailed:
-    """The verb was not carried out, and that was not for a lost lease: the message stays unsettled.
+    """A log entry for a settlement that an injected fault prevented. The message stays unsettled.
 
     Attributes:
-        queue: Its name.
-        id: The message's.
-        why: In words.
+        queue: The queue name.
+        id: The message id.
+        why: The reason, as text.
     """
 
     queue: str
@@ -76,14 +75,13 @@ class SettlementFailed:
 
 @attrs.frozen
 class Returned:
-    """Nobody said a verb, and the message is back at its old place.
+    """A log entry for a message that was requeued at its original position without a settlement.
 
     Attributes:
-        queue: Its name.
-        id: The message's.
-        why: In words.
-        counted: Does the next delivery count this one? Not where no handler was called for it, and the link could say
-            so.
+        queue: The queue name.
+        id: The message id.
+        why: The reason, as text.
+        counted: Whether the delivery counts as an attempt. False if it was released cleanly before its handler started.
     """
 
     queue: str
@@ -97,13 +95,13 @@ Entry: TypeAlias = Published | Delivered | Settled | SettlementFailed | Returned
 
 @attrs.frozen
 class FinalStates:
-    """Where each message of a log is at its end, by id: in exactly one of these, in order of getting there.
+    """Message ids, grouped by their state at the end of a log, in the order in which they reached that state.
 
     Attributes:
-        stored: In the queue: ready, or waiting for its time.
-        unsettled: In somebody's hands.
-        accepted: Gone, handled or copied elsewhere.
-        rejected: Gone, refused.
+        stored: Messages in a queue, either ready or delayed.
+        unsettled: Messages that a consumer holds.
+        accepted: Messages that were removed after being handled or copied elsewhere.
+        rejected: Messages that were removed by a rejection.
     """
 
     stored: tuple[str, ...]
@@ -113,7 +111,17 @@ class FinalStates:
 
 
 def replay(log: Iterable[Entry]) -> FinalStates:
-    """Follow every message through a whole log. Raises `ValueError` at the first entry that cannot be."""
+    """Validate a log and find the final state of every message.
+
+    Args:
+        log: A complete `MemoryBroker.log`.
+
+    Returns:
+        The message ids, grouped by state.
+
+    Raises:
+        ValueError: If an entry is impossible in the message's state, such as a second settlement.
+    """
     states: dict[str, str] = {}
 
     def move(entry: Entry, before: str, after: str) -> None:

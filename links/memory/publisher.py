@@ -1,4 +1,4 @@
-"""Publishes to one queue of a `MemoryBroker`."""
+"""The publisher of a `MemoryBroker`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["MemoryPublisher"]
 
 
 class MemoryPublisher(Publisher):
-    """A publisher to one queue, which is made by the first letter."""
+    """A publisher to an in-memory queue, created by `MemoryBroker.publisher`."""
 
     def __init__(self, broker: StoringBroker, name: str) -> None:
         if not name:
@@ -25,9 +25,10 @@ class MemoryPublisher(Publisher):
         return f"<MemoryPublisher to {self.name!r} on {self.broker.name}>"
 
     async def send(self, message: OutgoingMessage) -> None:
-        """Store a letter, as `Publisher.send` says.
+        """Add a message to the queue; see `links.abc.Publisher.send`.
 
-        Cancellation: nothing was stored (it is stored at the end of the time that this takes).
+        Cancellation:
+            Nothing is stored, because the message is added after any simulated latency.
         """
         require_trio("send()")
         await trio.lowlevel.checkpoint()
@@ -47,7 +48,7 @@ class MemoryPublisher(Publisher):
             )
 
     def _store(self, store: MemoryStore, message: OutgoingMessage) -> None:
-        """There is no checkpoint in here: a message is stored and confirmed, or not."""
+        """Store the message synchronously, so that cancellation cannot separate storing from confirming."""
         faults = store.faults
         if faults.closed:
             raise PublishNotAccepted(

@@ -24,7 +24,7 @@ __all__ = ["MemoryQueue"]
 
 
 class MemoryQueue(Source[bytes]):
-    """A queue. Several sources of one name, and several links of one source, compete for its messages."""
+    """An in-memory source, created by `MemoryBroker.queue`. All links to a queue compete for its messages."""
 
     def __init__(
         self,
@@ -53,11 +53,18 @@ class MemoryQueue(Source[bytes]):
         return f"<MemoryQueue {self.name!r} on {self.broker.name}>"
 
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """As given; by default 2 × concurrency × size."""
+        """Return the configured limit on unsettled deliveries, or 2 × `concurrency` × `size` by default."""
         return 2 * concurrency * size if self._limit is None else self._limit
 
     def check(self, policy: Policy) -> None:
-        """Refuse, by `ValueError`, a dead letter that is the queue itself: it would go round for ever."""
+        """Check that dead letters would not return to this queue.
+
+        Args:
+            policy: The subscription's policy.
+
+        Raises:
+            ValueError: If `policy.dead_letter` is this queue.
+        """
         to = policy.dead_letter
         if to == self.name or (isinstance(to, MemoryPublisher) and to.broker is self.broker and to.name == self.name):
             raise ValueError(
@@ -65,7 +72,7 @@ class MemoryQueue(Source[bytes]):
             )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
-        """The decision table of `settlement.memory`."""
+        """Return the plan that `settlement.memory.decide` makes with this queue's settings."""
         return decide(outcome, delivery, self._facts, policy)
 
     @asynccontextmanager
@@ -73,15 +80,16 @@ class MemoryQueue(Source[bytes]):
         self,
         subscription: str,
         lost: Lost,
-        close_timeout: float,  # noqa: ARG002 -- the goodbye takes no time
-        policy: Policy = Policy(),  # noqa: ARG002 -- takes every policy
+        close_timeout: float,  # noqa: ARG002 -- closing takes no time
+        policy: Policy = Policy(),  # noqa: ARG002 -- queues are created on demand
         *,
-        limit: int = 1,  # noqa: ARG002 -- `receive` is told how much room there is
+        limit: int = 1,  # noqa: ARG002 -- `receive` gets a limit with each call
         size: int = 1,  # noqa: ARG002
     ) -> AsyncGenerator[Link[bytes], None]:
-        """Attach a link; its goodbye puts back what is unsettled, and takes no time.
+        """Attach a link; see `links.abc.Source.attach`. On exit, unsettled deliveries are requeued immediately.
 
-        Cancellation: on the way in nothing is attached; the goodbye has no checkpoint.
+        Cancellation:
+            If entry is cancelled, nothing is attached. Exit has no checkpoint.
         """
         await trio.lowlevel.checkpoint()
         broker, store = self._broker, self._broker.store(self.name)

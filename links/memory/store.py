@@ -1,9 +1,8 @@
-"""One queue of a `MemoryBroker`: its messages, who holds which, and its weather. Synchronous; no task of its own.
+"""The state of one in-memory queue. Everything here is synchronous.
 
-Every message is at one place: *ready* (`fresh`, or `returned` where it was handed out before), *delayed*, *unsettled*
-with one link (`MemoryLink.unsettled`), or gone. One whose lease has run out stays unsettled with its link until another
-one comes for it: what nobody took can still be settled. Time passes lazily: who comes by calls `tick`, who waits asks
-`next_time` how long at most.
+A stored message is ready (`fresh` or `returned`), `delayed`, or unsettled on one link. After its lease expires, that
+link can still settle it until another link claims it. There is no timer task: callers run `tick` to process what is
+due, and sleep no later than `next_time`.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 __all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
 
 _STALE = 256
-"""So many leases of settled deliveries may lie in the heap before it is made anew."""
+"""The number of stale entries that a lease heap may accumulate before it is rebuilt."""
 
 
 @attrs.define(eq=False)
@@ -37,14 +36,14 @@ class MemoryMessage:
     """A stored message.
 
     Attributes:
-        number: Its place: a returned message stands where it stood.
-        id: Its number as text.
-        body: Bytes.
-        headers: As published.
-        key: As published.
-        copies: What its retry header counts.
-        attempt: Of the delivery to come, or in hand: kept here so that a hand-over need not compute it.
-        count: Its earlier deliveries.
+        number: The position in the queue, which a requeued message keeps.
+        id: `number` as a string.
+        body: The message body.
+        headers: The message headers.
+        key: The ordering key, if any.
+        copies: The value of the retry-count header.
+        attempt: The attempt number of the current or next delivery, cached to keep `receive` fast.
+        count: The number of earlier deliveries.
     """
 
     number: int
@@ -57,24 +56,24 @@ class MemoryMessage:
     count: int = 0
 
     def as_outgoing(self) -> OutgoingMessage:
-        """As it was published."""
+        """Return the body, headers and key as an `OutgoingMessage`."""
         return OutgoingMessage(self.body, self.headers, self.key)
 
 
 @attrs.define(eq=False)
 class QueueFaults:
-    """What is wrong with a queue now, or will be.
+    """The faults injected into one queue.
 
     Attributes:
-        broken_calls: So many calls to come fail.
-        broken_attaches: So many links to come break while they are attached.
-        refused_settlements: So many settlements to come are not applied.
-        lost_confirmations: So many messages to come are stored and not confirmed.
-        closed: No message is taken.
-        refusing: No link is taken.
-        slow_settlements: Seconds that a settlement takes.
-        slow_extensions: Seconds that an extension takes; infinite: it hangs.
-        slow_publishes: Seconds that a publish takes.
+        broken_calls: The number of link calls left to fail.
+        broken_attaches: The number of attach attempts left to fail.
+        refused_settlements: The number of settlements left to refuse.
+        lost_confirmations: The number of messages left to store without confirming them.
+        closed: Whether publishing is refused.
+        refusing: Whether attaching is refused.
+        slow_settlements: The latency of a settlement in seconds.
+        slow_extensions: The latency of a lease renewal in seconds.
+        slow_publishes: The latency of a publish in seconds.
     """
 
     broken_calls: int = 0
@@ -89,31 +88,31 @@ class QueueFaults:
 
 
 class HoldingLink(Protocol):
-    """A link, as its queue and its broker see it: it holds what is unsettled."""
+    """The part of `MemoryLink` that the queue and the broker use."""
 
     unsettled: dict[Received[bytes], MemoryMessage]
     forgotten: set[Received[bytes]]
-    """Unsettled still, and nothing more will be said for them."""
+    """Unsettled deliveries that the caller has abandoned."""
     lease: float | None
     settles: SettlementMode
 
     def is_lapsed(self, received: Received[bytes]) -> bool:
-        """Has its lease run out, and is it unsettled with this link all the same?"""
+        """Return whether this link still holds the delivery although its lease has expired."""
         ...
 
     def release(self, received: Received[bytes]) -> MemoryMessage:
-        """It is unsettled with this link no longer."""
+        """Remove a delivery from this link and return its message."""
         ...
 
     def sever(self, received: Received[bytes]) -> None:
-        """The own connection of this delivery broke."""
+        """Simulate the loss of a delivery's dedicated connection."""
 
     def end(self, kind: type[LinkError], why: str, *, orderly: bool = False) -> None:
-        """This life is over."""
+        """Close the link and requeue its unsettled deliveries."""
 
 
 class StoringBroker(Broker):
-    """A broker as far as it keeps messages: what its sources and publishers stand on."""
+    """The part of `MemoryBroker` that its sources and publishers use."""
 
     def __init__(self, name: str, *, retry_header: str, rng: Random, log: bool) -> None:
         super().__init__(name)
@@ -121,14 +120,14 @@ class StoringBroker(Broker):
         self.fault_rng = rng
         self.log: list[Entry] | None = [] if log else None
         self.published = 0
-        """How many messages were ever stored: the number of the last one."""
+        """The total number of messages stored so far."""
         self.severed = trio.Event()
         """Set while there is no connection."""
         self.severed.set()
         self._stores: dict[str, MemoryStore] = {}
 
     def store(self, name: str) -> MemoryStore:
-        """The queue itself, made where there was none."""
+        """Return the internal state of queue `name`, creating the queue if necessary."""
         if name not in self._stores:
             self._stores[name] = MemoryStore(name, self)
         return self._stores[name]
@@ -138,7 +137,7 @@ class StoringBroker(Broker):
 
 
 class MemoryStore:
-    """One queue."""
+    """The messages, leases and injected faults of one queue."""
 
     def __init__(self, name: str, broker: StoringBroker) -> None:
         self.name = name
@@ -146,30 +145,30 @@ class MemoryStore:
         self.faults = QueueFaults()
         self.links: list[HoldingLink] = []
         self.fresh: deque[MemoryMessage] = deque()
-        """Ready, never handed out, in order of number: the common case, without a heap."""
+        """Ready messages that were never delivered, in order. This common case avoids a heap."""
         self.returned: list[tuple[int, MemoryMessage]] = []
-        """Ready again: a heap by number. It may hold numbers above those in `fresh` (published with a delay)."""
+        """A heap, by number, of ready messages that were requeued or delayed. Numbers can exceed those in `fresh`."""
         self.delayed: list[tuple[float, int, MemoryMessage]] = []
-        """A heap by the time when they are ready."""
+        """A heap ordered by due time."""
         self.leases: list[tuple[float, int, Received[bytes], HoldingLink]] = []
-        """A heap by expiry, one entry per hand-over, which may lag behind `Received.expires` and behind settlements."""
+        """A heap ordered by expiry. Renewals and settlements leave stale entries."""
         self.lapsed: list[tuple[int, int, Received[bytes], HoldingLink]] = []
-        """A heap by number: their leases have run out, and nobody has come for them yet; it may lag behind as well."""
+        """A heap, by number, of expired deliveries that no other link has claimed. Entries can be stale."""
         self.most_unsettled = 0
         self.changed = trio.lowlevel.ParkingLot()
-        """Where calls on the wire wait."""
+        """Link calls wait here for the queue to change."""
         self.emptied = trio.lowlevel.ParkingLot()
         self._serial = 0
 
     @property
     def log(self) -> list[Entry] | None:
-        """The broker's; None: nothing is logged."""
+        """The broker's event log, or None if recording is off."""
         return self.broker.log
 
-    # --- coming in
+    # --- publishing
 
     def add(self, outgoing: OutgoingMessage) -> None:
-        """Store a letter at the end of the queue. Raises `PublishNotAccepted`, and stores nothing, for what is none."""
+        """Append a message, or raise `PublishNotAccepted` if it is invalid."""
         headers = _validated_headers(outgoing)
         broker = self.broker
         broker.published += 1
@@ -183,10 +182,10 @@ class MemoryStore:
         else:
             self.fresh.append(message)
 
-    # --- going out
+    # --- delivering
 
     def take(self, limit: int, link: HoldingLink) -> list[MemoryMessage]:
-        """Take up to `room` ready messages, in order of number; none that `link` holds itself, lapsed it may be."""
+        """Remove up to `limit` ready messages in order. A link never reclaims its own expired deliveries."""
         fresh, returned = self.fresh, self.returned
         if self.lapsed:
             self._take_over(limit, link)
@@ -201,7 +200,7 @@ class MemoryStore:
         return taken
 
     def _take_over(self, limit: int, link: HoldingLink) -> None:
-        """Another link comes: up to `room` messages with lapsed leases are ready."""
+        """Requeue up to `limit` expired deliveries that other links hold."""
         held: list[tuple[int, int, Received[bytes], HoldingLink]] = []
         while limit and self.lapsed:
             entry = heappop(self.lapsed)
@@ -217,11 +216,11 @@ class MemoryStore:
             heappush(self.lapsed, each)
 
     def claimable(self, link: HoldingLink) -> bool:
-        """Is there a message with a lapsed lease, for this link?"""
+        """Return whether another link holds an expired delivery that `link` could claim."""
         return any(holder is not link and holder.is_lapsed(received) for *_, received, holder in self.lapsed)
 
     def track_leases(self, deliveries: Sequence[Received[bytes]], expires: float, link: HoldingLink) -> None:
-        """Remember when these leases end."""
+        """Record when the leases of these deliveries expire."""
         if len(self.leases) > 2 * self.unsettled + _STALE:
             self.leases = [entry for entry in self.leases if entry[2] in entry[3].unsettled]
             heapify(self.leases)
@@ -229,10 +228,10 @@ class MemoryStore:
             self._serial += 1
             heappush(self.leases, (expires, self._serial, received, link))
 
-    # --- coming back
+    # --- requeueing
 
     def requeue(self, message: MemoryMessage, *, delay: float = 0.0, counted: bool = True) -> None:
-        """Put a message back at its old place, now or after `delay`; call `wake` after the last one."""
+        """Return a message to its original position, now or after `delay`. The caller must then call `wake`."""
         if counted:
             message.count += 1
             message.attempt = attempt(message.copies, message.count)
@@ -242,13 +241,13 @@ class MemoryStore:
             heappush(self.returned, (message.number, message))
 
     def return_unsettled(self, message: MemoryMessage, reason: str, *, counted: bool = True) -> None:
-        """Put back a message for which no verb was said."""
+        """Requeue a message that was not settled, and log the reason."""
         self.requeue(message, counted=counted)
         if self.log is not None:
             self.log.append(Returned(self.name, message.id, reason, counted))
 
     def wake(self) -> None:
-        """Let all who wait look again."""
+        """Wake the waiting tasks so that they check the queue again."""
         if self.changed:
             self.changed.unpark_all()
         if self.emptied and self.is_empty:
@@ -257,9 +256,9 @@ class MemoryStore:
     # --- time
 
     def tick(self) -> None:
-        """Let happen what is due by now. Outside `trio.run` there is no now: nothing happens.
+        """Process due messages and expired leases. Outside `trio.run` there is no clock, so do nothing.
 
-        Nobody need be woken: who waits for this wakes by itself at `next_time`.
+        Waiting tasks need no notification, because they time out at `next_time`.
         """
         if not (self.delayed or self.leases) or not trio.lowlevel.in_trio_run():
             return
@@ -277,7 +276,7 @@ class MemoryStore:
                 self.lapse(received, link)
 
     def lapse(self, received: Received[bytes], link: HoldingLink) -> None:
-        """A lease has run out: whoever comes may have the message; its own link too, where that has given it up."""
+        """Let other links claim an expired delivery. If its link has abandoned it, requeue it for any link."""
         if received in link.forgotten:
             self.return_unsettled(link.release(received), "lease expired")
             return
@@ -288,26 +287,26 @@ class MemoryStore:
         heappush(self.lapsed, (link.unsettled[received].number, self._serial, received, link))
 
     def next_time(self) -> float:
-        """When `tick` has something to do again, at the earliest."""
+        """Return the earliest time at which `tick` may have work to do."""
         while self.leases and self.leases[0][2] not in self.leases[0][3].unsettled:
             heappop(self.leases)
         due = self.delayed[0][0] if self.delayed else math.inf
         return min(due, self.leases[0][0]) if self.leases else due
 
-    # --- looking
+    # --- inspection
 
     @property
     def unsettled(self) -> int:
-        """How many deliveries are in somebody's hands."""
+        """The number of unsettled deliveries on all links."""
         return sum(len(link.unsettled) for link in self.links)
 
     @property
     def is_empty(self) -> bool:
-        """Is nothing ready, delayed or unsettled?"""
+        """Whether the queue has no ready, delayed or unsettled messages."""
         return not (self.fresh or self.returned or self.delayed or self.unsettled)
 
     def ready(self) -> list[MemoryMessage]:
-        """What is ready, in order."""
+        """Return the ready messages in delivery order."""
         self.tick()
         returned = (message for _, message in self.returned)
         return sorted((*returned, *self.fresh), key=lambda message: message.number)
@@ -317,7 +316,7 @@ class MemoryStore:
 
 
 def _validated_headers(outgoing: OutgoingMessage) -> Mapping[str, bytes]:
-    """The letter's headers, as nobody can change them any more."""
+    """Validate a message and return an immutable copy of its headers."""
     try:
         check_message(outgoing)
     except ValueError as error:
