@@ -419,6 +419,7 @@ async def test_a_broken_transport_is_caught(
         await run_all(FaultyHarness(can, fault=fault), checks)
     texts = [str(error) for error in caught.value.exceptions if isinstance(error, ConformanceError)]
     assert texts
+    assert all(any(text.endswith(f"\nRule: {check.says}") for check in checks) for text in texts)
     assert all(rule in text and "expected" in text and "seen: " in text for text in texts)
 
 

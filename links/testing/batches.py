@@ -38,7 +38,12 @@ def _refused(trial: CheckContext, broker: Broker, name: str) -> bool:
     """Are there no batches? Then that is a `ValueError` at construction."""
     if not trial.can.batch:
         batches = _Batches(Recorder(trial))
-        trial.refuses(lambda: _subscription(trial, broker, name, batches), "a batch is refused", "size", "batch")
+        trial.refuses(
+            lambda: _subscription(trial, broker, name, batches),
+            "a ValueError for a batch subscription",
+            "size",
+            "batch",
+        )
     return not trial.can.batch
 
 
@@ -55,7 +60,7 @@ async def batches_are_of_one_to_size_in_order(trial: CheckContext) -> None:
         await batches.recorder.sees(*bodies)
         await trial.quiet(broker, name, batches.recorder)
     trial.holds(all(1 <= size <= SIZE for size in batches.sizes), f"batches of 1 to {SIZE}", batches.sizes)
-    trial.bodies(batches.recorder.bodies, [*bodies, MARKER], "handled")
+    trial.bodies(batches.recorder.bodies, [*bodies, MARKER], "handled messages")
     await trial.remains(name)
 
 
@@ -71,7 +76,7 @@ async def each_element_is_settled_for_itself(trial: CheckContext) -> None:
         await trial.publish(broker, name, *bodies)
         await batches.recorder.sees(*bodies, b"m1")
         await trial.quiet(broker, name, batches.recorder)
-    trial.equal(sorted(batches.recorder.bodies), sorted([*bodies, b"m1", MARKER]), "handled")
+    trial.equal(sorted(batches.recorder.bodies), sorted([*bodies, b"m1", MARKER]), "handled messages")
     ledger = runtime.ledger("batches")
     seen = (ledger.acked, ledger.retried, ledger.dropped, ledger.balanced)
     trial.equal(seen, (6, 1, 1, True), "acked, retried, dropped, balanced")
@@ -89,4 +94,4 @@ async def a_batch_is_fed_through_the_portal(trial: CheckContext) -> None:
         publish = partial(trio.from_thread.run, trial.publish, broker, name, *numbered(4))
         await trio.to_thread.run_sync(publish)
         await batches.recorder.sees(*numbered(4))
-    trial.bodies(batches.recorder.bodies, numbered(4), "handled")
+    trial.bodies(batches.recorder.bodies, numbered(4), "handled messages")

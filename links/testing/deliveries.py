@@ -32,7 +32,7 @@ async def arrives_in_order(trial: CheckContext) -> None:
     async with open_runtime(trial.subscription(broker, name, recorder)):
         await trial.publish(broker, name, *bodies)
         await recorder.sees(*bodies)
-    trial.bodies(recorder.bodies, bodies, "handled")
+    trial.bodies(recorder.bodies, bodies, "handled messages")
 
 
 @check("K-2")
@@ -41,7 +41,7 @@ async def backlog_arrives(trial: CheckContext) -> None:
     name, broker, recorder = await trial.stored(b"early"), trial.harness.broker(), Recorder(trial)
     async with open_runtime(trial.subscription(broker, name, recorder)):
         await trial.quiet(broker, name, recorder)
-    trial.bodies(recorder.bodies, [b"early", MARKER] if trial.can.backlog else [MARKER], "handled")
+    trial.bodies(recorder.bodies, [b"early", MARKER] if trial.can.backlog else [MARKER], "handled messages")
 
 
 @check("K-3")
@@ -53,7 +53,7 @@ async def ack_consumes(trial: CheckContext) -> None:
         await trial.publish(broker, name, *bodies)
         await recorder.sees(*bodies)
         await trial.quiet(broker, name, recorder)
-    trial.bodies(recorder.bodies, [*bodies, MARKER], "handled")
+    trial.bodies(recorder.bodies, [*bodies, MARKER], "handled messages")
 
 
 @check("K-4")
@@ -65,7 +65,7 @@ async def retry_brings_it_again(trial: CheckContext) -> None:
         await trial.publish(broker, name, b"again")
         await recorder.sees(b"again", b"again")
         await trial.quiet(broker, name, recorder)
-    trial.equal(recorder.bodies, [b"again", b"again", MARKER], "handled")
+    trial.equal(recorder.bodies, [b"again", b"again", MARKER], "handled messages")
     counts = [delivery.redelivery_count for delivery in recorder.of(b"again")]
     first = 0 if trial.can.counts_at_first else None
     trial.equal(counts, [first, 1] if trial.can.counts_redeliveries else [None, None], "redelivery counts")
@@ -80,7 +80,7 @@ async def drop_does_not_bring_it_again(trial: CheckContext) -> None:
         await trial.publish(broker, name, b"gone")
         await recorder.sees(b"gone")
         await trial.quiet(broker, name, recorder)
-    trial.equal(recorder.bodies, [b"gone", MARKER], "handled")
+    trial.equal(recorder.bodies, [b"gone", MARKER], "handled messages")
 
 
 @check("K-6")
@@ -105,7 +105,7 @@ async def every_confirmed_publish_is_there(trial: CheckContext) -> None:
         for number, body in enumerate(bodies):
             await publishers[number % 2].publish(body, {"number": b"%d" % number})
         await recorder.sees(*bodies)
-    trial.bodies(recorder.bodies, bodies, "handled")
+    trial.bodies(recorder.bodies, bodies, "handled messages")
     for number, body in enumerate(bodies):
         trial.headers(recorder.of(body)[0], {"number": b"%d" % number}, f"headers of {body!r}")
 
@@ -130,16 +130,16 @@ async def two_subscriptions_share_or_both_get(trial: CheckContext) -> None:
         else:
             await both.sees(*bodies)
     if trial.can.routing is Routing.BOTH:
-        trial.bodies(one.bodies, bodies, "the first handled")
-        trial.bodies(two.bodies, bodies, "the second handled")
+        trial.bodies(one.bodies, bodies, "handled by the first subscription")
+        trial.bodies(two.bodies, bodies, "handled by the second subscription")
     else:
-        trial.equal(sorted(both.bodies), sorted(bodies), "both together handled")
+        trial.equal(sorted(both.bodies), sorted(bodies), "handled by both subscriptions together")
         await trial.remains(name)
 
 
 async def _refused(trial: CheckContext, broker: Broker, name: str) -> None:
     recorder = Recorder(trial)
-    expected = "a second subscription of one name is a LinkRefused that names it"
+    expected = "LinkRefused, naming the subscription, for a second subscription to one queue"
     try:
         async with open_runtime(
             trial.subscription(broker, name, recorder, name="one"),
@@ -164,7 +164,7 @@ async def books_balance(trial: CheckContext) -> None:
         await trial.publish(broker, name, *bodies)
         await recorder.sees(*bodies, b"m0", b"m1", b"m3", b"m3")
     ledger = runtime.ledger("books")
-    trial.holds(ledger.balanced, "both books balance", f"{ledger.deliveries}; {ledger.copies}")
+    trial.holds(ledger.balanced, "a balanced ledger", f"{ledger.deliveries}; {ledger.copies}")
     seen = {field.alias: getattr(ledger, field.name) for field in attrs.fields(type(ledger))}
     retried, delayed = (2, 2) if trial.can.delays else (4, 0)
     copies = 0 if trial.can.native_delay else delayed
@@ -188,12 +188,16 @@ async def headers_arrive_whole_or_not_at_all(trial: CheckContext) -> None:
             try:
                 await trial.harness.publisher(broker, name).publish(case.encode(), headers)
             except PublishNotAccepted as error:
-                trial.holds(not trial.can.byte_headers, f"the headers {headers!r} are taken", error)
+                trial.holds(not trial.can.byte_headers, f"publish() to accept the headers {headers!r}", error)
             else:
                 taken.append(case.encode())
         await trial.quiet(broker, name, recorder)
-    trial.holds(trial.can.byte_headers or len(taken) < len(cases), "at least one case is refused", "all were taken")
-    trial.bodies(recorder.bodies, [*taken, MARKER], "what was taken arrives, and nothing else")
+    trial.holds(
+        trial.can.byte_headers or len(taken) < len(cases),
+        "publish() to reject some headers, because byte_headers=False",
+        "all were accepted",
+    )
+    trial.bodies(recorder.bodies, [*taken, MARKER], "only the accepted messages")
     for delivery in recorder.deliveries:
         if delivery.body != MARKER:
             trial.headers(delivery, cases[delivery.body.decode()], f"headers of case {delivery.body.decode()}")
@@ -207,6 +211,6 @@ async def messages_without_a_key_all_arrive(trial: CheckContext) -> None:
     async with open_runtime(Subscription(trial.harness.source(broker, name), recorder, concurrency=4)):
         await trial.publish(broker, name, *bodies)
         await recorder.sees(*bodies)
-    trial.equal(sorted(recorder.bodies), sorted(bodies), "handled")
+    trial.equal(sorted(recorder.bodies), sorted(bodies), "handled messages")
     trial.equal({delivery.key for delivery in recorder.deliveries}, {None}, "keys")
     await trial.remains(name)

@@ -32,11 +32,11 @@ async def constructing_needs_no_loop(trial: CheckContext) -> None:
         return time.monotonic() - began
 
     took = min([await trio.to_thread.run_sync(construct) for _ in range(3)])  # a busy machine may stop once
-    trial.holds(took < 1.0, "less than a second", f"{took:.1f} s")
+    trial.holds(took < 1.0, "construction in less than a second", f"{took:.1f} s")
     source = trial.harness.source(trial.harness.broker(), name)
     trial.equal(source.settles, trial.can.settles, "Source.settles")
-    trial.equal(source.lease is not None, trial.can.lease is not None, "the source has a lease")
-    trial.equal(source.copies == 0, trial.can.native_delay, "the source publishes no copies")
+    trial.equal(source.lease is not None, trial.can.lease is not None, "whether Source.lease is set")
+    trial.equal(source.copies == 0, trial.can.native_delay, "whether Source.copies is 0")
     trial.holds(source.limit(4, 3) >= 1, "a limit of 1 or more", source.limit(4, 3))
 
 
@@ -57,7 +57,7 @@ async def other_threads_come_through_the_portal(trial: CheckContext) -> None:
         await recorder.sees(b"portal")
         await _refused(trial, partial(trio.to_thread.run_sync, in_a_run_of_its_own), RuntimeError)
         await trial.quiet(broker, name, recorder)
-    trial.bodies(recorder.bodies, [b"portal", MARKER], "handled")
+    trial.bodies(recorder.bodies, [b"portal", MARKER], "handled messages")
 
 
 @check("K-14")
@@ -121,7 +121,7 @@ async def _refused(trial: CheckContext, call: Callable[[], Awaitable[object]], k
         await call()
     except kind:
         return
-    trial.fail(kind.__name__, "it was taken")
+    trial.fail(kind.__name__, "publish() succeeded")
 
 
 @check("K-18")
@@ -144,7 +144,7 @@ async def _says_no(trial: CheckContext, settle: Callable[[], Awaitable[list[obje
         verdicts = await settle()
     except LinkError:
         return
-    trial.holds(None not in verdicts, "a LinkError, or a verdict that says no", verdicts)
+    trial.holds(None not in verdicts, "settle() to raise a LinkError or return an error", verdicts)
 
 
 @check("K-19")

@@ -38,7 +38,7 @@ async def settling_out_of_order(trial: CheckContext) -> None:
         trial.equal(sorted(held), numbered(5), "received")
         verdicts = await trial.say(source, link, Ack(), held[b"m3"], held[b"m1"])
         verdicts += await trial.say(source, link, Drop(), held[b"m0"])
-        trial.equal(verdicts, [None] * 3, "verdicts")
+        trial.equal(verdicts, [None] * 3, "results of settle()")
     await trial.remains(name, b"m2", b"m4")
 
 
@@ -50,7 +50,7 @@ async def a_link_that_ends_gives_back(trial: CheckContext) -> None:
         await trial.publish(broker, name, *numbered(4))
         held = await trial.take(link, 4, room=2)
         settled = next(each for each in held if each.delivery.body == b"m2")
-        trial.equal(await trial.say(source, link, Ack(), settled), [None], "verdicts")
+        trial.equal(await trial.say(source, link, Ack(), settled), [None], "results of settle()")
     await trial.remains(name, b"m0", b"m1", b"m3")
 
 
@@ -71,9 +71,11 @@ async def receive_is_all_or_nothing(trial: CheckContext) -> None:
                     await trio.lowlevel.checkpoint()
                 scope.cancel()
         taken += await trial.take(link, rounds - len(taken))
-        trial.equal(sorted(each.delivery.body for each in taken), sorted(numbered(rounds)), "handed over, once each")
+        trial.equal(
+            sorted(each.delivery.body for each in taken), sorted(numbered(rounds)), "each message received once"
+        )
         for each in taken:
-            trial.equal(await trial.say(source, link, Ack(), each), [None], "verdicts of what was handed over")
+            trial.equal(await trial.say(source, link, Ack(), each), [None], "results of settle()")
     await trial.remains(name)
 
 
@@ -95,7 +97,11 @@ async def giving_back(trial: CheckContext) -> None:
         await link.give_back([each for each in held if each.delivery.body == b"m1"])
         if trial.can.gives_back:
             again = await trial.take(link, 1)
-            trial.equal([(each.delivery.body, each.delivery.attempt) for each in again], [(b"m1", 1)], "given back")
+            trial.equal(
+                [(each.delivery.body, each.delivery.attempt) for each in again],
+                [(b"m1", 1)],
+                "body and attempt after give_back()",
+            )
             await trial.say(source, link, Ack(), *again)
     await trial.remains(name, *(numbered(1) if trial.can.gives_back else numbered(2)))
 
@@ -113,7 +119,7 @@ async def extending(trial: CheckContext) -> None:
             trial.equal(held[0].expires, None, "expires")
         else:
             await _keep(trial, link, held, lease)
-        trial.equal(await trial.say(source, link, Ack(), *held), [None], "verdicts")
+        trial.equal(await trial.say(source, link, Ack(), *held), [None], "results of settle()")
     await trial.remains(name)
 
 
@@ -133,7 +139,7 @@ async def _keep(trial: CheckContext, link: Link[Any], held: list[Received[Any]],
         scope.cancel()
     trial.equal(list(lost), [], "lost leases")
     trial.holds((held[0].expires or 0.0) > before, f"a later expiry than {before:.2f}", held[0].expires)
-    trial.equal([each.delivery.body for each in others], [], "received by others meanwhile")
+    trial.equal([each.delivery.body for each in others], [], "redeliveries during the lease")
 
 
 @check("L-4")
@@ -147,7 +153,7 @@ async def losing_a_lease(trial: CheckContext) -> None:
         await trial.publish(broker, name, b"slow")
         late = await trial.take(link, 1)
         if lease is None:
-            trial.equal(await trial.say(source, link, Ack(), *late), [None], "verdicts")
+            trial.equal(await trial.say(source, link, Ack(), *late), [None], "results of settle()")
         else:
             async with AsyncExitStack() as stack:
                 other = trial.harness.broker()  # where a queue is subscribed once per broker
@@ -172,7 +178,7 @@ async def letting_a_lease_lapse(trial: CheckContext) -> None:
             with trio.move_on_at((late.expires or 0.0) + lease / 2):
                 twice += await link.receive(1)
             trial.equal([each.delivery.body for each in twice], [], "received a second time")
-        trial.equal(await trial.say(source, link, Ack(), late), [None], "verdicts")
+        trial.equal(await trial.say(source, link, Ack(), late), [None], "results of settle()")
         if lease is not None:
             await trial.publish(broker, name, b"given up")
             (late,) = await trial.take(link, 1)
@@ -180,7 +186,7 @@ async def letting_a_lease_lapse(trial: CheckContext) -> None:
             await trio.sleep_until(late.expires or 0.0)
             again = await trial.take(link, 1)
             trial.equal([each.delivery.body for each in again], [b"given up"], "received again")
-            trial.equal(await trial.say(source, link, Ack(), *again), [None], "its verdict")
+            trial.equal(await trial.say(source, link, Ack(), *again), [None], "results of settling the redelivery")
     await trial.remains(name)
 
 
@@ -192,14 +198,14 @@ async def _lose(
     await trio.sleep_until(ended)
     again = await trial.take(taker, 1)
     trial.equal([each.delivery.body for each in again], [b"slow"], "received again")
-    trial.equal(again[0].delivery.attempt, 2 if trial.can.counts else 1, "its attempt")
+    trial.equal(again[0].delivery.attempt, 2 if trial.can.counts else 1, "attempt of the redelivery")
     lost = list(await link.extend([late]))
     (verdict,) = await trial.say(source, link, Drop(), late)
     if trial.can.refuses_late:
         trial.equal(lost, [late], "lost leases")
-        trial.holds(isinstance(verdict, LeaseLost), "LeaseLost, the verdict of the late one", repr(verdict))
-    trial.holds((again[0].expires or 0.0) > ended, "a later expiry of the new one", again[0].expires)
-    trial.equal(await trial.say(source, taker, Ack(), *again), [None], "verdicts of the new one")
+        trial.holds(isinstance(verdict, LeaseLost), "LeaseLost from the late settlement", repr(verdict))
+    trial.holds((again[0].expires or 0.0) > ended, "a later expiry for the redelivery", again[0].expires)
+    trial.equal(await trial.say(source, taker, Ack(), *again), [None], "results of settling the redelivery")
 
 
 @check("L-5")
@@ -211,10 +217,10 @@ async def stopping(trial: CheckContext) -> None:
         held = await trial.take(link, 1)
         link.stop()
         await trial.publish(broker, name, b"behind")
-        trial.equal(await trial.say(source, link, Ack(), *held), [None], "verdicts")
+        trial.equal(await trial.say(source, link, Ack(), *held), [None], "results of settle()")
     found = await trial.remaining(name)
     wanted = [(b"behind", 1)] if trial.can.backlog else []
-    trial.equal([(each.body, each.attempt) for each in found], wanted, "a new connection finds, and its attempt")
+    trial.equal([(each.body, each.attempt) for each in found], wanted, "bodies and attempts left in the queue")
 
 
 @check("L-7")
@@ -227,13 +233,13 @@ async def a_limit_and_what_left_without_a_verb(trial: CheckContext) -> None:
         await trial.publish(broker, name, *numbered(5))
         one, two, three = await trial.take(link, 3)
         link.forget(two)
-        trial.equal(await trial.say(source, link, Ack(), one), [None], "its verdict")
+        trial.equal(await trial.say(source, link, Ack(), one), [None], "results of settle()")
         await link.give_back([three])
         again = await trial.take(link, 1)
-        trial.equal(await trial.say(source, link, Ack(), *again), [None], "the next one's verdict")
+        trial.equal(await trial.say(source, link, Ack(), *again), [None], "results of settling the next delivery")
     left = [body for body in numbered(5) if body not in (one.delivery.body, again[0].delivery.body)]
     found = sorted(each.body for each in await trial.remaining(name))  # in any order: they went back at several times
-    trial.equal(found, left if trial.can.backlog else [], "a new connection finds")
+    trial.equal(found, left if trial.can.backlog else [], "messages left in the queue")
 
 
 @check("L-8")
@@ -244,7 +250,7 @@ async def renewing_in_time(trial: CheckContext) -> None:
     if source.lease is not None:
         renewals = [source.renewal() for _ in range(100)]
         within = all(0 < each <= 0.6 * source.lease for each in renewals)
-        trial.holds(within, f"renewals above 0 and up to six tenths of {source.lease:g} s", max(renewals))
+        trial.holds(within, f"Source.renewal() above 0 and at most 60% of the {source.lease:g} s lease", max(renewals))
 
 
 @check("L-9")

@@ -49,12 +49,12 @@ async def retry_returns_to_a_new_connection(trial: CheckContext) -> None:
         await again.sees(b"again")
         await runtime.finished()
     found = await trial.remaining(name)
-    trial.equal([each.body for each in found], [b"again"] if trial.can.backlog else [], "a new connection finds")
+    trial.equal([each.body for each in found], [b"again"] if trial.can.backlog else [], "messages left in the queue")
     if trial.can.backlog:
         least = 2 if trial.can.counts and trial.can.counts_redeliveries else 1
         most = least + 1 if trial.can.counts_detach else least  # it may have come once more before the detach
         attempt = found[0].attempt
-        trial.holds(least <= attempt <= most, f"its attempt: {least} to {most}", attempt)
+        trial.holds(least <= attempt <= most, f"an attempt from {least} to {most}", attempt)
 
 
 class _Last(Recorder):
@@ -109,14 +109,14 @@ async def a_delayed_message_comes_once(trial: CheckContext) -> None:
         await trial.harness.publisher(broker, name).publish(b"copied", headers)
         await recorder.sees(b"copied", b"copied")
         await trial.quiet(broker, name, recorder)
-    trial.equal(recorder.bodies, [b"copied", b"copied", MARKER], "handled")
+    trial.equal(recorder.bodies, [b"copied", b"copied", MARKER], "handled messages")
     for delivery in recorder.of(b"copied"):
         trial.headers(delivery, headers, "headers")
     counted = recorder.deliveries[1].headers.get(trial.can.retry_header)
     trial.equal(counted, None if trial.can.native_delay else b"1", "the retry header of the second delivery")
     ledger = runtime.ledger("copies")
     copies = 0 if trial.can.native_delay else 1
-    trial.equal((ledger.owed, ledger.published, ledger.lost), (copies, copies, 0), "copies owed, published, lost")
+    trial.equal((ledger.owed, ledger.published, ledger.lost), (copies, copies, 0), "Ledger.owed, .published and .lost")
     await trial.remains(name)
 
 
@@ -155,7 +155,7 @@ async def a_cap_moves_the_message_once(trial: CheckContext) -> None:
     recorder, buried = Recorder(trial, {b"poison": mix}), Recorder(trial)
     if trial.can.caps is RetryLimitSupport.NONE:
         make = partial(trial.subscription, broker, name, recorder, policy=policy)
-        trial.refuses(make, "a cap is refused", "max_attempts")
+        trial.refuses(make, "a ValueError for a retry limit", "max_attempts")
         return
     headers = {"tenant": b"7"}
     async with open_runtime(
@@ -166,9 +166,9 @@ async def a_cap_moves_the_message_once(trial: CheckContext) -> None:
         await buried.sees(b"poison")
         await trial.quiet(broker, name, recorder)
         await trial.quiet(broker, dead, buried)
-    trial.equal(recorder.bodies, [b"poison"] * cap + [MARKER], "handled")
-    trial.equal(buried.bodies, [b"poison", MARKER], "in the dead letter")
-    trial.headers(buried.deliveries[0], headers, "headers in the dead letter")
+    trial.equal(recorder.bodies, [b"poison"] * cap + [MARKER], "handled messages")
+    trial.equal(buried.bodies, [b"poison", MARKER], "messages in the dead-letter queue")
+    trial.headers(buried.deliveries[0], headers, "headers of the dead letter")
     moved = 0 if trial.can.moves_at_cap else 1
     trial.equal(runtime.ledger("capped").dead_lettered, moved, "dead-lettered")
     await trial.remains(name)
@@ -185,12 +185,12 @@ async def half_a_cap(trial: CheckContext) -> None:
     if trial.can.caps is not RetryLimitSupport.EITHER:
         for policy in (cap, letter):
             make = partial(trial.subscription, broker, name, Recorder(trial), policy=policy)
-            trial.refuses(make, "half a cap is refused", "max_attempts", "dead_letter")
+            trial.refuses(make, "a ValueError if only one of the two options is set", "max_attempts", "dead_letter")
         return
     dropped = await _answers(trial, broker, name, cap)
-    trial.equal(dropped, [b"poison"] * (cap.max_attempts or 0) + [MARKER], "handled under a cap without a dead letter")
+    trial.equal(dropped, [b"poison"] * (cap.max_attempts or 0) + [MARKER], "handled with only max_attempts set")
     moved = await _answers(trial, trial.harness.broker(), name, letter)
-    trial.equal(moved, [b"poison", MARKER], "handled with a dead letter without a cap")
+    trial.equal(moved, [b"poison", MARKER], "handled with only dead_letter set")
     await trial.remains(name)
     await trial.remains(dead, b"poison")
 

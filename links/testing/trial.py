@@ -43,8 +43,9 @@ _numbers = count(1)
 class ConformanceError(AssertionError):
     """A transport does not keep a rule: which, what was expected, and what was seen."""
 
-    def __init__(self, rules: str, expected: str, seen: object) -> None:
-        super().__init__(f"{rules}: expected {expected}; seen: {seen}")
+    def __init__(self, rules: str, expected: str, seen: object, *, description: str = "") -> None:
+        rule = f"\nRule: {description}" if description else ""
+        super().__init__(f"{rules}: expected {expected}; seen: {seen}{rule}")
         self.rules = rules
         self.expected = expected
         self.seen = seen
@@ -53,7 +54,8 @@ class ConformanceError(AssertionError):
 class CheckContext:
     """One run of one check on one harness."""
 
-    def __init__(self, harness: Harness, rules: str) -> None:
+    def __init__(self, harness: Harness, rules: str, *, description: str = "") -> None:
+        self._description = description
         self.harness = harness
         self.can: Capabilities = harness.capabilities
         self.rules = rules
@@ -62,7 +64,7 @@ class CheckContext:
 
     def fail(self, expected: str, seen: object) -> NoReturn:
         """The check has failed."""
-        raise ConformanceError(self.rules, expected, seen)
+        raise ConformanceError(self.rules, expected, seen, description=self._description)
 
     def holds(self, truth: bool, expected: str, seen: object) -> None:
         """Fail unless this is true."""
@@ -124,7 +126,7 @@ class CheckContext:
     async def remains(self, name: str, *wanted: bytes) -> None:
         """Fail unless a new connection finds exactly these."""
         found = [delivery.body for delivery in await self.remaining(name)]
-        self.bodies(found, wanted if self.can.backlog else (), "a new connection finds")
+        self.bodies(found, wanted if self.can.backlog else (), "messages left in the queue")
 
     async def quiet(self, broker: Broker, name: str, recorder: Recorder) -> None:
         """Let arrive what is to arrive: publish a marker behind it, and wait for that."""
@@ -154,7 +156,7 @@ class CheckContext:
             while len(taken) < number:
                 asked = min(room or number, number - len(taken))
                 got = await link.receive(asked)
-                self.holds(1 <= len(got) <= asked, f"receive({asked}) hands over 1 to {asked}", len(got))
+                self.holds(1 <= len(got) <= asked, f"receive({asked}) to return 1 to {asked} deliveries", len(got))
                 taken += got
         self.holds(len(taken) == number, f"{number} deliveries within {self.can.patience:g} s", len(taken))
         return taken
@@ -163,7 +165,7 @@ class CheckContext:
         """Settle these with one call, in this order; the verdicts."""
         settlements = [Settlement(each, source.decide(outcome, each.delivery, Policy())) for each in received]
         verdicts = list(await link.settle(settlements))
-        self.equal(len(verdicts), len(settlements), "verdicts, one for each")
+        self.equal(len(verdicts), len(settlements), "number of results from settle()")
         return verdicts
 
 
@@ -218,7 +220,7 @@ class Recorder:
                 await self._changed.wait()
             return
         missing = sorted((wanted - Counter(self.bodies)).elements())
-        self._trial.fail(f"{missing!r} within {patience:g} s", f"handled were {self.bodies!r}")
+        self._trial.fail(f"deliveries of {missing!r} within {patience:g} s", f"only {self.bodies!r}")
 
 
 @attrs.frozen
@@ -248,23 +250,25 @@ class Check:
         Cancellation: what the check has opened is closed; its queues may hold messages.
         """
         if not harness.capabilities.virtual_time and isinstance(trio.lowlevel.current_clock(), trio.testing.MockClock):
-            raise RuntimeError("this harness declares no virtual_time: run it on the real clock")
+            raise RuntimeError(
+                "this harness does not declare Capabilities(virtual_time=True); run the check without a MockClock"
+            )
         rules = f"{', '.join(self.rules)} ({self.name})"
         limit = LIMIT * harness.capabilities.patience if self.bounded else math.inf
         try:
             with trio.fail_after(limit):
-                await self.function(CheckContext(harness, rules))
+                await self.function(CheckContext(harness, rules, description=self.says))
         except ConformanceError:
             raise
         except Exception as error:
-            raise ConformanceError(rules, f"no error while checking: {self.says}", _told(error)) from error
+            raise ConformanceError(rules, "no exception", _told(error), description=self.says) from error
 
 
 def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[CheckContext], Awaitable[None]]], Check]:
     """Make a check of a function, whose docstring says what it promises."""
 
     def made(function: Callable[[CheckContext], Awaitable[None]]) -> Check:
-        return Check(function.__name__, rules, (function.__doc__ or "").strip(), function, bounded)
+        return Check(function.__name__, rules, " ".join((function.__doc__ or "").split()), function, bounded)
 
     return made
 
