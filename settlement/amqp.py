@@ -60,7 +60,7 @@ __all__ = [
     "Modified",
     "Rejected",
     "Settle",
-    "Verb",
+    "SettlementAction",
     "decide",
 ]
 
@@ -101,7 +101,7 @@ class Rejected:
         return "rejected"
 
 
-Verb: TypeAlias = Accepted | Modified | Rejected
+SettlementAction: TypeAlias = Accepted | Modified | Rejected
 Delays: TypeAlias = Copies | Hold | Native | Scheduled | Stored
 
 
@@ -153,15 +153,15 @@ class Facts:
             )
 
 
-_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Accepted())
-_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Rejected())
-_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, Modified())
-_REFUSED_ACK: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Ack"))
-_REFUSED_DROP: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Drop"))
-_REFUSED_RETRY: Plan[Verb] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Retry"))
+_ACK: Plan[SettlementAction] = Plan(FinalStatus.ACKED, Accepted())
+_DROP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Rejected())
+_RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, Modified())
+_REFUSED_ACK: Plan[SettlementAction] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Ack"))
+_REFUSED_DROP: Plan[SettlementAction] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Drop"))
+_REFUSED_RETRY: Plan[SettlementAction] = Plan(FinalStatus.REFUSED, None, notice=Unsayable("Retry"))
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
     Args:
@@ -199,7 +199,7 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
                     return _RETRY
 
 
-def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     match facts.delays:
         case Copies():
             copy = _copy(delivery, facts)
@@ -232,7 +232,7 @@ def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts, policy: 
             return _publish_then_accept(FinalStatus.DELAYED, Publish(_copy(delivery, facts, delay), queue))
 
 
-def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     match outcome:
         case Ack():
             return _REFUSED_ACK
@@ -254,7 +254,7 @@ def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
                     return _REFUSED_RETRY
 
 
-def _delayed_copy(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
+def _delayed_copy(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
     notice: DelayIgnored | None = None
     after: tuple[Step, ...]
     match facts.delays:
@@ -286,17 +286,19 @@ def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = N
     return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 
 
-def _publish_then_accept(status: FinalStatus, *before: Step, notice: DelayIgnored | None = None) -> Plan[Verb]:
+def _publish_then_accept(
+    status: FinalStatus, *before: Step, notice: DelayIgnored | None = None
+) -> Plan[SettlementAction]:
     """Accept the original after `before`. Rejecting it would let the broker dead-letter a duplicate."""
     return Plan(status, Accepted(), before=before, instead=Modified(), notice=notice)
 
 
-def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
+def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[SettlementAction]:
     step, notice = _dead_letter_step(delivery, policy, is_retry=is_retry)
     return Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(step,), instead=Modified(), notice=notice)
 
 
-def _dead_letter_after(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
+def _dead_letter_after(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[SettlementAction]:
     step, notice = _dead_letter_step(delivery, policy, is_retry=is_retry)
     return Plan(FinalStatus.DEAD_LETTERED, None, after=(step,), notice=notice)
 
@@ -306,3 +308,7 @@ def _dead_letter_step(delivery: Delivery[Any], policy: Policy, *, is_retry: bool
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     notice = dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None
     return Publish(OutgoingMessage.of(delivery), policy.dead_letter), notice
+
+
+# Released names; see docs/compatibility.md.
+Verb: TypeAlias = SettlementAction

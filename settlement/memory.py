@@ -27,7 +27,7 @@ from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
 from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
-__all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "Verb", "decide"]
+__all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "decide"]
 
 
 @attrs.frozen
@@ -60,7 +60,7 @@ class Reject:
         return "reject"
 
 
-Verb: TypeAlias = Accept | PutBack | Reject
+SettlementAction: TypeAlias = Accept | PutBack | Reject
 Delays: TypeAlias = Native | Copies
 
 
@@ -79,12 +79,12 @@ class Facts:
     retry_header: str = RETRY_HEADER
 
 
-_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Accept())
-_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Reject())
-_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack())
+_ACK: Plan[SettlementAction] = Plan(FinalStatus.ACKED, Accept())
+_DROP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Reject())
+_RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack())
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
     Args:
@@ -116,7 +116,7 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
                     return _RETRY if isinstance(outcome, Retry) else _delayed_retry(outcome.delay, delivery, facts)
 
 
-def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
+def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
     if isinstance(facts.delays, Native):
         return Plan(FinalStatus.DELAYED, PutBack(delay))
     headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)
@@ -124,7 +124,7 @@ def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[
     return Plan(FinalStatus.DELAYED, Reject(), after=(Wait(delay), Publish(copy, facts.queue)))
 
 
-def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[Verb]:
+def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[SettlementAction]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     return Plan(
@@ -134,3 +134,7 @@ def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> 
         instead=PutBack(),
         notice=dead_letter_notice(delivery.attempt, policy.max_attempts, policy.dead_letter) if is_retry else None,
     )
+
+
+# Released names; see docs/compatibility.md.
+Verb: TypeAlias = SettlementAction

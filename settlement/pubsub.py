@@ -26,7 +26,7 @@ from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
 from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 
-__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "Verb", "check", "decide"]
+__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "check", "decide"]
 
 CAP_RANGE = range(5, 101)
 """The values of `max_attempts` that a Pub/Sub dead-letter policy accepts: 5 to 100."""
@@ -51,7 +51,7 @@ class Nack:
         return "nacked"
 
 
-Verb: TypeAlias = Acknowledge | Nack
+SettlementAction: TypeAlias = Acknowledge | Nack
 
 
 def _max_lease(max_lease: Duration) -> float:
@@ -111,13 +111,13 @@ def check(facts: Facts, policy: Policy) -> None:
         )
 
 
-_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Acknowledge())
-_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Acknowledge())
-_DROP_AT_CAP: Plan[Verb] = Plan(FinalStatus.DROPPED, Nack())
-_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, Nack())
+_ACK: Plan[SettlementAction] = Plan(FinalStatus.ACKED, Acknowledge())
+_DROP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Acknowledge())
+_DROP_AT_CAP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Nack())
+_RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, Nack())
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
     Args:
@@ -146,18 +146,22 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case RetryAfter(delay) if delay > facts.max_lease:
             return Plan(FinalStatus.RETRIED, Nack(), notice=DelayBeyondLease(delay, facts.max_lease))
         case RetryAfter(delay):
-            held: Plan[Verb] = Plan(FinalStatus.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
+            held: Plan[SettlementAction] = Plan(FinalStatus.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
             return _warn_if_past_limit(held, delivery, facts)
 
 
-def _warn_if_past_limit(nack: Plan[Verb], delivery: Delivery[Any], facts: Facts) -> Plan[Verb]:
+def _warn_if_past_limit(nack: Plan[SettlementAction], delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
     if facts.cap is None or delivery.attempt < facts.cap + 2:
         return nack
     return attrs.evolve(nack, notice=Outlived(delivery.attempt, facts.cap))
 
 
-def _dead_letter(delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
+def _dead_letter(delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
     if policy.dead_letter is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     step = Publish(OutgoingMessage.of(delivery), policy.dead_letter)
     return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(step,), instead=Nack())
+
+
+# Released names; see docs/compatibility.md.
+Verb: TypeAlias = SettlementAction

@@ -45,7 +45,7 @@ __all__ = [
     "MoveToTable",
     "PutBack",
     "RowLock",
-    "Verb",
+    "SettlementAction",
     "check",
     "decide",
     "lease_of",
@@ -157,10 +157,6 @@ class AdvisoryLock:
 ClaimStrategy: TypeAlias = RowLock | Lease | AdvisoryLock
 """How a consumer reserves a row while it is in flight."""
 
-# Released names; see docs/compatibility.md.
-Claim: TypeAlias = ClaimStrategy
-ClaimForm: TypeAlias = ClaimStrategy
-
 
 def lease_of(claim: ClaimStrategy) -> float:
     """Get the duration of a lease.
@@ -269,7 +265,7 @@ class Custom:
         return f"the statement for {self.event}"
 
 
-Verb: TypeAlias = Finish | PutBack | Delay | MoveToGroup | MoveToTable | Custom
+SettlementAction: TypeAlias = Finish | PutBack | Delay | MoveToGroup | MoveToTable | Custom
 
 
 @attrs.frozen
@@ -329,13 +325,13 @@ def check(facts: Facts, policy: Policy) -> None:
         )
 
 
-_ACK: Plan[Verb] = Plan(FinalStatus.ACKED, Finish())
-_DROP: Plan[Verb] = Plan(FinalStatus.DROPPED, Finish())
-_RETRY: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack(count=False))
-_RETRY_COUNTED: Plan[Verb] = Plan(FinalStatus.RETRIED, PutBack(count=True))
+_ACK: Plan[SettlementAction] = Plan(FinalStatus.ACKED, Finish())
+_DROP: Plan[SettlementAction] = Plan(FinalStatus.DROPPED, Finish())
+_RETRY: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack(count=False))
+_RETRY_COUNTED: Plan[SettlementAction] = Plan(FinalStatus.RETRIED, PutBack(count=True))
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     """Turn an outcome into a plan, without I/O or side effects.
 
     Args:
@@ -354,7 +350,9 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
     return _with_custom_statement(plan, outcome, facts, policy) if facts.custom else plan
 
 
-def _with_custom_statement(plan: Plan[Verb], outcome: Ending, facts: Facts, policy: Policy) -> Plan[Verb]:
+def _with_custom_statement(
+    plan: Plan[SettlementAction], outcome: Ending, facts: Facts, policy: Policy
+) -> Plan[SettlementAction]:
     """Replace the plan's settlement action with the custom statement for its event, if there is one."""
     delay = group = None
     if plan.line is FinalStatus.DEAD_LETTERED:
@@ -371,7 +369,7 @@ def _with_custom_statement(plan: Plan[Verb], outcome: Ending, facts: Facts, poli
     return attrs.evolve(plan, verb=Custom(event, text, None, group))
 
 
-def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[Verb]:
+def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
     match outcome:
         case Ack():
             return _ACK
@@ -387,14 +385,16 @@ def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
             return _RETRY_COUNTED if facts.counts else _RETRY
 
 
-def _delayed_retry(delay: float, facts: Facts) -> Plan[Verb]:
+def _delayed_retry(delay: float, facts: Facts) -> Plan[SettlementAction]:
     if facts.has_retry_after:
         return Plan(FinalStatus.DELAYED, Delay(delay, facts.counts))
     notice = DelayIgnored(delay, f"{facts.queue!r} has no retry_after column; declare one with Table(retry_after=...)")
     return Plan(FinalStatus.RETRIED, PutBack(facts.counts), notice=notice)
 
 
-def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, max_attempts: int | None) -> Plan[Verb]:
+def _dead_letter(
+    delivery: Delivery[Any], facts: Facts, policy: Policy, max_attempts: int | None
+) -> Plan[SettlementAction]:
     to = policy.dead_letter
     if to is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
@@ -408,3 +408,9 @@ def _dead_letter(delivery: Delivery[Any], facts: Facts, policy: Policy, max_atte
         instead=PutBack(facts.counts),
         notice=notice,
     )
+
+
+# Released names; see docs/compatibility.md.
+Claim: TypeAlias = ClaimStrategy
+ClaimForm: TypeAlias = ClaimStrategy
+Verb: TypeAlias = SettlementAction

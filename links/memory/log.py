@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import attrs
 
-from settlement.memory import PutBack, Reject, Verb
+from settlement.memory import PutBack, Reject, SettlementAction
 
 __all__ = ["Delivered", "Entry", "FinalStates", "Published", "Returned", "Settled", "SettlementFailed", "replay"]
 
@@ -55,7 +55,7 @@ class Settled:
 
     queue: str
     id: str
-    verb: Verb
+    verb: SettlementAction
 
 
 @attrs.frozen

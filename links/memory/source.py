@@ -15,7 +15,7 @@ from links.memory.publisher import MemoryPublisher
 from links.memory.store import StoringBroker
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
-from settlement.memory import Delays, Facts, Verb, decide
+from settlement.memory import Delays, Facts, SettlementAction, decide
 from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
@@ -71,7 +71,7 @@ class MemoryQueue(Source[bytes]):
                 f"dead_letter must differ from the queue {self.name!r} itself, or messages would loop forever"
             )
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Return the plan that `settlement.memory.decide` makes with this queue's settings."""
         return decide(outcome, delivery, self._facts, policy)
 

@@ -1,14 +1,19 @@
-"""The conformance suite: what an author of a transport runs, on the real clock with a real server as on a virtual one.
+"""The conformance suite for transports. It runs against a real server or in virtual time.
 
-Write a `Harness`, and run `CHECKS`:
+Implement a `Harness`, and run `CHECKS` with it::
 
     @pytest.mark.parametrize("check", CHECKS, ids=str)
     async def test_conformance(check: Check) -> None:
         await check(MyHarness())
 
-or, without pytest, `trio.run(run_all, MyHarness())`. A check that fails raises `ConformanceError`, whose text names the
-rule, what was expected, and what was seen. Where `Capabilities` exclude what a check asks for, it asserts the
-documented alternative instead. Sources that settle a message on its arrival (at most once) are not for this suite.
+Without pytest, use `trio.run(run_all, MyHarness())`. A failed check raises `ConformanceError`, which states the rule,
+the expected result and the actual result. To list all rules::
+
+    for check in CHECKS:
+        print(f"{check}: {check.description}")
+
+If `Capabilities` declares that a feature is missing, the checks verify the documented alternative instead of skipping
+it. The suite does not support at-most-once sources.
 """
 
 from __future__ import annotations
@@ -16,16 +21,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from links.testing import batches, context, deliveries, lifecycle, link, outcomes
+from links.testing import batches, context, deliveries, lifecycle, link, outcomes, runner
 from links.testing.harness import Capabilities as Capabilities
 from links.testing.harness import Harness as Harness
 from links.testing.harness import RetryLimitSupport as RetryLimitSupport
 from links.testing.harness import Routing as Routing
-from links.testing.trial import Check as Check
-from links.testing.trial import CheckContext as CheckContext
-from links.testing.trial import ConformanceError as ConformanceError
-from links.testing.trial import Recorder as Recorder
-from links.testing.trial import check as check
+from links.testing.runner import Check as Check
+from links.testing.runner import CheckContext as CheckContext
+from links.testing.runner import ConformanceError as ConformanceError
+from links.testing.runner import Recorder as Recorder
+from links.testing.runner import check as check
 
 __all__ = [
     "CHECKS",
@@ -49,13 +54,21 @@ CHECKS: Sequence[Check] = tuple(
     for each in vars(module).values()
     if isinstance(each, Check)
 )
-"""Every check, in the order of reading. An author's own are made by `check` and run in the same way."""
+"""All built-in checks. Use the `check` decorator to write more."""
 
 
 async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> None:
-    """Run all checks, one after the other. Raises one `ExceptionGroup` of `ConformanceError` for those that failed.
+    """Run checks one at a time, continuing after failures.
 
-    Cancellation: as `Check.__call__`.
+    Args:
+        harness: The transport under test.
+        checks: The checks to run. Defaults to all built-in checks.
+
+    Raises:
+        ExceptionGroup: If any check fails. It contains one `ConformanceError` per failed check.
+
+    Cancellation:
+        The current check closes its connections, but may leave messages in its queues.
     """
     failed: list[ConformanceError] = []
     for each in checks:
@@ -71,3 +84,4 @@ async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> None:
 Caps = RetryLimitSupport
 Trial = CheckContext
 life = sys.modules[f"{__name__}.life"] = lifecycle
+trial = sys.modules[f"{__name__}.trial"] = runner

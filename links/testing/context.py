@@ -6,16 +6,16 @@ from contextvars import ContextVar
 from typing import Any
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.testing.trial import CheckContext, Recorder, check, numbered
+from links.testing.runner import CheckContext, Recorder, check, numbered
 from settlement import Ack, Delivery, Policy
 
 _SET_BY: ContextVar[str] = ContextVar("set_by", default="nobody")
 
 
 @check("K-60")
-async def each_call_starts_from_the_runtimes_context(trial: CheckContext) -> None:
+async def each_call_starts_from_the_runtimes_context(context: CheckContext) -> None:
     """Handlers, decoders and policy functions see the context in which the runtime was opened, not each other's."""
-    broker, recorder, bodies = trial.harness.broker(), Recorder(trial), numbered(4)
+    broker, recorder, bodies = context.harness.broker(), Recorder(context), numbered(4)
     seen: set[tuple[str, str]] = set()
 
     def enter(caller: str) -> None:
@@ -43,8 +43,8 @@ async def each_call_starts_from_the_runtimes_context(trial: CheckContext) -> Non
         "decode": decode,
         "policy": Policy(on_error=on_error, on_undecodable=on_error),
     }
-    names = [await trial.queue() for _ in range(2 if trial.can.batch else 1)]
-    single, *batched = (trial.harness.source(broker, name) for name in names)
+    names = [await context.queue() for _ in range(2 if context.capabilities.batch else 1)]
+    single, *batched = (context.harness.source(broker, name) for name in names)
     token = _SET_BY.set("opener")
     try:
         async with open_runtime(
@@ -52,8 +52,10 @@ async def each_call_starts_from_the_runtimes_context(trial: CheckContext) -> Non
             *(BatchSubscription(source, handle_batch, size=2, **options) for source in batched),
         ):
             for name in names:
-                await trial.publish(broker, name, *bodies)
+                await context.publish(broker, name, *bodies)
             await recorder.sees(*bodies * len(names))
     finally:
         _SET_BY.reset(token)
-    trial.equal(seen, {("decode", "opener"), ("handler", "opener"), ("on_error", "opener")}, "callers and their values")
+    context.equal(
+        seen, {("decode", "opener"), ("handler", "opener"), ("on_error", "opener")}, "callers and their values"
+    )

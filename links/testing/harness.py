@@ -1,8 +1,4 @@
-"""What an author of a transport writes for the conformance suite: a `Harness`, and what it can as `Capabilities`.
-
-A difference between transports is a named capability: where it excludes what a check asks for, the check asserts the
-alternative that stands here.
-"""
+"""`Harness` and `Capabilities`, which connect a transport to the conformance suite."""
 
 from __future__ import annotations
 
@@ -20,14 +16,27 @@ __all__ = ["Capabilities", "Harness", "RetryLimitSupport", "Routing"]
 
 
 class Routing(Enum):
-    """What two subscriptions of one name get."""
+    """How messages are distributed between two subscriptions to one queue.
+
+    Attributes:
+        SHARE: Each message goes to one subscription.
+        BOTH: Each message goes to both subscriptions.
+    """
 
     SHARE = "each message goes to one of them"
     BOTH = "each message goes to both"
 
 
 class RetryLimitSupport(Enum):
-    """Which halves of a cap (`max_attempts`, `dead_letter`) a source takes."""
+    """The combinations of `max_attempts` and `dead_letter` that a source accepts.
+
+    Creating a subscription with any other combination must raise `ValueError`.
+
+    Attributes:
+        EITHER: Each option can be used with or without the other.
+        BOTH: The options must be set together or not at all.
+        NONE: Neither option can be set, because the source does not count attempts.
+    """
 
     EITHER = "each half may stand alone"
     BOTH = "both or none: half a cap is a ValueError at construction"
@@ -36,41 +45,44 @@ class RetryLimitSupport(Enum):
 
 @attrs.frozen(kw_only=True)
 class Capabilities:
-    """What the sources of a harness can. The defaults are those of a queue that counts and delays by itself.
+    """The behavior that the checks should expect from a transport.
+
+    The defaults describe a queue that counts attempts and delays messages itself. Give durations in seconds or as a
+    `timedelta`.
 
     Attributes:
-        settles: As `Source.settles`.
-        lease: The shortest lease, in seconds, that `Harness.source` can make; None: a delivery is ours until the link
-            ends.
-        native_delay: After `RetryAfter` the message itself comes back. False: a copy of it is published.
-        delays: `RetryAfter` is kept. False: it is a `Retry` with a warning (a table without retry_after).
-        counts: The attempt grows with every delivery. False: it stays 1 (a table without attempt).
-        counts_redeliveries: `Delivery.redelivery_count` is the broker's count. False: it is None.
-        counts_at_first: The first delivery is counted, as 0. False: its count is None (AMQP: no header section before a
-            redelivery).
-        counts_detach: A delivery that goes back with the detach, unsettled, is counted all the same (RabbitMQ 4.3
-            classic).
-        caps: What a policy may declare of a cap and a dead letter.
-        moves_at_cap: The broker itself moves a message at the cap, and the ledger says *retried*. False: the link does,
-            and it says *dead-lettered*.
-        refuses_late: A verb for a message that somebody else has by now is refused. False: it may be carried out.
-        least_cap: The lowest `max_attempts` that the transport takes.
-        backlog: What is published while nobody subscribes arrives later. False: it never does, also not on a new
-            connection.
-        routing: What becomes of a message where two subscriptions have one queue's name.
-        twice: One broker takes two subscriptions of one name. False: the second is a `LinkRefused` out of
-            `open_runtime`.
-        ordered: Messages arrive in the order in which they were published. False: in any order.
-        gives_back: `Link.give_back` returns deliveries at once, uncounted. False: they return with the detach.
-        batch: A `BatchSubscription` can be made. False: it is a `ValueError` at construction.
-        byte_headers: Every header value arrives byte for byte. False: some are refused at `publish`, and then never
-            arrive.
-        retry_header: Where a copy counts (only without `native_delay`).
-        virtual_time: The transport waits for nothing outside this process, so that it may run under trio's autojump
-            clock.
-        patience: Seconds within which something that must happen has happened.
-        quiet: Seconds of watching for something that must not come, beyond the marker that is published behind it. 0
-            where what was there before the marker also arrives before it.
+        settles: The expected value of `Source.settles`.
+        lease: The shortest lease that `Harness.source` supports, or None if the transport has no leases.
+        native_delay: `RetryAfter` redelivers the original message. If False, it publishes a retry copy.
+        delays: `RetryAfter` delays the message. If False, it acts as `Retry` with a warning, as on a table without a
+            `retry_after` column.
+        counts: The attempt increases with each delivery. If False, it stays 1, as on a table without an `attempt`
+            column.
+        counts_redeliveries: `Delivery.redelivery_count` is the broker's count. If False, it is None.
+        counts_at_first: The redelivery count of a first delivery is 0. If False, it is None, as for an AMQP message
+            without a header section.
+        counts_detach: A delivery that is unsettled when its link detaches counts as an attempt, as on RabbitMQ 4.3
+            classic queues.
+        caps: The accepted combinations of `max_attempts` and `dead_letter`.
+        moves_at_cap: The broker dead-letters a message at the retry limit, so the ledger records *retried*. If False,
+            the library does it and records *dead-lettered*.
+        refuses_late: A settlement is refused once another consumer has the message. If False, it may be applied.
+        least_cap: The lowest `max_attempts` that the transport accepts.
+        backlog: Messages published while there is no subscriber are delivered later. If False, they never are.
+        routing: How messages are distributed between two subscriptions to one queue.
+        twice: One broker object supports two subscriptions to one queue. If False, `open_runtime` raises `LinkRefused`
+            for the second.
+        ordered: Messages arrive in publication order.
+        gives_back: `Link.give_back` requeues deliveries immediately, without counting an attempt. If False, they are
+            requeued when the link detaches.
+        batch: `BatchSubscription` is supported. If False, creating one raises `ValueError`.
+        byte_headers: Header values can be arbitrary bytes. If False, `publish` rejects some, and those messages are
+            never delivered.
+        retry_header: The name of the header in which retry copies count attempts.
+        virtual_time: The transport waits for nothing outside this process, so it can run under trio's autojump clock.
+        patience: The timeout for an expected event.
+        quiet: How long to keep watching for unexpected deliveries after a marker message has arrived. 0 is enough if
+            earlier messages always arrive before the marker.
     """
 
     settles: SettlementMode = SettlementMode.TOGETHER
@@ -99,30 +111,54 @@ class Capabilities:
 
 
 class Harness(ABC):
-    """One place where messages are, such as a server, and how brokers, sources and publishers there are made.
+    """A factory for the brokers, sources and publishers of the transport under test.
 
-    Every check asks `prepare` for queues of its own, so that one harness may serve all checks.
+    Every check creates fresh queues through `prepare`, so one harness can serve all checks.
 
     Attributes:
-        capabilities: What the transport can do.
+        capabilities: The behavior that the checks should expect.
     """
 
     capabilities: Capabilities
 
     @abstractmethod
     def broker(self) -> Broker:
-        """A broker that nobody has opened, for a new connection to the same messages; no I/O.
+        """Return a broker that is not open, without I/O. All brokers of a harness must see the same messages.
 
-        Two are open at once only where `capabilities.twice` is False.
+        Two brokers must be able to be open at once only if `capabilities.twice` is False.
         """
 
     @abstractmethod
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> Source[Any]:
-        """A source of this queue on this broker; no I/O. `lease`: `capabilities.lease`, where the check needs it so."""
+        """Create a source, without I/O.
+
+        Args:
+            broker: A result of `Harness.broker`.
+            name: The queue name.
+            lease: The value of `capabilities.lease` if the check needs a short lease, otherwise None.
+
+        Returns:
+            A source that consumes the queue.
+        """
 
     def publisher(self, broker: Broker, name: str) -> Publisher:
-        """A publisher to this queue; no I/O."""
+        """Create a publisher, without I/O.
+
+        Args:
+            broker: A result of `Harness.broker`.
+            name: The queue name.
+
+        Returns:
+            A publisher to the queue; `broker.publisher(name)` by default.
+        """
         return broker.publisher(name)
 
-    async def prepare(self, name: str) -> None:  # noqa: B027 -- where sending to a queue makes it, nothing is to be done
-        """Make this queue exist, empty. It serves as a dead letter, too. Names are letters, digits and `_`."""
+    async def prepare(self, name: str) -> None:  # noqa: B027 -- some brokers create queues on demand
+        """Create an empty queue that also works as a dead-letter destination. Does nothing by default.
+
+        Args:
+            name: The queue name, made of letters, digits and underscores.
+
+        Cancellation:
+            The queue may or may not exist. Its name is not used again.
+        """

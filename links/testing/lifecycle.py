@@ -1,5 +1,4 @@
-"""Checks of the life cycle: constructing, threads, time, shutting down, and what is there afterwards."""
-# K-10 to K-19
+"""Checks of construction, threads, delays and shutdown."""
 
 from __future__ import annotations
 
@@ -11,146 +10,141 @@ import trio
 
 from actors import open_runtime
 from links.errors import LinkError, NotConnected
-from links.testing.trial import EARLY, GOODBYE, MARKER, CheckContext, Recorder, check
+from links.testing.runner import CLOCK_SKEW, CLOSE_TIMEOUT, MARKER, CheckContext, Recorder, check
 from settlement import Ack, RetryAfter
 
-AT_MOST = 10.0
-"""Seconds that a shutdown may take, and that a delayed message may be late."""
-# C-9.11
+TOLERANCE = 10.0
+"""The maximum seconds that a shutdown may take, or that a delayed message may be late."""
 
 
 @check("K-10", bounded=False)
-async def constructing_needs_no_loop(trial: CheckContext) -> None:
-    """Broker, source and publisher are made outside of any event loop in less than a second, and say what they are."""
-    name = await trial.queue()
+async def constructing_needs_no_loop(context: CheckContext) -> None:
+    """A broker, source and publisher can be created within a second without an event loop, and match `Capabilities`."""
+    name = await context.queue()
 
     def construct() -> float:
-        began = time.monotonic()
-        broker = trial.harness.broker()
-        trial.harness.publisher(broker, name)
-        trial.subscription(broker, name, Recorder(trial))
-        return time.monotonic() - began
+        started = time.monotonic()
+        broker = context.harness.broker()
+        context.harness.publisher(broker, name)
+        context.subscription(broker, name, Recorder(context))
+        return time.monotonic() - started
 
-    took = min([await trio.to_thread.run_sync(construct) for _ in range(3)])  # a busy machine may stop once
-    trial.holds(took < 1.0, "construction in less than a second", f"{took:.1f} s")
-    source = trial.harness.source(trial.harness.broker(), name)
-    trial.equal(source.settles, trial.can.settles, "Source.settles")
-    trial.equal(source.lease is not None, trial.can.lease is not None, "whether Source.lease is set")
-    trial.equal(source.copies == 0, trial.can.native_delay, "whether Source.copies is 0")
-    trial.holds(source.limit(4, 3) >= 1, "a limit of 1 or more", source.limit(4, 3))
+    elapsed = min([await trio.to_thread.run_sync(construct) for _ in range(3)])  # best of three, for busy machines
+    context.holds(elapsed < 1.0, "construction in less than a second", f"{elapsed:.1f} s")
+    source = context.harness.source(context.harness.broker(), name)
+    context.equal(source.settles, context.capabilities.settles, "Source.settles")
+    context.equal(source.lease is not None, context.capabilities.lease is not None, "whether Source.lease is set")
+    context.equal(source.copies == 0, context.capabilities.native_delay, "whether Source.copies is 0")
+    context.holds(source.limit(4, 3) >= 1, "a limit of 1 or more", source.limit(4, 3))
 
 
 @check("K-13", bounded=False)
-async def other_threads_come_through_the_portal(trial: CheckContext) -> None:
-    """A worker thread publishes by `trio.from_thread.run`. A `trio.run` of its own, in another thread, is refused."""
-    name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
-    async with open_runtime(trial.subscription(broker, name, recorder)):
-        publisher = trial.harness.publisher(broker, name)
+async def other_threads_come_through_the_portal(context: CheckContext) -> None:
+    """Another thread can publish through `trio.from_thread.run`, but a second `trio.run` gets a `RuntimeError`."""
+    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    async with open_runtime(context.subscription(broker, name, recorder)):
+        publisher = context.harness.publisher(broker, name)
 
-        def through_the_portal() -> None:
+        def publish_from_thread() -> None:
             trio.from_thread.run(publisher.publish, b"portal")
 
-        def in_a_run_of_its_own() -> None:
+        def publish_from_another_run() -> None:
             trio.run(publisher.publish, b"foreign")
 
-        await trio.to_thread.run_sync(through_the_portal)
+        await trio.to_thread.run_sync(publish_from_thread)
         await recorder.sees(b"portal")
-        await _refused(trial, partial(trio.to_thread.run_sync, in_a_run_of_its_own), RuntimeError)
-        await trial.quiet(broker, name, recorder)
-    trial.bodies(recorder.bodies, [b"portal", MARKER], "handled messages")
+        await _expect_error(context, partial(trio.to_thread.run_sync, publish_from_another_run), RuntimeError)
+        await context.quiet(broker, name, recorder)
+    context.bodies(recorder.bodies, [b"portal", MARKER], "handled messages")
 
 
 @check("K-14")
-async def a_delayed_retry_comes_in_time(trial: CheckContext) -> None:
-    """`RetryAfter(1.5)` brings the message again after 1.5 s, at most 10 s later; where no delay is kept, at once."""
-    name, broker = await trial.queue(), trial.harness.broker()
-    recorder = Recorder(trial, {b"later": [RetryAfter(1.5)]})
-    async with open_runtime(trial.subscription(broker, name, recorder)):
-        await trial.publish(broker, name, b"later")
-        await recorder.sees(b"later", b"later", within=AT_MOST)
+async def a_delayed_retry_comes_in_time(context: CheckContext) -> None:
+    """`RetryAfter(1.5)` redelivers after 1.5 to 11.5 seconds, or within 10 seconds if `delays` is False."""
+    name, broker = await context.queue(), context.harness.broker()
+    recorder = Recorder(context, {b"later": [RetryAfter(1.5)]})
+    async with open_runtime(context.subscription(broker, name, recorder)):
+        await context.publish(broker, name, b"later")
+        await recorder.sees(b"later", b"later", within=TOLERANCE)
     first, second = recorder.times
-    earliest = 1.5 if trial.can.delays else 0.0
-    trial.holds(
-        earliest - EARLY <= second - first <= earliest + AT_MOST,
-        f"the second delivery {earliest:g} to {earliest + AT_MOST:g} s after the first",
+    earliest = 1.5 if context.capabilities.delays else 0.0
+    context.holds(
+        earliest - CLOCK_SKEW <= second - first <= earliest + TOLERANCE,
+        f"the second delivery {earliest:g} to {earliest + TOLERANCE:g} s after the first",
         f"{second - first:.3f} s",
     )
 
 
 @check("K-16")
-async def shutdown_ends(trial: CheckContext) -> None:
-    """Leaving the runtime takes at most 10 s: idle, after work, and by an exception."""
-    for how in ("idle", "after work", "by an exception"):
-        name, broker, recorder = await trial.queue(), trial.harness.broker(), Recorder(trial)
-        left = trio.current_time()
+async def shutdown_ends(context: CheckContext) -> None:
+    """The runtime shuts down within 10 seconds when idle, after handling a message, and after an exception."""
+    for scenario in ("idle", "after work", "by an exception"):
+        name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+        exit_started = trio.current_time()
         try:
-            async with open_runtime(trial.subscription(broker, name, recorder), close_timeout=GOODBYE):
-                if how != "idle":
-                    await trial.publish(broker, name, b"work")
+            async with open_runtime(context.subscription(broker, name, recorder), close_timeout=CLOSE_TIMEOUT):
+                if scenario != "idle":
+                    await context.publish(broker, name, b"work")
                     await recorder.sees(b"work")
-                left = trio.current_time()
-                if how == "by an exception":
-                    raise _LeftError
-        except _LeftError:
+                exit_started = trio.current_time()
+                if scenario == "by an exception":
+                    raise _ExitBlockError
+        except _ExitBlockError:
             pass
-        took = trio.current_time() - left
-        trial.holds(took <= AT_MOST, f"{how}: a shutdown of at most {AT_MOST:g} s", f"{took:.1f} s")
+        elapsed = trio.current_time() - exit_started
+        context.holds(elapsed <= TOLERANCE, f"{scenario}: a shutdown of at most {TOLERANCE:g} s", f"{elapsed:.1f} s")
 
 
-class _LeftError(Exception):
-    """How a block is left."""
+class _ExitBlockError(Exception):
+    """Raised to exit the runtime's block with an exception."""
 
 
 @check("K-17")
-async def publishing_needs_an_open_broker(trial: CheckContext) -> None:
-    """Before the broker is opened and after it was closed `publish` raises `NotConnected`, for a publisher that was
-    used and for one that never was; one that was made before works once the broker is open.
-    """
-    name, broker = await trial.queue(), trial.harness.broker()
-    used, unused = trial.harness.publisher(broker, name), trial.harness.publisher(broker, name)
-    await _refused(trial, partial(used.publish, b"before"), NotConnected)
+async def publishing_needs_an_open_broker(context: CheckContext) -> None:
+    """`publish` raises `NotConnected` before the broker is opened and after it is closed, and works in between."""
+    name, broker = await context.queue(), context.harness.broker()
+    used, unused = context.harness.publisher(broker, name), context.harness.publisher(broker, name)
+    await _expect_error(context, partial(used.publish, b"before"), NotConnected)
     async with broker.connect():
         await used.publish(b"while")
-    await _refused(trial, partial(used.publish, b"after"), NotConnected)
-    await _refused(trial, partial(unused.publish, b"after"), NotConnected)
-    await trial.remains(name, b"while")
+    await _expect_error(context, partial(used.publish, b"after"), NotConnected)
+    await _expect_error(context, partial(unused.publish, b"after"), NotConnected)
+    await context.remains(name, b"while")
 
 
-async def _refused(trial: CheckContext, call: Callable[[], Awaitable[object]], kind: type[Exception]) -> None:
+async def _expect_error(context: CheckContext, call: Callable[[], Awaitable[object]], kind: type[Exception]) -> None:
     try:
         await call()
     except kind:
         return
-    trial.fail(kind.__name__, "publish() succeeded")
+    context.fail(kind.__name__, "publish() succeeded")
 
 
 @check("K-18")
-async def nothing_is_settled_after_the_detach(trial: CheckContext) -> None:
-    """A delivery held over the detach is no silent success: its settlement raises, or its verdict says no, and the
-    message comes back.
-    """
-    name, broker = await trial.stored(), trial.harness.broker()
+async def nothing_is_settled_after_the_detach(context: CheckContext) -> None:
+    """After a link detaches, `settle` raises or returns an error, and the message is redelivered."""
+    name, broker = await context.stored(), context.harness.broker()
     async with broker.connect():
-        async with trial.attached(broker, name) as (source, link):
-            await trial.publish(broker, name, b"held")
-            held = await trial.take(link, 1)
-        await _says_no(trial, partial(trial.say, source, link, Ack(), *held))
-    await _says_no(trial, partial(trial.say, source, link, Ack(), *held))
-    await trial.remains(name, b"held")
+        async with context.attached(broker, name) as (source, link):
+            await context.publish(broker, name, b"held")
+            held = await context.take(link, 1)
+        await _expect_settlement_failure(context, partial(context.settle, source, link, Ack(), *held))
+    await _expect_settlement_failure(context, partial(context.settle, source, link, Ack(), *held))
+    await context.remains(name, b"held")
 
 
-async def _says_no(trial: CheckContext, settle: Callable[[], Awaitable[list[object]]]) -> None:
+async def _expect_settlement_failure(context: CheckContext, settle: Callable[[], Awaitable[list[object]]]) -> None:
     try:
         verdicts = await settle()
     except LinkError:
         return
-    trial.holds(None not in verdicts, "settle() to raise a LinkError or return an error", verdicts)
+    context.holds(None not in verdicts, "settle() to raise a LinkError or return an error", verdicts)
 
 
 @check("K-19")
-async def a_publish_before_the_shutdown_is_kept(trial: CheckContext) -> None:
-    """What was published just before the shutdown is there for a new connection."""
-    name, broker = await trial.queue(), trial.harness.broker()
+async def a_publish_before_the_shutdown_is_kept(context: CheckContext) -> None:
+    """A message published just before the connection closes is available to a new connection."""
+    name, broker = await context.queue(), context.harness.broker()
     async with broker.connect():
-        await trial.publish(broker, name, b"last")
-    await trial.remains(name, b"last")
+        await context.publish(broker, name, b"last")
+    await context.remains(name, b"last")
