@@ -1,4 +1,4 @@
-"""The conformance suite of `links.testing`, run on the transports that need no server; and proof that it can fail."""
+"""Run the conformance suite on the transports that need no server, and verify that it detects faulty ones."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from links.sql import AdvisoryLock, Lease, SqlBroker, SqlQueue, Table
 from links.testing import CHECKS, Capabilities, Check, ConformanceError, Harness, RetryLimitSupport, Routing, run_all
 from settlement import Copies, Native, OutgoingMessage, Plan, Policy
 from settlement.ledger import FinalStatus
-from settlement.memory import Accept, PutBack, Reject, Verb
+from settlement.memory import Accept, PutBack, Reject, SettlementAction
 
 
 @attrs.define
 class MemoryHarness(Harness):
-    """Queues of one `MemoryBroker`: closed and opened again, it is a new connection to the same messages."""
+    """A harness with one `MemoryBroker`. Reopening it gives a new connection to the same messages."""
 
     capabilities: Capabilities
     memory: MemoryBroker = attrs.field(factory=MemoryBroker)
@@ -36,12 +36,12 @@ class MemoryHarness(Harness):
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> MemoryQueue:
         assert broker is self.memory
-        can = self.capabilities
+        capabilities = self.capabilities
         return self.memory.queue(
             name,
-            delays=Native() if can.native_delay else Copies(),
-            lease=can.lease and (lease or 30.0),
-            settles=can.settles,
+            delays=Native() if capabilities.native_delay else Copies(),
+            lease=capabilities.lease and (lease or 30.0),
+            settles=capabilities.settles,
         )
 
 
@@ -67,25 +67,27 @@ async def test_memory_conforms(shape: str, check: Check, autojump_clock: trio.te
 
 @attrs.define
 class SqliteHarness(Harness):
-    """Queues in one SQLite file: a table each, or a group each of one table."""
+    """A harness with one SQLite file, in which each queue is a table or a group of a shared table."""
 
     file: Path
     times: str = "REAL"
     """The declared type of the columns that hold a time."""
     grouped: bool = False
     bare: bool = False
-    """Without the columns that may be left out: nothing counts, no delay is kept."""
+    """Omit the optional columns, so that there are no attempt counts or delays."""
     keyed: bool = False
-    """No lease: advisory locks."""
+    """Use advisory locks instead of leases."""
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False)
+        capabilities = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False)
         if self.keyed:
-            can = attrs.evolve(can, lease=None, settles=SettlementMode.ALONE)
+            capabilities = attrs.evolve(capabilities, lease=None, settles=SettlementMode.ALONE)
         if self.bare:
-            can = attrs.evolve(can, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False)
-        self.capabilities = can
+            capabilities = attrs.evolve(
+                capabilities, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False
+            )
+        self.capabilities = capabilities
         with closing(sqlite3.connect(self.file)) as database:
             database.execute("PRAGMA journal_mode=WAL")
 
@@ -136,7 +138,7 @@ SQLITE_SHAPES = {
     "advisory locks, bare": partial(SqliteHarness, times="TEXT", keyed=True, bare=True),
 }
 WAITING_RULES = {"K-14", "L-1", "L-3", "L-4"}
-"""Their checks wait for a delay or a lease in real time."""
+"""Labels of the checks that wait for a delay or a lease in real time."""
 
 
 @pytest.mark.sqlite
@@ -155,7 +157,7 @@ async def test_sqlite_conforms(shape: str, check: Check, tmp_path: Path) -> None
 @pytest.mark.sqlite
 @pytest.mark.slow
 async def test_sqlite_keeps_due_times_as_text(tmp_path: Path) -> None:
-    """What depends on due times holds in the third column type, too; the shapes above have the other two."""
+    """`SQLITE_SHAPES` covers due times only in REAL and INTEGER columns."""
     checks = [check for check in CHECKS if {"K-31", "K-32", "K-34"} & {*check.rules}]
     await run_all(SqliteHarness(tmp_path / "queues.db", "TEXT"), checks)
 
@@ -164,13 +166,13 @@ async def test_sqlite_keeps_due_times_as_text(tmp_path: Path) -> None:
 
 
 class Faulty(Link[bytes]):
-    """A link in front of a good one; each subclass does one thing wrong."""
+    """A wrapper around a correct link. Each subclass introduces one bug."""
 
     def __init__(self, inner: MemoryLink) -> None:
         self.inner = inner
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        return await self.inner.receive(room)
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        return await self.inner.receive(limit)
 
     def stop(self) -> None:
         self.inner.stop()
@@ -187,19 +189,19 @@ class Faulty(Link[bytes]):
     def forget(self, received: Received[bytes]) -> None:
         self.inner.forget(received)
 
-    def settled_as(self, order: Settlement, verb: Verb) -> Settlement:
-        return Settlement(order.received, attrs.evolve(order.plan, verb=verb))
+    def settled_as(self, settlement: Settlement, action: SettlementAction) -> Settlement:
+        return Settlement(settlement.received, attrs.evolve(settlement.plan, verb=action))
 
 
 class SwallowsEveryThirdAck(Faulty):
     acks = 0
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        for order in settlements:
-            if isinstance(order.plan.verb, Accept):
+        for settlement in settlements:
+            if isinstance(settlement.plan.verb, Accept):
                 self.acks += 1
-            if self.acks % 3 or not isinstance(order.plan.verb, Accept):
-                await self.inner.settle([order])
+            if self.acks % 3 or not isinstance(settlement.plan.verb, Accept):
+                await self.inner.settle([settlement])
         return [None] * len(settlements)
 
 
@@ -207,38 +209,44 @@ class RequeuesTwice(Faulty):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         verdicts = await self.inner.settle(settlements)
         again = [
-            OutgoingMessage.of(order.received.delivery) for order in settlements if isinstance(order.plan.verb, PutBack)
+            OutgoingMessage.of(settlement.received.delivery)
+            for settlement in settlements
+            if isinstance(settlement.plan.verb, PutBack)
         ]
-        for letter in again:
-            self.inner.store.add(letter)
+        for message in again:
+            self.inner.store.add(message)
         self.inner.store.wake()
         return verdicts
 
 
 class ForgetsDelays(Faulty):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        delayed = (order.plan.verb == PutBack() or not isinstance(order.plan.verb, PutBack) for order in settlements)
+        delayed = (
+            settlement.plan.verb == PutBack() or not isinstance(settlement.plan.verb, PutBack)
+            for settlement in settlements
+        )
         now = [
-            order if kept else self.settled_as(order, PutBack())
-            for order, kept in zip(settlements, delayed, strict=True)
+            settlement if kept else self.settled_as(settlement, PutBack())
+            for settlement, kept in zip(settlements, delayed, strict=True)
         ]
         return await self.inner.settle(now)
 
 
 class DropsByRequeueing(Faulty):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        rejected = [isinstance(order.plan.verb, Reject) for order in settlements]
-        said = [
-            self.settled_as(order, PutBack()) if no else order for order, no in zip(settlements, rejected, strict=True)
+        rejected = [isinstance(settlement.plan.verb, Reject) for settlement in settlements]
+        altered = [
+            self.settled_as(settlement, PutBack()) if is_rejected else settlement
+            for settlement, is_rejected in zip(settlements, rejected, strict=True)
         ]
-        return await self.inner.settle(said)
+        return await self.inner.settle(altered)
 
 
-class LosesWhatIsUnsettled(Faulty):
-    """Its goodbye throws away what is in hand: it accepts on receipt."""
+class LosesUnsettledMessages(Faulty):
+    """Removes messages on receipt, so closing the link loses the in-flight ones."""
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        received = await self.inner.receive(room)
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        received = await self.inner.receive(limit)
         for each in received:
             self.inner.release(each)
         return received
@@ -248,8 +256,8 @@ class LosesWhatIsUnsettled(Faulty):
         return [None] * len(settlements)
 
 
-class SettlesForOthers(Faulty):
-    """Says yes to everything, also after the detach, and to whom the lease was lost."""
+class AlwaysReportsSuccess(Faulty):
+    """Reports success for every settlement, even after a detach or a lost lease."""
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         with suppress(LinkBroken):
@@ -258,54 +266,54 @@ class SettlesForOthers(Faulty):
 
 
 class SettlesTheOldest(Faulty):
-    """Ignores which delivery an order is about."""
+    """Settles the oldest deliveries instead of the requested ones."""
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         oldest = list(self.inner.unsettled)[: len(settlements)]
         pairs = zip(oldest, settlements, strict=False)
-        await self.inner.settle([Settlement(received, order.plan) for received, order in pairs])
+        await self.inner.settle([Settlement(received, settlement.plan) for received, settlement in pairs])
         return [None] * len(settlements)
 
 
 class TakesAndIsCancelled(Faulty):
     """Its receive has a checkpoint between taking and returning."""
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        received = await self.inner.receive(room)
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        received = await self.inner.receive(limit)
         await trio.sleep(0.001)
         return received
 
 
 class TakesMoreThanAsked(Faulty):
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        return await self.inner.receive(room + 1)
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        return await self.inner.receive(limit + 1)
 
 
 class TakesTheNewestFirst(Faulty):
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         await trio.sleep(0.001)
-        return list(reversed(await self.inner.receive(room)))
+        return list(reversed(await self.inner.receive(limit)))
 
 
-class CountsWhatIsGivenBack(Faulty):
+class CountsReleasedDeliveries(Faulty):
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
         await self.inner.settle([Settlement(each, Plan(FinalStatus.RETRIED, PutBack())) for each in unsettled])
 
 
-class FinishesWhatItForgets(Faulty):
+class DeletesForgottenMessages(Faulty):
     def forget(self, received: Received[bytes]) -> None:
         self.inner.release(received)
 
 
 class NeverCounts(Faulty):
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        received = await self.inner.receive(room)
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        received = await self.inner.receive(limit)
         for each in received:
             each.delivery = attrs.evolve(each.delivery, attempt=1)
         return received
 
 
-class ExtendsInWordsOnly(Faulty):
+class PretendsToExtend(Faulty):
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
         await trio.lowlevel.checkpoint()
         for each in held:
@@ -316,30 +324,30 @@ class ExtendsInWordsOnly(Faulty):
 
 
 class LosesHeaders(MemoryPublisher):
-    async def send(self, letter: OutgoingMessage) -> None:
-        await super().send(attrs.evolve(letter, headers={}))
+    async def send(self, message: OutgoingMessage) -> None:
+        await super().send(attrs.evolve(message, headers={}))
 
 
 class DecodesHeaders(MemoryPublisher):
-    async def send(self, letter: OutgoingMessage) -> None:
-        lossy = {name: value.decode(errors="replace").encode() for name, value in letter.headers.items()}
-        await super().send(attrs.evolve(letter, headers=lossy))
+    async def send(self, message: OutgoingMessage) -> None:
+        lossy = {name: value.decode(errors="replace").encode() for name, value in message.headers.items()}
+        await super().send(attrs.evolve(message, headers=lossy))
 
 
-class NeverSaysClosed(MemoryPublisher):
-    async def send(self, letter: OutgoingMessage) -> None:
+class SwallowsNotConnected(MemoryPublisher):
+    async def send(self, message: OutgoingMessage) -> None:
         with suppress(NotConnected):
-            await super().send(letter)
+            await super().send(message)
 
 
 class ConfirmsTooEarly(MemoryPublisher):
-    """The message is only stored if somebody is attached to send it to."""
+    """Confirms every message, but stores it only if a link is attached."""
 
-    async def send(self, letter: OutgoingMessage) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         await trio.lowlevel.checkpoint()
         assert isinstance(self.broker, MemoryBroker)
-        if self.broker.presence is not ConnectionState.UP or self.broker.store(self.name).links:
-            await super().send(letter)
+        if self.broker.state is not ConnectionState.UP or self.broker.store(self.name).links:
+            await super().send(message)
 
 
 class FaultyQueue(MemoryQueue):
@@ -387,22 +395,22 @@ FAULTS: Sequence[tuple[type[Faulty | MemoryPublisher], str]] = [
     (ForgetsDelays, "K-34"),
     (DropsByRequeueing, "K-5"),
     (DropsByRequeueing, "K-22"),
-    (LosesWhatIsUnsettled, "K-25"),
-    (SettlesForOthers, "K-18"),
-    (SettlesForOthers, "L-4"),
-    (FinishesWhatItForgets, "L-7"),
+    (LosesUnsettledMessages, "K-25"),
+    (AlwaysReportsSuccess, "K-18"),
+    (AlwaysReportsSuccess, "L-4"),
+    (DeletesForgottenMessages, "L-7"),
     (SettlesTheOldest, "K-24"),
     (TakesAndIsCancelled, "L-1"),
     (TakesMoreThanAsked, "L-6"),
     (TakesTheNewestFirst, "K-50"),
-    (CountsWhatIsGivenBack, "L-2"),
+    (CountsReleasedDeliveries, "L-2"),
     (NeverCounts, "K-31"),
     (NeverCounts, "K-32"),
-    (ExtendsInWordsOnly, "L-3"),
+    (PretendsToExtend, "L-3"),
     (LosesHeaders, "K-6"),
     (LosesHeaders, "K-7"),
     (DecodesHeaders, "K-11"),
-    (NeverSaysClosed, "K-17"),
+    (SwallowsNotConnected, "K-17"),
     (ConfirmsTooEarly, "K-19"),
 ]
 
@@ -412,22 +420,22 @@ FAULTS: Sequence[tuple[type[Faulty | MemoryPublisher], str]] = [
 async def test_a_broken_transport_is_caught(
     fault: type[Faulty | MemoryPublisher], rule: str, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """A transport with one fault fails the check that is about it, by a text that says rule, expected and seen."""
-    can = SHAPES["lease" if rule in {"L-3", "L-4"} else "together"]
+    """The error states the rule, the expected result and the actual result."""
+    capabilities = SHAPES["lease" if rule in {"L-3", "L-4"} else "together"]
     checks = [check for check in CHECKS if rule in check.rules]
     with pytest.raises(ExceptionGroup) as caught:
-        await run_all(FaultyHarness(can, fault=fault), checks)
+        await run_all(FaultyHarness(capabilities, fault=fault), checks)
     texts = [str(error) for error in caught.value.exceptions if isinstance(error, ConformanceError)]
     assert texts
-    assert all(any(text.endswith(f"\nRule: {check.says}") for check in checks) for text in texts)
+    assert all(any(text.endswith(f"\nRule: {check.description}") for check in checks) for text in texts)
     assert all(rule in text and "expected" in text and "seen: " in text for text in texts)
 
 
 class TakesInAnyOrder(Faulty):
-    """No fault where no order was promised; it gives nothing back before the detach."""
+    """Reorders messages and ignores `give_back`, as `ordered=False` and `gives_back=False` allow."""
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        return list(reversed(await self.inner.receive(room)))
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        return list(reversed(await self.inner.receive(limit)))
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
         assert unsettled
@@ -435,19 +443,19 @@ class TakesInAnyOrder(Faulty):
 
 
 class RefusesBytes(MemoryPublisher):
-    """No fault where header values are texts."""
+    """Accepts only text headers, as `byte_headers=False` allows."""
 
-    async def send(self, letter: OutgoingMessage) -> None:
-        for value in letter.headers.values():
+    async def send(self, message: OutgoingMessage) -> None:
+        for value in message.headers.values():
             try:
                 value.decode()
             except UnicodeDecodeError as error:
-                raise PublishNotAccepted(f"{value!r} is no UTF-8") from error
-        await super().send(letter)
+                raise PublishNotAccepted(f"{value!r} is not UTF-8") from error
+        await super().send(message)
 
 
 class HasNoBacklog(FaultyQueue):
-    """No fault of a topic: what comes while nobody is attached is not kept."""
+    """Discards messages published while no link is attached, as `backlog=False` allows."""
 
     link = TakesInAnyOrder
 
@@ -473,7 +481,7 @@ class HasNoBacklog(FaultyQueue):
 
 
 class TopicHarness(MemoryHarness):
-    """Everything that the suite has an alternative for, and that the other harnesses here promise."""
+    """A transport that lacks optional features which the other harnesses have."""
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> MemoryQueue:
         queue = super().source(broker, name, lease=lease)
@@ -492,7 +500,7 @@ TOPIC = Capabilities(
 
 @pytest.mark.memory
 @pytest.mark.parametrize("check", CHECKS, ids=str)
-async def test_the_alternatives_hold_for_a_transport_that_promises_less(
+async def test_a_transport_with_fewer_capabilities_conforms(
     check: Check, autojump_clock: trio.testing.MockClock
 ) -> None:
     await check(TopicHarness(TOPIC))
@@ -514,14 +522,16 @@ CLAIMS: Sequence[tuple[Capabilities, str]] = [
 
 @pytest.mark.memory
 @pytest.mark.parametrize(("can", "rule"), CLAIMS, ids=[f"{number}-{rule}" for number, (_, rule) in enumerate(CLAIMS)])
-async def test_a_wrong_claim_is_caught(can: Capabilities, rule: str, autojump_clock: trio.testing.MockClock) -> None:
-    """Capabilities are asserted, not skipped: a queue that can more than its harness says fails, too."""
+async def test_wrongly_declared_capabilities_are_caught(
+    capabilities: Capabilities, rule: str, autojump_clock: trio.testing.MockClock
+) -> None:
+    """A transport also fails if it has a feature that its harness denies."""
     with pytest.raises(ExceptionGroup):
-        await run_all(MemoryHarness(can), [check for check in CHECKS if rule in check.rules])
+        await run_all(MemoryHarness(capabilities), [check for check in CHECKS if rule in check.rules])
 
 
 async def test_a_good_transport_passes_the_faulty_harness(autojump_clock: trio.testing.MockClock) -> None:
-    """What fails above fails for its fault, not for the wrapping."""
+    """The failures above come from the injected bugs, not from the wrapper."""
     for shape in ("together", "lease"):
         await run_all(FaultyHarness(SHAPES[shape]))
 
@@ -532,8 +542,7 @@ async def test_real_time_transports_are_not_run_on_virtual_time(autojump_clock: 
 
 
 def test_every_rule_has_a_check() -> None:
-    """The rules of the suite, one by one: none was forgotten on the way."""
-    core, ladder = range(1, 10), [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]
-    wanted = {f"K-{number}" for number in [*core, *ladder, *range(21, 27), *range(30, 35), 50, 60]}
-    assert {rule for check in CHECKS for rule in check.rules} == wanted | {f"L-{number}" for number in range(1, 10)}
-    assert all(check.says for check in CHECKS)
+    core, lifecycle = range(1, 10), [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]
+    expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 35), 50, 60]}
+    assert {rule for check in CHECKS for rule in check.rules} == expected | {f"L-{number}" for number in range(1, 10)}
+    assert all(check.description for check in CHECKS)

@@ -18,7 +18,7 @@ WRONG = {number for number, line in enumerate((HERE / "wrong.py").read_text().sp
 
 
 def run(*command: str) -> str:
-    """What a checker says; its exit code is 1 where it found errors."""
+    """Run a type checker, assert that it found errors, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", *command],
         cwd=ROOT,
@@ -41,7 +41,7 @@ def mypy() -> dict[str, dict[int, str]]:
 
 
 def pyright() -> dict[str, dict[int, str]]:
-    """Errors by file and line; strict, by the settings that stand beside the files."""
+    """Return errors by file and line, using the strict settings in tests/typing."""
     output = json.loads(run("pyright", "--outputjson", "--pythonpath", sys.executable, "--project", str(HERE)))
     found: dict[str, dict[int, str]] = {file: {} for file in FILES}
     for error in output["generalDiagnostics"]:
@@ -54,7 +54,7 @@ def pyright() -> dict[str, dict[int, str]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_right_uses_are_accepted_and_wrong_ones_refused(checker: str) -> None:
-    """No error in right.py, and an error on exactly the marked lines of wrong.py."""
+    """There are no errors in right.py, and errors on exactly the marked lines of wrong.py."""
     found = mypy() if checker == "mypy" else pyright()
     right, wrong = found[FILES[0]], found[FILES[1]]
     assert right == {}

@@ -1,4 +1,4 @@
-"""links.memory in bad weather: lives of links and connections that break or are refused, and publishing."""
+"""Link, connection and publishing faults of the in-memory broker."""
 
 import math
 
@@ -14,19 +14,20 @@ from links.errors import (
     PublishNotAccepted,
 )
 from links.memory import MemoryBroker, Returned, replay
-from tests.support.memory_fixtures import attached, bodies, breaks, call, kept_open, log_of, one_life
+from tests.support.memory_fixtures import attached, bodies, call, kept_open, log_of, raises_promptly, run_until_broken
 
 pytestmark = pytest.mark.memory
 
 LINK_CALLS = ["receive", "settle", "extend"]
 
 
-# --- a link's life
+# --- link faults
 
 
 @pytest.mark.parametrize("name", LINK_CALLS)
-async def test_a_severed_link_ends_its_life(name: str, autojump_clock: trio.testing.MockClock) -> None:
-    """Every later call is `LinkBroken`, what was unsettled is ready and counted, and the next life gets it."""
+async def test_a_severed_link_fails_every_call_and_requeues_its_deliveries(
+    name: str, autojump_clock: trio.testing.MockClock
+) -> None:
     broker = MemoryBroker(log=True)
     broker.fill("q", [b"1", b"2"])
     queue = broker.queue("q", lease=30.0)
@@ -36,7 +37,7 @@ async def test_a_severed_link_ends_its_life(name: str, autojump_clock: trio.test
             broker.sever("q")
             assert (bodies(broker.ready("q")), broker.unsettled("q")) == ([b"1", b"2"], 0)
             for _ in range(2):
-                with breaks(LinkBroken):
+                with raises_promptly(LinkBroken):
                     await call(link, name, received)
         async with attached(queue) as link:
             assert [each.delivery.attempt for each in await link.receive(2)] == [2, 2]
@@ -44,15 +45,14 @@ async def test_a_severed_link_ends_its_life(name: str, autojump_clock: trio.test
 
 
 @pytest.mark.parametrize("name", LINK_CALLS)
-async def test_a_break_reaches_calls_in_flight(name: str, autojump_clock: trio.testing.MockClock) -> None:
-    """A call that is on the wire when its link is severed ends at once with `LinkBroken`; its verb was not said."""
+async def test_severing_interrupts_calls_in_progress(name: str, autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker(log=True)
     broker.fill("q", [b"1"])
     broker.slow_settlements("q", math.inf)
     broker.slow_extensions("q", math.inf)
 
     async def in_flight(link: Link[bytes], received: list[Received[bytes]]) -> None:
-        with breaks(LinkBroken):
+        with raises_promptly(LinkBroken):
             await call(link, name, received)
 
     async with broker.connect(), attached(broker.queue("q", lease=30.0)) as link:
@@ -64,20 +64,19 @@ async def test_a_break_reaches_calls_in_flight(name: str, autojump_clock: trio.t
     assert replay(log_of(broker)).stored == ("1",)
 
 
-async def test_severing_ends_every_link_of_that_queue_alone(autojump_clock: trio.testing.MockClock) -> None:
+async def test_severing_affects_only_the_links_of_that_queue(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("b", [b"x"])
     a, b = broker.queue("a"), broker.queue("b")
     async with broker.connect(), attached(a) as one, attached(a) as two, attached(b) as other:
         broker.sever("a")
         for link in (one, two):
-            with breaks(LinkBroken):
+            with raises_promptly(LinkBroken):
                 await link.receive(1)
         assert len(await other.receive(1)) == 1
 
 
-async def test_a_refused_link_does_not_attach() -> None:
-    """`LinkRefused` names the subscription, the queue and the way out; an attached link stays."""
+async def test_refuse_blocks_new_links_and_keeps_existing_ones() -> None:
     broker = MemoryBroker("here")
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q")) as link:
@@ -96,20 +95,19 @@ async def test_a_link_may_break_while_it_attaches(autojump_clock: trio.testing.M
     broker.break_attaches("q", 2)
     async with broker.connect():
         for _ in range(2):
-            with breaks(LinkBroken):
+            with raises_promptly(LinkBroken):
                 async with attached(broker.queue("q")):
                     pass
         async with attached(broker.queue("q")):
             pass
 
 
-# --- the connection's life
+# --- connection faults
 
 
 async def test_a_connection_that_breaks_ends_run(autojump_clock: trio.testing.MockClock) -> None:
-    """`run` raises `ConnectionBroken`, and so leaves a block of `connect`."""
     broker = MemoryBroker()
-    with breaks(ConnectionBroken):
+    with raises_promptly(ConnectionBroken):
         async with broker.connect():
             broker.sever_connection()
             await trio.sleep_forever()
@@ -118,7 +116,6 @@ async def test_a_connection_that_breaks_ends_run(autojump_clock: trio.testing.Mo
 
 @pytest.mark.parametrize("name", LINK_CALLS)
 async def test_a_broken_connection_ends_every_link(name: str, autojump_clock: trio.testing.MockClock) -> None:
-    """Links of all queues end with `ConnectionBroken`, their deliveries go back, none attaches before the next life."""
     broker = MemoryBroker(log=True)
     broker.fill("a", [b"1"])
     broker.fill("b", [b"2"])
@@ -128,20 +125,19 @@ async def test_a_broken_connection_ends_every_link(name: str, autojump_clock: tr
             broker.sever_connection()
             assert [bodies(broker.ready(name)) for name in "ab"] == [[b"1"], [b"2"]]
             for link in (one, two):
-                with breaks(ConnectionBroken):
+                with raises_promptly(ConnectionBroken):
                     await call(link, name, received[link])
-        with breaks(ConnectionBroken):
+        with raises_promptly(ConnectionBroken):
             async with attached(broker.queue("a")):
                 pass
-        broker.sever_connection()  # there is none: nothing happens
-        nursery.start_soon(one_life, broker)
+        broker.sever_connection()  # no effect while disconnected
+        nursery.start_soon(run_until_broken, broker)
         await broker.until_up()
         async with attached(broker.queue("a")) as link:
             assert [each.delivery.attempt for each in await link.receive(1)] == [2]
 
 
 async def test_closing_a_connection_ends_the_links_that_are_left(autojump_clock: trio.testing.MockClock) -> None:
-    """A link that outlives the connection it came with is broken, not silent."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with trio.open_nursery() as nursery:
@@ -153,7 +149,7 @@ async def test_closing_a_connection_ends_the_links_that_are_left(autojump_clock:
                 with trio.CancelScope(shield=True):
                     await trio.testing.wait_all_tasks_blocked()
                     assert bodies(broker.ready("q")) == [b"x"]
-                    with breaks(ConnectionBroken):
+                    with raises_promptly(ConnectionBroken):
                         await link.receive(1)
 
 
@@ -172,8 +168,7 @@ async def test_a_refused_connection_never_comes_up() -> None:
         pass
 
 
-async def test_in_weather_a_publish_waits_for_the_next_life(autojump_clock: trio.testing.MockClock) -> None:
-    """Between two lives nothing is stored; a publish that waits goes out in the next one."""
+async def test_publish_waits_for_a_reconnect(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     async with kept_open(broker) as nursery:
         broker.sever_connection()
@@ -183,7 +178,7 @@ async def test_in_weather_a_publish_waits_for_the_next_life(autojump_clock: trio
         nursery.start_soon(broker.publisher("q").publish, b"in time")
         await trio.sleep(5.0)
         assert broker.ready("q") == []
-        nursery.start_soon(one_life, broker)
+        nursery.start_soon(run_until_broken, broker)
         await broker.until_up()
         await trio.testing.wait_all_tasks_blocked()
         assert bodies(broker.ready("q")) == [b"in time"]
@@ -192,15 +187,14 @@ async def test_in_weather_a_publish_waits_for_the_next_life(autojump_clock: trio
 # --- publishing
 
 
-async def test_a_slow_publish(autojump_clock: trio.testing.MockClock) -> None:
-    """It is stored at its end; cancelled before that, or broken with the connection, it is not."""
+async def test_a_slow_publish_stores_the_message_only_if_it_completes(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.slow_publishes("q", 2.0)
     publish = broker.publisher("q").publish
     ended = trio.Event()
 
     async def broken() -> None:
-        with breaks(LinkBroken):
+        with raises_promptly(LinkBroken):
             await publish(b"broken")
         ended.set()
 
@@ -216,24 +210,24 @@ async def test_a_slow_publish(autojump_clock: trio.testing.MockClock) -> None:
         assert bodies(broker.ready("q")) == [b"stored"]
 
 
-async def test_a_lost_confirmation(autojump_clock: trio.testing.MockClock) -> None:
-    """The next n messages are stored, and their publishers learn of a break alone."""
+async def test_a_lost_confirmation_raises_although_the_message_is_stored(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     broker = MemoryBroker()
     async with broker.connect():
         broker.lose_confirmations("q", 1)
-        with breaks(LinkBroken):
+        with raises_promptly(LinkBroken):
             await broker.publisher("q").publish(b"1")
         await broker.publisher("q").publish(b"2")
     assert bodies(broker.ready("q")) == [b"1", b"2"]
 
 
-async def test_a_closed_queue_takes_nothing(autojump_clock: trio.testing.MockClock) -> None:
-    """`PublishNotAccepted` until it is reopened; deliveries from it go on."""
+async def test_a_closed_queue_rejects_publishes_but_still_delivers(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"1"])
     async with broker.connect(), attached(broker.queue("q")) as link:
         broker.close("q")
-        with breaks(PublishNotAccepted):
+        with raises_promptly(PublishNotAccepted):
             await broker.publisher("q").publish(b"2")
         await broker.publisher("other").publish(b"3")
         assert len(await link.receive(9)) == 1

@@ -1,4 +1,4 @@
-"""links.memory in fair weather: what a queue hands out, in which order and when, and what a settlement does to it."""
+"""Delivery, ordering, settlement and publishing on an in-memory queue without faults."""
 
 import math
 from collections.abc import Sequence
@@ -26,17 +26,16 @@ from settlement import (
 )
 from settlement.attempts import RETRY_HEADER
 from settlement.ledger import FinalStatus
-from settlement.memory import Accept, PutBack, Reject, Verb
-from tests.support.memory_fixtures import attached, bodies, numbered, order, orders
+from settlement.memory import Accept, PutBack, Reject, SettlementAction
+from tests.support.memory_fixtures import attached, bodies, numbered, settlement_for, settlements_for
 
 pytestmark = pytest.mark.memory
 
 
-# --- what is handed out
+# --- receiving
 
 
-async def test_a_delivery_is_the_message_as_it_was_published() -> None:
-    """Body, headers and key arrive byte for byte, also values that are empty or no UTF-8."""
+async def test_body_headers_and_key_arrive_unchanged() -> None:
     broker = MemoryBroker()
     headers = {"empty": b"", "raw": b"\xff\x00\xfe", "ünï": "ö".encode()}
     async with broker.connect(), attached(broker.queue("orders")) as link:
@@ -50,7 +49,6 @@ async def test_a_delivery_is_the_message_as_it_was_published() -> None:
 
 
 async def test_headers_cannot_be_changed_after_publishing() -> None:
-    """What was published is a copy: neither its publisher nor a handler changes it any more."""
     broker = MemoryBroker()
     headers = {"a": b"1"}
     broker.fill("q", [OutgoingMessage(b"", headers)])
@@ -63,7 +61,6 @@ async def test_headers_cannot_be_changed_after_publishing() -> None:
 
 
 async def test_the_attempt_counts_header_and_deliveries() -> None:
-    """The attempt is retry header + earlier deliveries + 1; redelivery_count is the queue's count alone."""
     broker = MemoryBroker()
     broker.fill("q", [OutgoingMessage(b"", {RETRY_HEADER: b"2"})])
     async with broker.connect(), attached(broker.queue("q")) as link:
@@ -71,7 +68,7 @@ async def test_the_attempt_counts_header_and_deliveries() -> None:
         for _ in range(3):
             (received,) = await link.receive(1)
             seen.append((received.delivery.attempt, received.delivery.redelivery_count))
-            await link.settle([order(received, PutBack())])
+            await link.settle([settlement_for(received, PutBack())])
     assert seen == [(3, 0), (4, 1), (5, 2)]
 
 
@@ -84,8 +81,7 @@ async def test_the_retry_header_is_configurable() -> None:
         assert [received.delivery.attempt for received in await link.receive(2)] == [5, 1]
 
 
-async def test_receive_gives_what_is_there_up_to_room() -> None:
-    """A receive hands over between 1 and `room` messages, in order, and the rest stays."""
+async def test_receive_returns_available_messages_up_to_the_limit() -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(5))
     async with broker.connect(), attached(broker.queue("q")) as link:
@@ -114,7 +110,6 @@ async def test_receive_waits_for_a_message() -> None:
 
 
 async def test_a_cancelled_receive_has_taken_nothing() -> None:
-    """Whenever a receive is cancelled, each message is either in its return value or still ready."""
     broker = MemoryBroker()
 
     async def take(link: Link[bytes], scope: trio.CancelScope, taken: list[Received[bytes]]) -> None:
@@ -132,7 +127,7 @@ async def test_a_cancelled_receive_has_taken_nothing() -> None:
                 broker.fill("q", [b"x"])  # in the same tick as the cancel
                 scope.cancel()
             assert (len(taken), 1 - len(taken)) == (broker.unsettled("q"), len(broker.ready("q")))
-            await link.settle(orders(taken or await link.receive(1)))
+            await link.settle(settlements_for(taken or await link.receive(1)))
         return len(taken)
 
     async with broker.connect():
@@ -140,7 +135,6 @@ async def test_a_cancelled_receive_has_taken_nothing() -> None:
 
 
 async def test_a_stopped_link_takes_nothing_more() -> None:
-    """After `stop` a receive that waits takes nothing, also where messages come."""
     broker = MemoryBroker()
     async with broker.connect(), attached(broker.queue("q")) as link:
         async with trio.open_nursery() as nursery:
@@ -154,7 +148,6 @@ async def test_a_stopped_link_takes_nothing_more() -> None:
 
 
 async def test_two_links_share_a_queue() -> None:
-    """Links that compete get disjoint messages, and all of them together."""
     broker = MemoryBroker(log=True)
     got: dict[str, list[bytes]] = {"a": [], "b": []}
 
@@ -164,7 +157,7 @@ async def test_two_links_share_a_queue() -> None:
                 received = await link.receive(3)
                 got[name] += bodies(received)
                 await trio.lowlevel.checkpoint()
-                await link.settle(orders(received))
+                await link.settle(settlements_for(received))
 
     broker.fill("q", numbered(100))
     async with broker.connect(), trio.open_nursery() as nursery:
@@ -178,41 +171,38 @@ async def test_two_links_share_a_queue() -> None:
     assert broker.most_unsettled("q") == 3
 
 
-# --- coming back
+# --- requeueing
 
 
-async def test_a_returned_message_stands_where_it_stood() -> None:
-    """Returned messages come before those that were never out, in the order in which they were published."""
+async def test_a_requeued_message_keeps_its_position() -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(6))
     async with broker.connect(), attached(broker.queue("q")) as link:
         received = await link.receive(4)
-        await link.settle([order(received[each], PutBack()) for each in (3, 0, 2)])
+        await link.settle([settlement_for(received[each], PutBack()) for each in (3, 0, 2)])
         assert bodies(broker.ready("q")) == [b"0", b"2", b"3", b"4", b"5"]
         assert bodies(await link.receive(4)) == [b"0", b"2", b"3", b"4"]
 
 
-async def test_the_goodbye_gives_back_what_is_unsettled() -> None:
-    """After the link is gone nothing is in hand; the next delivery counts the one before, if its handler was called."""
+async def test_detaching_requeues_unsettled_deliveries_and_counts_only_started_ones() -> None:
     broker = MemoryBroker(log=True)
     broker.fill("q", numbered(3))
     async with broker.connect():
         async with attached(broker.queue("q")) as link:
             received = await link.receive(3)
-            await link.settle([order(received[1])])
+            await link.settle([settlement_for(received[1])])
             received[2].started = True
         assert (bodies(broker.ready("q")), broker.unsettled("q"), broker.store("q").links) == ([b"0", b"2"], 0, [])
         async with attached(broker.queue("q")) as link:
             again = await link.receive(3)
             assert [(each.delivery.attempt, each.delivery.redelivery_count) for each in again] == [(1, 0), (2, 1)]
-            verdicts = await link.settle(orders(received))
+            verdicts = await link.settle(settlements_for(received))
             assert [type(verdict) for verdict in verdicts] == [LeaseLost] * 3
             assert broker.unsettled("q") == 2
     assert replay(broker.log or []).accepted == ("2",)
 
 
-async def test_giving_back_counts_no_delivery() -> None:
-    """A delivery whose handler never started is given back as it was, also where the giver is cancelled."""
+async def test_give_back_requeues_without_counting_even_if_cancelled() -> None:
     broker = MemoryBroker(log=True)
     broker.fill("q", numbered(3))
     async with broker.connect(), attached(broker.queue("q")) as link:
@@ -221,7 +211,7 @@ async def test_giving_back_counts_no_delivery() -> None:
             scope.cancel()
             await link.give_back(received[1:])
         assert scope.cancelled_caught
-        await link.give_back(received[1:])  # theirs no more: nothing happens
+        await link.give_back(received[1:])  # no effect, because they are already released
         assert bodies(broker.ready("q")) == [b"1", b"2"]
         assert [each.delivery.redelivery_count for each in await link.receive(3)] == [0, 0]
     assert Returned("q", "2", "given back", counted=False) in (broker.log or [])
@@ -232,7 +222,7 @@ async def test_rejected_and_accepted_messages_are_gone() -> None:
     broker.fill("q", numbered(2))
     async with broker.connect(), attached(broker.queue("q")) as link:
         one, two = await link.receive(2)
-        assert await link.settle([order(one), order(two, Reject())]) == [None, None]
+        assert await link.settle([settlement_for(one), settlement_for(two, Reject())]) == [None, None]
     assert broker.ready("q") == []
     assert (replay(broker.log or []).accepted, replay(broker.log or []).rejected) == (("1",), ("2",))
     assert broker.log == [
@@ -245,7 +235,7 @@ async def test_rejected_and_accepted_messages_are_gone() -> None:
     ]
 
 
-async def test_a_verb_of_another_transport_is_a_bug() -> None:
+async def test_an_action_of_another_transport_raises_type_error() -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q")) as link:
@@ -257,17 +247,15 @@ async def test_a_verb_of_another_transport_is_a_bug() -> None:
 # --- publishing
 
 
-async def test_publishing_makes_the_queue() -> None:
-    """A message that nobody waits for yet is there for whom attaches later."""
+async def test_publishing_creates_the_queue() -> None:
     broker = MemoryBroker()
     async with broker.connect():
         await broker.publisher("new").publish(b"1")
         await broker.publisher("new").send(OutgoingMessage(b"2", key="k"))
-    assert [(letter.body, letter.key) for letter in broker.ready("new")] == [(b"1", None), (b"2", "k")]
+    assert [(message.body, message.key) for message in broker.ready("new")] == [(b"1", None), (b"2", "k")]
 
 
 async def test_publishing_needs_an_open_broker() -> None:
-    """Before opening and after closing a publish is `NotConnected`, and nothing is stored."""
     broker = MemoryBroker("here")
     with pytest.raises(NotConnected, match="here is not opened yet"):
         await broker.publisher("q").publish(b"")
@@ -279,7 +267,7 @@ async def test_publishing_needs_an_open_broker() -> None:
 
 
 @pytest.mark.parametrize(
-    "letter",
+    "message",
     [
         OutgoingMessage(b"", {"text": "no"}),  # type: ignore[dict-item]
         OutgoingMessage(b"", {"ok": b"", "none": None}),  # type: ignore[dict-item]
@@ -290,20 +278,18 @@ async def test_publishing_needs_an_open_broker() -> None:
         OutgoingMessage(b"", key=b"bytes"),  # type: ignore[arg-type]
     ],
 )
-async def test_what_is_no_message_is_not_stored(letter: OutgoingMessage) -> None:
-    """A body is bytes, headers are a mapping of str to bytes, a key is a str or None: else `PublishNotAccepted`."""
+async def test_an_invalid_message_is_not_stored(message: OutgoingMessage) -> None:
     broker = MemoryBroker(log=True)
     async with broker.connect():
         with pytest.raises(PublishNotAccepted):
-            await broker.publisher("q").send(letter)
+            await broker.publisher("q").send(message)
     assert (broker.ready("q"), broker.log, broker.published) == ([], [], 0)
 
 
-# --- a source is plain data
+# --- source options
 
 
 def test_sources_refuse_impossible_options() -> None:
-    """A wrong option is a `ValueError` that names it and what is legal."""
     broker = MemoryBroker()
     with pytest.raises(ValueError, match="queue name must not be empty"):
         broker.queue("")
@@ -319,19 +305,18 @@ def test_sources_refuse_impossible_options() -> None:
         broker.queue("q", delays=3.0)  # type: ignore[arg-type]
 
 
-def test_the_limit_is_as_given_or_twice_what_the_handlers_take() -> None:
+def test_the_limit_defaults_to_twice_the_handler_capacity() -> None:
     broker = MemoryBroker()
     assert [broker.queue("q").limit(*args) for args in ((1,), (16,), (4, 10))] == [2, 32, 80]
     assert [broker.queue("q", limit=10).limit(*args) for args in ((1,), (16,), (4, 10))] == [10, 10, 10]
 
 
-def plans(queue: MemoryQueue, policy: Policy, received: Received[bytes]) -> Sequence[Plan[Verb]]:
+def plans(queue: MemoryQueue, policy: Policy, received: Received[bytes]) -> Sequence[Plan[SettlementAction]]:
     outcomes = (Ack(), Drop(), Retry(), RetryAfter(5.0))
     return [queue.decide(outcome, received.delivery, policy) for outcome in outcomes]
 
 
-async def test_a_source_decides_with_its_own_facts() -> None:
-    """The table of `settlement.memory` hears of the source's delays, queue and retry header."""
+async def test_plans_use_the_delays_queue_and_retry_header_of_the_source() -> None:
     broker = MemoryBroker(retry_header="tries")
     broker.fill("q", [b"x"])
     native, copying = broker.queue("q"), broker.queue("q", delays=Copies(max_waiting=7))
@@ -341,8 +326,8 @@ async def test_a_source_decides_with_its_own_facts() -> None:
     copied = copying.decide(RetryAfter(5.0), received.delivery, Policy())
     assert copied.verb == Reject()
     match copied.after:
-        case (Wait(5.0), Publish(letter, "q")):
-            assert letter.headers == {"tries": b"1"}
+        case (Wait(5.0), Publish(message, "q")):
+            assert message.headers == {"tries": b"1"}
         case other:
             pytest.fail(str(other))
     dead = native.decide(DeadLetter(), received.delivery, Policy(dead_letter="dead"))
@@ -351,8 +336,7 @@ async def test_a_source_decides_with_its_own_facts() -> None:
     assert list(native.brokers()) == [broker]
 
 
-def test_constructing_needs_no_loop() -> None:
-    """Broker, source, publisher, filling and looking work outside `trio.run`, also between two runs."""
+def test_queues_can_be_created_filled_and_inspected_outside_trio() -> None:
     broker = MemoryBroker()
     queue = broker.queue("q", delays=Native(), lease=30.0)
     broker.fill("q", [b"x"])
@@ -367,8 +351,7 @@ def test_constructing_needs_no_loop() -> None:
     assert (broker.ready("later"), bodies(broker.delayed("later"))) == ([], [b"y", b"y"])
 
 
-def test_a_log_that_cannot_be_is_found_out() -> None:
-    """A message delivered twice, said twice or out of nowhere does not replay."""
+def test_replay_rejects_an_inconsistent_log() -> None:
     start: list[Entry] = [Published("q", "1"), Delivered("q", "1", 1)]
     assert replay(start).unsettled == ("1",)
     assert replay([*start, Settled("q", "1", PutBack())]).stored == ("1",)

@@ -1,4 +1,4 @@
-"""links.memory and trio's clock: delays, leases, and what is too late."""
+"""Delays and leases of the in-memory broker."""
 
 import math
 from datetime import timedelta
@@ -11,29 +11,29 @@ import trio.testing
 from links.errors import LeaseLost, SettlementUnknown
 from links.memory import Delivered, MemoryBroker, Published, Returned, Settled, replay
 from settlement import OutgoingMessage
-from settlement.memory import Accept, PutBack, Reject, Verb
-from tests.support.memory_fixtures import attached, bodies, kinds, order, orders
+from settlement.memory import Accept, PutBack, Reject, SettlementAction
+from tests.support.memory_fixtures import attached, bodies, kinds, settlement_for, settlements_for
 
 pytestmark = pytest.mark.memory
 
 
-async def test_a_delayed_message_comes_at_its_time(autojump_clock: trio.testing.MockClock) -> None:
-    """Put back with a delay, a message is not ready before that, and a receive that waits wakes at that moment."""
+async def test_a_delayed_message_is_delivered_when_due(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q")) as link:
         for attempt in (1, 2):
             (received,) = await link.receive(1)
             assert received.delivery.attempt == attempt
-            await link.settle([order(received, PutBack(7200.0))])
+            await link.settle([settlement_for(received, PutBack(7200.0))])
             assert (broker.ready("q"), bodies(broker.delayed("q")), broker.unsettled("q")) == ([], [b"x"], 0)
         assert trio.current_time() == 7200.0
         await trio.sleep(7200.0)
         assert (bodies(broker.ready("q")), broker.delayed("q")) == ([b"x"], [])
 
 
-async def test_a_delay_that_comes_while_another_link_waits(autojump_clock: trio.testing.MockClock) -> None:
-    """A receive that waits without end learns of a message that another link puts back with a delay."""
+async def test_a_waiting_link_receives_a_message_that_another_link_delayed(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q")) as one, attached(broker.queue("q")) as two:
@@ -41,12 +41,11 @@ async def test_a_delay_that_comes_while_another_link_waits(autojump_clock: trio.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(two.receive, 1)
             await trio.testing.wait_all_tasks_blocked()
-            await one.settle([order(received, PutBack(60.0))])
+            await one.settle([settlement_for(received, PutBack(60.0))])
         assert trio.current_time() == 60.0
 
 
-async def test_a_delayed_letter_is_stored_and_waits(autojump_clock: trio.testing.MockClock) -> None:
-    """A letter to be delivered later does not hold up those behind it, and then stands at its place before them."""
+async def test_a_delayed_message_does_not_block_later_messages(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [OutgoingMessage(b"later", deliver_after=10.0), b"1", b"2"])
     async with broker.connect(), attached(broker.queue("q")) as link:
@@ -60,8 +59,7 @@ async def test_a_delayed_letter_is_stored_and_waits(autojump_clock: trio.testing
     assert trio.current_time() == 20.0
 
 
-async def test_a_delayed_letter_has_its_place(autojump_clock: trio.testing.MockClock) -> None:
-    """A letter that has become due stands between those that were published before and after it."""
+async def test_a_due_message_keeps_its_position(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     async with broker.connect(), attached(broker.queue("q")) as link:
         broker.fill("q", [b"1", OutgoingMessage(b"2", deliver_after=10.0), b"3"])
@@ -70,31 +68,29 @@ async def test_a_delayed_letter_has_its_place(autojump_clock: trio.testing.MockC
         assert bodies(await link.receive(2)) == [b"1", b"2"]
 
 
-async def test_a_lease_runs_out(autojump_clock: trio.testing.MockClock) -> None:
-    """What is not settled within its lease is ready for anyone, counted, and its late settlement changes nothing."""
+async def test_another_link_can_claim_an_expired_delivery(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker(log=True)
     broker.fill("q", [b"0", b"1"])
     async with broker.connect(), attached(broker.queue("q", lease=30.0)) as one:
         first = await one.receive(2)
         assert [each.expires for each in first] == [30.0, 30.0]
         await trio.sleep(29.0)
-        assert await one.settle([order(first[0])]) == [None]
+        assert await one.settle([settlement_for(first[0])]) == [None]
         async with attached(broker.queue("q", lease=30.0)) as two:
             (second,) = await two.receive(1)
             assert (trio.current_time(), second.expires) == (30.0, 60.0)
             assert (second.delivery.body, second.delivery.attempt) == (b"1", 2)
-            (verdict,) = await one.settle([order(first[1])])
+            (verdict,) = await one.settle([settlement_for(first[1])])
             assert isinstance(verdict, LeaseLost)
-            assert await two.settle([order(second)]) == [None]
+            assert await two.settle([settlement_for(second)]) == [None]
     assert Returned("q", "2", "lease expired") in (broker.log or [])
     assert replay(broker.log or []).accepted == ("1", "2")
 
 
-@pytest.mark.parametrize("verb", [Accept(), PutBack()])
-async def test_a_late_settlement_counts_where_nobody_took_over(
-    verb: Verb, autojump_clock: trio.testing.MockClock
+@pytest.mark.parametrize("action", [Accept(), PutBack()])
+async def test_a_late_settlement_succeeds_if_no_other_link_claimed_the_message(
+    action: SettlementAction, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """DESIGN 3.4: a lease that has run out and was taken by nobody is still its link's, which takes it but once."""
     broker = MemoryBroker(log=True)
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q", lease=30.0)) as link:
@@ -102,13 +98,12 @@ async def test_a_late_settlement_counts_where_nobody_took_over(
         with trio.move_on_after(100.0):
             await link.receive(1)
             pytest.fail("taken twice")
-        assert await link.settle([order(received, verb)]) == [None]
-        assert bodies(broker.ready("q")) == ([b"x"] if verb == PutBack() else [])
+        assert await link.settle([settlement_for(received, action)]) == [None]
+        assert bodies(broker.ready("q")) == ([b"x"] if action == PutBack() else [])
     assert [type(entry) for entry in broker.log or []] == [Published, Delivered, Settled]
 
 
-async def test_a_lapsed_delivery_that_was_given_up_comes_again(autojump_clock: trio.testing.MockClock) -> None:
-    """What its link has forgotten is ready at the end of its lease, for that link too, and counted."""
+async def test_a_forgotten_delivery_is_redelivered_after_its_lease(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"early", b"late"])
     async with broker.connect(), attached(broker.queue("q", lease=30.0)) as link:
@@ -121,22 +116,22 @@ async def test_a_lapsed_delivery_that_was_given_up_comes_again(autojump_clock: t
         assert (trio.current_time(), bodies(again), again[0].delivery.attempt) == (30.0, [b"late"], 2)
 
 
-async def test_a_settlement_that_breaks_after_the_lease_brings_it_back(autojump_clock: trio.testing.MockClock) -> None:
-    """What was not carried out, on a lease that had run out, is ready at once, for its own link too."""
-    broker = MemoryBroker(dice=Random(2), log=True)  # noqa: S311 -- reproducible
+async def test_a_failed_settlement_after_lease_expiry_requeues_immediately(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    broker = MemoryBroker(rng=Random(2), log=True)  # noqa: S311 -- reproducible
     broker.fill("q", [b""] * 20)
     async with broker.connect(), attached(broker.queue("q", lease=5.0)) as link:
         received = await link.receive(20)
         await trio.sleep(6.0)
         broker.break_calls("q")
-        assert kinds(await link.settle(orders(received))) == [SettlementUnknown] * 20
+        assert kinds(await link.settle(settlements_for(received))) == [SettlementUnknown] * 20
         accepted = len(replay(broker.log or []).accepted)
         assert 0 < accepted < 20
         assert len(await link.receive(20)) == 20 - accepted
 
 
-async def test_another_link_takes_no_more_than_it_has_room_for(autojump_clock: trio.testing.MockClock) -> None:
-    """Of three lapsed leases one is taken over; the others are still their link's."""
+async def test_a_link_claims_expired_deliveries_only_up_to_its_limit(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"0", b"1", b"2"])
     queue = broker.queue("q", lease=30.0)
@@ -144,11 +139,10 @@ async def test_another_link_takes_no_more_than_it_has_room_for(autojump_clock: t
         held = await one.receive(3)
         (taken,) = await two.receive(1)
         assert (trio.current_time(), taken.delivery.body, taken.delivery.attempt) == (30.0, b"0", 2)
-        assert kinds(await one.settle(orders(held))) == [LeaseLost, type(None), type(None)]
+        assert kinds(await one.settle(settlements_for(held))) == [LeaseLost, type(None), type(None)]
 
 
 async def test_extending_moves_the_expiry(autojump_clock: trio.testing.MockClock) -> None:
-    """An extended lease runs a whole lease from now, also one that had lapsed; what somebody took is lost."""
     broker = MemoryBroker()
     broker.fill("q", [b"0", b"1"])
     async with broker.connect(), attached(broker.queue("q", lease=30.0)) as link:
@@ -164,11 +158,10 @@ async def test_extending_moves_the_expiry(autojump_clock: trio.testing.MockClock
             await trio.sleep(20.0)
             assert list(await link.extend([kept])) == []
         await trio.sleep(29.5)
-        assert await link.settle([order(kept)]) == [None]
+        assert await link.settle([settlement_for(kept)]) == [None]
 
 
-async def test_an_old_hand_over_does_not_touch_the_new_one(autojump_clock: trio.testing.MockClock) -> None:
-    """Also on the same link, which had given it up, an older hand-over can neither settle nor extend the newer one."""
+async def test_a_stale_delivery_cannot_settle_or_extend_the_redelivery(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with broker.connect(), attached(broker.queue("q", lease=10.0)) as link:
@@ -178,23 +171,23 @@ async def test_an_old_hand_over_does_not_touch_the_new_one(autojump_clock: trio.
         assert (old.delivery.id, trio.current_time()) == (new.delivery.id, 10.0)
         await trio.sleep(1.0)
         assert list(await link.extend([old])) == [old]
-        (verdict,) = await link.settle([order(old, Reject())])
+        (verdict,) = await link.settle([settlement_for(old, Reject())])
         assert isinstance(verdict, LeaseLost)
         assert (new.expires, broker.unsettled("q")) == (20.0, 1)
-        assert await link.settle([order(new)]) == [None]
+        assert await link.settle([settlement_for(new)]) == [None]
 
 
-async def test_leases_of_the_settled_do_not_pile_up() -> None:
+async def test_leases_of_settled_deliveries_do_not_accumulate() -> None:
     broker = MemoryBroker()
     async with broker.connect(), attached(broker.queue("q", lease=3600.0)) as link:
         for _ in range(100):
             broker.fill("q", [b""] * 50)
-            await link.settle(orders(await link.receive(50)))
+            await link.settle(settlements_for(await link.receive(50)))
         assert len(broker.store("q").leases) < 500
         assert broker.store("q").next_time() == math.inf
 
 
-async def test_a_link_without_a_lease_extends_nothing() -> None:
+async def test_extend_requires_a_lease() -> None:
     broker = MemoryBroker()
     async with broker.connect(), attached(broker.queue("q")) as link:
         with pytest.raises(NotImplementedError):
@@ -212,7 +205,7 @@ async def test_durations_accept_timedelta(autojump_clock: trio.testing.MockClock
         received = await link.receive(1)
         assert (trio.current_time(), received[0].expires) == (120.0, 720.0)
         await link.extend(received)
-        await link.settle(orders(received))
+        await link.settle(settlements_for(received))
         assert trio.current_time() == 240.0
 
 

@@ -1,6 +1,6 @@
-"""AMQP's decision table, cell by cell. Each expected plan is written by hand from the rule that its row names.
+"""The plan for each outcome on AMQP.
 
-Letters compare by identity, so plans are compared by what they print (`repr` shows every field).
+Outgoing messages compare by identity, so plans are compared by `repr`, which shows every field.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import attrs
 import pytest
 
 from settlement import amqp
-from settlement.amqp import AT_MOST_ONCE, LONGEST, Accepted, Facts, Modified, Rejected, Verb, decide
+from settlement.amqp import AT_MOST_ONCE, LONGEST, Accepted, Facts, Modified, Rejected, SettlementAction, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
@@ -23,13 +23,13 @@ HEADER = "x-ruststream-retry-count"
 
 
 @attrs.frozen
-class Elsewhere:
+class OtherPublisher:
     """A publisher of another transport."""
 
     name: str
 
 
-def arrived(attempt: int, count: int | None, headers: dict[str, bytes]) -> Delivery[bytes]:
+def make_delivery(attempt: int, count: int | None, headers: dict[str, bytes]) -> Delivery[bytes]:
     return Delivery(
         body=b"body",
         message=b"body",
@@ -42,41 +42,41 @@ def arrived(attempt: int, count: int | None, headers: dict[str, bytes]) -> Deliv
     )
 
 
-OURS = arrived(1, None, {"trace": b"7"})
-"""Sent by our own publisher: no header section, so the broker does not count it (A-3.2)."""
-FOREIGN = arrived(1, 0, {"trace": b"7"})
-COPY = arrived(2, None, {"trace": b"7", HEADER: b"1"})
-BOTH_COUNTS = arrived(3, 1, {"trace": b"7", HEADER: b"1"})
-"""A copy that the broker has redelivered (OQ-2)."""
-LAST = arrived(4, None, {"trace": b"7", HEADER: b"3"})
-LAST_COUNTED = arrived(4, 3, {"trace": b"7"})
-BEYOND = arrived(9, 8, {"trace": b"7"})
+UNCOUNTED = make_delivery(1, None, {"trace": b"7"})
+"""A message from our publisher. It has no header section, so the broker reports no count."""
+COUNTED = make_delivery(1, 0, {"trace": b"7"})
+COPY = make_delivery(2, None, {"trace": b"7", HEADER: b"1"})
+BOTH_COUNTS = make_delivery(3, 1, {"trace": b"7", HEADER: b"1"})
+"""A retry copy that the broker has redelivered."""
+LAST = make_delivery(4, None, {"trace": b"7", HEADER: b"3"})
+LAST_COUNTED = make_delivery(4, 3, {"trace": b"7"})
+BEYOND = make_delivery(9, 8, {"trace": b"7"})
 
-FREE = Policy()
-CAP = Policy(max_attempts=4)
+UNLIMITED = Policy()
+LIMITED = Policy(max_attempts=4)
 BOTH = Policy(max_attempts=4, dead_letter="orders.dead")
-ONLY_D = Policy(dead_letter="orders.dead")
-ELSEWHERE = Policy(max_attempts=4, dead_letter=Elsewhere("audit"))
+DEAD_LETTER_ONLY = Policy(dead_letter="orders.dead")
+TO_PUBLISHER = Policy(max_attempts=4, dead_letter=OtherPublisher("audit"))
 ONCE = Policy(max_attempts=1)
-ONCE_D = Policy(max_attempts=1, dead_letter="orders.dead")
+ONCE_WITH_DEAD_LETTER = Policy(max_attempts=1, dead_letter="orders.dead")
 
 COPIES = Facts("/queues/orders")
 HOLD = Facts("/queues/orders", Hold(8, max_delay=600.0))
 NATIVE = Facts("/queues/orders", Native())
 SCHEDULED = Facts("/queues/orders", Scheduled("x-opt-delivery-delay"))
-STORED = Facts("/queues/orders", Stored(Elsewhere("waiting")))
+STORED = Facts("/queues/orders", Stored(OtherPublisher("waiting")))
 
 
 def copy(of: Delivery[bytes], header: bytes, deliver_after: float | None = None) -> OutgoingMessage:
     return OutgoingMessage(b"body", {"trace": b"7", HEADER: header}, "customer", deliver_after, of)
 
 
-def to_own(of: Delivery[bytes], header: bytes, deliver_after: float | None = None) -> Publish:
+def to_source(of: Delivery[bytes], header: bytes, deliver_after: float | None = None) -> Publish:
     return Publish(copy(of, header, deliver_after), "/queues/orders")
 
 
 def to_table(of: Delivery[bytes], header: bytes, deliver_after: float) -> Publish:
-    return Publish(copy(of, header, deliver_after), Elsewhere("waiting"))
+    return Publish(copy(of, header, deliver_after), OtherPublisher("waiting"))
 
 
 def to_dead(of: Delivery[bytes]) -> Publish:
@@ -84,76 +84,88 @@ def to_dead(of: Delivery[bytes]) -> Publish:
 
 
 class Row(NamedTuple):
-    rule: str
+    name: str
     outcome: Ending
     delivery: Delivery[bytes]
     facts: Facts
     policy: Policy
-    expected: Plan[Verb]
+    expected: Plan[SettlementAction]
 
 
-def dead(of: Delivery[bytes], notice: Notice | None) -> Plan[Verb]:
+def dead(of: Delivery[bytes], notice: Notice | None) -> Plan[SettlementAction]:
     return Plan(FinalStatus.DEAD_LETTERED, Accepted(), (to_dead(of),), (), Modified(), notice)
 
 
-def dropped(attempt: int) -> Plan[Verb]:
+def dropped(attempt: int) -> Plan[SettlementAction]:
     return Plan(FinalStatus.DROPPED, Rejected(), notice=CapReached(attempt, None))
 
 
 AT_LEAST_ONCE_TABLE = [
-    Row("A-1.1: ack is accepted", Ack(), OURS, COPIES, FREE, Plan(FinalStatus.ACKED, Accepted())),
-    Row("A-1.1, C-3.3: ack does not read the cap", Ack(), LAST, COPIES, BOTH, Plan(FinalStatus.ACKED, Accepted())),
-    Row("A-1.4: drop is rejected", Drop("why"), OURS, COPIES, FREE, Plan(FinalStatus.DROPPED, Rejected())),
-    Row("A-1.4, C-3.3: drop does not read the cap", Drop(), LAST, COPIES, BOTH, Plan(FinalStatus.DROPPED, Rejected())),
-    Row("A-4.1: no cap, counted", Retry(), FOREIGN, COPIES, FREE, Plan(FinalStatus.RETRIED, Modified())),
-    Row("A-4.1: no cap, not counted", Retry(), OURS, COPIES, FREE, Plan(FinalStatus.RETRIED, Modified())),
-    Row("A-4.1: no cap, for ever", Retry(), BEYOND, COPIES, FREE, Plan(FinalStatus.RETRIED, Modified())),
-    Row("A-4.2: below the cap, counted", Retry(), FOREIGN, COPIES, BOTH, Plan(FinalStatus.RETRIED, Modified())),
-    Row("A-4.2: the same without D", Retry(), FOREIGN, COPIES, CAP, Plan(FinalStatus.RETRIED, Modified())),
+    Row("ack is accepted", Ack(), UNCOUNTED, COPIES, UNLIMITED, Plan(FinalStatus.ACKED, Accepted())),
+    Row("ack ignores the limit", Ack(), LAST, COPIES, BOTH, Plan(FinalStatus.ACKED, Accepted())),
+    Row("drop is rejected", Drop("why"), UNCOUNTED, COPIES, UNLIMITED, Plan(FinalStatus.DROPPED, Rejected())),
+    Row("drop ignores the limit", Drop(), LAST, COPIES, BOTH, Plan(FinalStatus.DROPPED, Rejected())),
+    Row("no limit, counted", Retry(), COUNTED, COPIES, UNLIMITED, Plan(FinalStatus.RETRIED, Modified())),
+    Row("no limit, not counted", Retry(), UNCOUNTED, COPIES, UNLIMITED, Plan(FinalStatus.RETRIED, Modified())),
+    Row("no limit, high attempt", Retry(), BEYOND, COPIES, UNLIMITED, Plan(FinalStatus.RETRIED, Modified())),
+    Row("below the limit, counted", Retry(), COUNTED, COPIES, BOTH, Plan(FinalStatus.RETRIED, Modified())),
     Row(
-        "A-4.2, OQ-2: a copy that is counted", Retry(), BOTH_COUNTS, COPIES, BOTH, Plan(FinalStatus.RETRIED, Modified())
-    ),
-    Row(
-        "A-4.3 by DESIGN 6: below the cap, not counted: publish first, then accept",
+        "retry below the limit, counted, no dead_letter",
         Retry(),
-        OURS,
+        COUNTED,
+        COPIES,
+        LIMITED,
+        Plan(FinalStatus.RETRIED, Modified()),
+    ),
+    Row("a copy that is counted", Retry(), BOTH_COUNTS, COPIES, BOTH, Plan(FinalStatus.RETRIED, Modified())),
+    Row(
+        "below the limit, not counted: publish first, then accept",
+        Retry(),
+        UNCOUNTED,
         COPIES,
         BOTH,
-        Plan(FinalStatus.RETRIED, Accepted(), (to_own(OURS, b"1"),), (), Modified()),
+        Plan(FinalStatus.RETRIED, Accepted(), (to_source(UNCOUNTED, b"1"),), (), Modified()),
     ),
     Row(
-        "A-4.3 by DESIGN 6: a copy's header is the attempt that it copies",
+        "a copy's header is the attempt of the original",
         Retry(),
         COPY,
         COPIES,
-        CAP,
-        Plan(FinalStatus.RETRIED, Accepted(), (to_own(COPY, b"2"),), (), Modified()),
+        LIMITED,
+        Plan(FinalStatus.RETRIED, Accepted(), (to_source(COPY, b"2"),), (), Modified()),
     ),
-    Row("A-4.5: cap and D, not counted", Retry(), LAST, COPIES, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
+    Row("limit and dead_letter, not counted", Retry(), LAST, COPIES, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
     Row(
-        "A-4.5: cap and D, counted",
+        "limit and dead_letter, counted",
         Retry(),
         LAST_COUNTED,
         COPIES,
         BOTH,
         dead(LAST_COUNTED, CapReached(4, "orders.dead")),
     ),
-    Row("A-4.5: beyond the cap", Retry(), BEYOND, COPIES, BOTH, dead(BEYOND, CapReached(9, "orders.dead"))),
-    Row("C-3.2: cap 1 with D", Retry(), OURS, COPIES, ONCE_D, dead(OURS, CapReached(1, "orders.dead"))),
-    Row("C-4.5: at the cap d is ignored", RetryAfter(5), LAST, COPIES, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
+    Row("beyond the limit", Retry(), BEYOND, COPIES, BOTH, dead(BEYOND, CapReached(9, "orders.dead"))),
     Row(
-        "DESIGN 2: D may be a publisher of another transport",
+        "limit 1 with dead_letter",
+        Retry(),
+        UNCOUNTED,
+        COPIES,
+        ONCE_WITH_DEAD_LETTER,
+        dead(UNCOUNTED, CapReached(1, "orders.dead")),
+    ),
+    Row("at the limit delay is ignored", RetryAfter(5), LAST, COPIES, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
+    Row(
+        "dead_letter may be a publisher of another transport",
         Retry(),
         LAST,
         COPIES,
-        ELSEWHERE,
+        TO_PUBLISHER,
         Plan(
             FinalStatus.DEAD_LETTERED,
             Accepted(),
             (
                 Publish(
                     OutgoingMessage(b"body", {"trace": b"7", HEADER: b"3"}, "customer", None, LAST, durable=True),
-                    Elsewhere("audit"),
+                    OtherPublisher("audit"),
                 ),
             ),
             (),
@@ -161,89 +173,110 @@ AT_LEAST_ONCE_TABLE = [
             CapReached(4, "audit"),
         ),
     ),
-    Row("A-4.6: cap without D", Retry(), LAST, COPIES, CAP, dropped(4)),
-    Row("A-4.6: the same, counted", Retry(), LAST_COUNTED, COPIES, CAP, dropped(4)),
-    Row("A-4.6: d is ignored", RetryAfter(5), LAST, COPIES, CAP, dropped(4)),
-    Row("C-3.2: cap 1 without D", RetryAfter(5), OURS, COPIES, ONCE, dropped(1)),
-    Row("A-4.7: D without a cap", Retry(), OURS, COPIES, ONLY_D, dead(OURS, NoRetryLimit("orders.dead"))),
-    Row("A-4.7: the same, counted", Retry(), FOREIGN, COPIES, ONLY_D, dead(FOREIGN, NoRetryLimit("orders.dead"))),
-    Row("A-4.7: no delay", RetryAfter(5), OURS, COPIES, ONLY_D, dead(OURS, NoRetryLimit("orders.dead"))),
-    Row("DESIGN 2: DeadLetter() below the cap, no warning", DeadLetter(), OURS, COPIES, BOTH, dead(OURS, None)),
-    Row("DESIGN 2: DeadLetter() at the cap", DeadLetter(), LAST, COPIES, BOTH, dead(LAST, None)),
-    Row("DESIGN 2: DeadLetter() without a cap", DeadLetter(), FOREIGN, NATIVE, ONLY_D, dead(FOREIGN, None)),
-    Row("C-4.5: no delays at the cap: Hold", RetryAfter(5), LAST, HOLD, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
-    Row("A-4.6: no delays at the cap: Native", RetryAfter(5), LAST_COUNTED, NATIVE, CAP, dropped(4)),
-    Row("A-4.6: no delays at the cap: Scheduled", RetryAfter(5), LAST, SCHEDULED, CAP, dropped(4)),
+    Row("limit without dead_letter", Retry(), LAST, COPIES, LIMITED, dropped(4)),
+    Row("limit without dead_letter, counted", Retry(), LAST_COUNTED, COPIES, LIMITED, dropped(4)),
+    Row("delay is ignored", RetryAfter(5), LAST, COPIES, LIMITED, dropped(4)),
+    Row("limit 1 without dead_letter", RetryAfter(5), UNCOUNTED, COPIES, ONCE, dropped(1)),
     Row(
-        "A-4.7: no delays without a cap: Stored",
-        RetryAfter(5),
-        OURS,
-        STORED,
-        ONLY_D,
-        dead(OURS, NoRetryLimit("orders.dead")),
-    ),
-    Row(
-        "A-1.3, A-4.4: Copies, no cap, not counted",
-        RetryAfter(5),
-        OURS,
+        "dead_letter without a limit",
+        Retry(),
+        UNCOUNTED,
         COPIES,
-        FREE,
-        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_own(OURS, b"1"))),
+        DEAD_LETTER_ONLY,
+        dead(UNCOUNTED, NoRetryLimit("orders.dead")),
     ),
     Row(
-        "A-4.4: Copies, no cap, counted: the header takes the broker's count in",
+        "dead_letter without a limit, counted",
+        Retry(),
+        COUNTED,
+        COPIES,
+        DEAD_LETTER_ONLY,
+        dead(COUNTED, NoRetryLimit("orders.dead")),
+    ),
+    Row(
+        "no delay",
+        RetryAfter(5),
+        UNCOUNTED,
+        COPIES,
+        DEAD_LETTER_ONLY,
+        dead(UNCOUNTED, NoRetryLimit("orders.dead")),
+    ),
+    Row("DeadLetter() below the limit, no warning", DeadLetter(), UNCOUNTED, COPIES, BOTH, dead(UNCOUNTED, None)),
+    Row("DeadLetter() at the limit", DeadLetter(), LAST, COPIES, BOTH, dead(LAST, None)),
+    Row("DeadLetter() without a limit", DeadLetter(), COUNTED, NATIVE, DEAD_LETTER_ONLY, dead(COUNTED, None)),
+    Row("no delays at the limit: Hold", RetryAfter(5), LAST, HOLD, BOTH, dead(LAST, CapReached(4, "orders.dead"))),
+    Row("no delays at the limit: Native", RetryAfter(5), LAST_COUNTED, NATIVE, LIMITED, dropped(4)),
+    Row("no delays at the limit: Scheduled", RetryAfter(5), LAST, SCHEDULED, LIMITED, dropped(4)),
+    Row(
+        "no delays without a limit: Stored",
+        RetryAfter(5),
+        UNCOUNTED,
+        STORED,
+        DEAD_LETTER_ONLY,
+        dead(UNCOUNTED, NoRetryLimit("orders.dead")),
+    ),
+    Row(
+        "Copies, no limit, not counted",
+        RetryAfter(5),
+        UNCOUNTED,
+        COPIES,
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_source(UNCOUNTED, b"1"))),
+    ),
+    Row(
+        "Copies, no limit, counted: the header includes the broker's count",
         RetryAfter(5),
         BOTH_COUNTS,
         COPIES,
-        FREE,
-        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_own(BOTH_COUNTS, b"3"))),
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_source(BOTH_COUNTS, b"3"))),
     ),
     Row(
-        "A-4.4: Copies, below the cap",
+        "Copies, below the limit",
         RetryAfter(5),
         COPY,
         COPIES,
         BOTH,
-        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_own(COPY, b"2"))),
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(5.0), to_source(COPY, b"2"))),
     ),
     Row(
-        "DESIGN 6: Copies keeps the seed's order for 0 too",
+        "Copies rejects first even for a zero delay",
         RetryAfter(0),
-        OURS,
+        UNCOUNTED,
         COPIES,
-        CAP,
-        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(0.0), to_own(OURS, b"1"))),
+        LIMITED,
+        Plan(FinalStatus.DELAYED, Rejected(), (), (Wait(0.0), to_source(UNCOUNTED, b"1"))),
     ),
     Row(
-        "DESIGN 6: Hold, no cap",
+        "Hold, no limit",
         RetryAfter(5),
-        OURS,
+        UNCOUNTED,
         HOLD,
-        FREE,
+        UNLIMITED,
         Plan(FinalStatus.DELAYED, Modified(), (Wait(5.0),), (), Modified()),
     ),
     Row(
-        "DESIGN 6: Hold, below the cap, counted",
+        "Hold, below the limit, counted",
         RetryAfter(600),
-        FOREIGN,
+        COUNTED,
         HOLD,
-        CAP,
+        LIMITED,
         Plan(FinalStatus.DELAYED, Modified(), (Wait(600.0),), (), Modified()),
     ),
     Row(
-        "DESIGN 6: Hold, below the cap, not counted",
+        "Hold, below the limit, not counted",
         RetryAfter(5),
-        OURS,
+        UNCOUNTED,
         HOLD,
-        CAP,
-        Plan(FinalStatus.DELAYED, Accepted(), (Wait(5.0), to_own(OURS, b"1")), (), Modified()),
+        LIMITED,
+        Plan(FinalStatus.DELAYED, Accepted(), (Wait(5.0), to_source(UNCOUNTED, b"1")), (), Modified()),
     ),
     Row(
-        "DESIGN 6: Hold cuts a delay to max_delay",
+        "Hold shortens a delay to max_delay",
         RetryAfter(601),
-        FOREIGN,
+        COUNTED,
         HOLD,
-        CAP,
+        LIMITED,
         Plan(
             FinalStatus.DELAYED,
             Modified(),
@@ -254,7 +287,7 @@ AT_LEAST_ONCE_TABLE = [
         ),
     ),
     Row(
-        "DESIGN 6: Hold cuts, not counted",
+        "Hold shortens, not counted",
         RetryAfter(601),
         COPY,
         HOLD,
@@ -262,41 +295,48 @@ AT_LEAST_ONCE_TABLE = [
         Plan(
             FinalStatus.DELAYED,
             Accepted(),
-            (Wait(600.0), to_own(COPY, b"2")),
+            (Wait(600.0), to_source(COPY, b"2")),
             (),
             Modified(),
             DelayIgnored(601.0, "the delay exceeds Hold(max_delay=600)", 600.0),
         ),
     ),
-    Row("DESIGN 6: Native, counted", RetryAfter(5), FOREIGN, NATIVE, CAP, Plan(FinalStatus.DELAYED, Modified(5.0))),
-    Row("DESIGN 6: Native, no cap", RetryAfter(5), OURS, NATIVE, FREE, Plan(FinalStatus.DELAYED, Modified(5.0))),
-    Row("DESIGN 6: Native, 0", RetryAfter(0), FOREIGN, NATIVE, FREE, Plan(FinalStatus.DELAYED, Modified(0.0))),
+    Row("Native, counted", RetryAfter(5), COUNTED, NATIVE, LIMITED, Plan(FinalStatus.DELAYED, Modified(5.0))),
     Row(
-        "DESIGN 6, the law of counting: Native, below the cap, not counted",
+        "Native, no limit",
         RetryAfter(5),
-        OURS,
+        UNCOUNTED,
         NATIVE,
-        CAP,
-        Plan(FinalStatus.DELAYED, Accepted(), (Wait(5.0), to_own(OURS, b"1")), (), Modified()),
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, Modified(5.0)),
     ),
+    Row("Native, 0", RetryAfter(0), COUNTED, NATIVE, UNLIMITED, Plan(FinalStatus.DELAYED, Modified(0.0))),
     Row(
-        "DESIGN 6: Scheduled, not counted",
+        "Native, below the limit, not counted",
         RetryAfter(5),
-        OURS,
-        SCHEDULED,
-        CAP,
-        Plan(FinalStatus.DELAYED, Accepted(), (to_own(OURS, b"1", 5.0),), (), Modified()),
+        UNCOUNTED,
+        NATIVE,
+        LIMITED,
+        Plan(FinalStatus.DELAYED, Accepted(), (Wait(5.0), to_source(UNCOUNTED, b"1")), (), Modified()),
     ),
     Row(
-        "DESIGN 6: Scheduled, counted, no cap",
+        "Scheduled, not counted",
+        RetryAfter(5),
+        UNCOUNTED,
+        SCHEDULED,
+        LIMITED,
+        Plan(FinalStatus.DELAYED, Accepted(), (to_source(UNCOUNTED, b"1", 5.0),), (), Modified()),
+    ),
+    Row(
+        "Scheduled, counted, no limit",
         RetryAfter(5),
         BOTH_COUNTS,
         SCHEDULED,
-        FREE,
-        Plan(FinalStatus.DELAYED, Accepted(), (to_own(BOTH_COUNTS, b"3", 5.0),), (), Modified()),
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, Accepted(), (to_source(BOTH_COUNTS, b"3", 5.0),), (), Modified()),
     ),
     Row(
-        "DESIGN 6: Stored, not counted",
+        "Stored, not counted",
         RetryAfter(5),
         COPY,
         STORED,
@@ -304,128 +344,147 @@ AT_LEAST_ONCE_TABLE = [
         Plan(FinalStatus.DELAYED, Accepted(), (to_table(COPY, b"2", 5.0),), (), Modified()),
     ),
     Row(
-        "DESIGN 6: Stored, counted, no cap",
+        "Stored, counted, no limit",
         RetryAfter(0),
-        FOREIGN,
+        COUNTED,
         STORED,
-        FREE,
-        Plan(FinalStatus.DELAYED, Accepted(), (to_table(FOREIGN, b"1", 0.0),), (), Modified()),
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, Accepted(), (to_table(COUNTED, b"1", 0.0),), (), Modified()),
     ),
     *(
-        Row(f"A-4.2: Retry waits under no {each}", Retry(), FOREIGN, facts, CAP, Plan(FinalStatus.RETRIED, Modified()))
+        Row(
+            f"Retry does not wait under {each}",
+            Retry(),
+            COUNTED,
+            facts,
+            LIMITED,
+            Plan(FinalStatus.RETRIED, Modified()),
+        )
         for each, facts in (("Hold", HOLD), ("Native", NATIVE), ("Scheduled", SCHEDULED), ("Stored", STORED))
     ),
     *(
         Row(
-            f"A-4.3 by DESIGN 6: Retry, not counted, under {each}: to its own address at once",
+            f"Retry, not counted, under {each}: to its own address at once",
             Retry(),
-            OURS,
+            UNCOUNTED,
             facts,
-            CAP,
-            Plan(FinalStatus.RETRIED, Accepted(), (to_own(OURS, b"1"),), (), Modified()),
+            LIMITED,
+            Plan(FinalStatus.RETRIED, Accepted(), (to_source(UNCOUNTED, b"1"),), (), Modified()),
         )
         for each, facts in (("Hold", HOLD), ("Native", NATIVE), ("Scheduled", SCHEDULED), ("Stored", STORED))
     ),
 ]
 
-LET_GO = Facts("/queues/orders", settle=AT_MOST_ONCE)
-LET_GO_SCHEDULED = Facts("/queues/orders", Scheduled("x-opt-delivery-delay"), AT_MOST_ONCE)
-LET_GO_STORED = Facts("/queues/orders", Stored(Elsewhere("waiting")), AT_MOST_ONCE)
+PRESETTLED = Facts("/queues/orders", settle=AT_MOST_ONCE)
+PRESETTLED_SCHEDULED = Facts("/queues/orders", Scheduled("x-opt-delivery-delay"), AT_MOST_ONCE)
+PRESETTLED_STORED = Facts("/queues/orders", Stored(OtherPublisher("waiting")), AT_MOST_ONCE)
 
 
-def refused(outcome: str) -> Plan[Verb]:
+def refused(outcome: str) -> Plan[SettlementAction]:
     return Plan(FinalStatus.REFUSED, None, notice=Unsayable(outcome))
 
 
-def dead_after(of: Delivery[bytes], notice: Notice | None) -> Plan[Verb]:
+def dead_after(of: Delivery[bytes], notice: Notice | None) -> Plan[SettlementAction]:
     return Plan(FinalStatus.DEAD_LETTERED, None, (), (to_dead(of),), None, notice)
 
 
-GONE = Plan[Verb](FinalStatus.REFUSED, None, notice=CapReached(4, None))
+GONE = Plan[SettlementAction](FinalStatus.REFUSED, None, notice=CapReached(4, None))
 
 AT_MOST_ONCE_TABLE = [
-    Row("A-2.2: ack cannot be said", Ack(), OURS, LET_GO, FREE, refused("Ack")),
-    Row("A-2.2: drop cannot be said", Drop(), OURS, LET_GO, FREE, refused("Drop")),
-    Row("A-2.2, C-3.3: nor at the cap", Drop(), LAST, LET_GO, BOTH, refused("Drop")),
-    Row("A-2.3: retry without a cap", Retry(), OURS, LET_GO, FREE, refused("Retry")),
-    Row("A-2.3: the same, counted", Retry(), FOREIGN, LET_GO, FREE, refused("Retry")),
+    Row("ack has no effect", Ack(), UNCOUNTED, PRESETTLED, UNLIMITED, refused("Ack")),
+    Row("drop has no effect", Drop(), UNCOUNTED, PRESETTLED, UNLIMITED, refused("Drop")),
+    Row("drop has no effect at the limit", Drop(), LAST, PRESETTLED, BOTH, refused("Drop")),
+    Row("retry without a limit", Retry(), UNCOUNTED, PRESETTLED, UNLIMITED, refused("Retry")),
+    Row("retry without a limit, counted", Retry(), COUNTED, PRESETTLED, UNLIMITED, refused("Retry")),
     Row(
-        "A-2.4: below the cap, not counted",
+        "below the limit, not counted",
         Retry(),
-        OURS,
-        LET_GO,
-        CAP,
-        Plan(FinalStatus.RETRIED, None, (), (to_own(OURS, b"1"),)),
+        UNCOUNTED,
+        PRESETTLED,
+        LIMITED,
+        Plan(FinalStatus.RETRIED, None, (), (to_source(UNCOUNTED, b"1"),)),
     ),
-    Row("A-2.5: below the cap, counted", Retry(), FOREIGN, LET_GO, CAP, refused("Retry")),
+    Row("below the limit, counted", Retry(), COUNTED, PRESETTLED, LIMITED, refused("Retry")),
     Row(
-        "A-2.6: a copy after d, without a cap",
+        "a copy after delay, without a limit",
         RetryAfter(5),
-        OURS,
-        LET_GO,
-        FREE,
-        Plan(FinalStatus.DELAYED, None, (), (Wait(5.0), to_own(OURS, b"1"))),
+        UNCOUNTED,
+        PRESETTLED,
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, None, (), (Wait(5.0), to_source(UNCOUNTED, b"1"))),
     ),
     Row(
-        "A-2.6: the same, counted",
+        "a copy after delay, without a limit, counted",
         RetryAfter(0),
-        FOREIGN,
-        LET_GO,
-        FREE,
-        Plan(FinalStatus.DELAYED, None, (), (Wait(0.0), to_own(FOREIGN, b"1"))),
+        COUNTED,
+        PRESETTLED,
+        UNLIMITED,
+        Plan(FinalStatus.DELAYED, None, (), (Wait(0.0), to_source(COUNTED, b"1"))),
     ),
     Row(
-        "A-2.6: below the cap",
+        "below the limit",
         RetryAfter(5),
         COPY,
-        LET_GO,
+        PRESETTLED,
         BOTH,
-        Plan(FinalStatus.DELAYED, None, (), (Wait(5.0), to_own(COPY, b"2"))),
+        Plan(FinalStatus.DELAYED, None, (), (Wait(5.0), to_source(COPY, b"2"))),
     ),
     Row(
-        "A-2.6, DESIGN 6: Scheduled keeps the copy",
+        "Scheduled keeps the copy",
         RetryAfter(5),
         COPY,
-        LET_GO_SCHEDULED,
+        PRESETTLED_SCHEDULED,
         BOTH,
-        Plan(FinalStatus.DELAYED, None, (), (to_own(COPY, b"2", 5.0),)),
+        Plan(FinalStatus.DELAYED, None, (), (to_source(COPY, b"2", 5.0),)),
     ),
     Row(
-        "A-2.6, DESIGN 6: Stored keeps the copy",
+        "Stored keeps the copy",
         RetryAfter(5),
         COPY,
-        LET_GO_STORED,
+        PRESETTLED_STORED,
         BOTH,
         Plan(FinalStatus.DELAYED, None, (), (to_table(COPY, b"2", 5.0),)),
     ),
-    Row("A-2.7: cap and D", Retry(), LAST, LET_GO, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),
-    Row("A-2.7: d is ignored", RetryAfter(5), LAST, LET_GO, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),
-    Row("A-2.7: cap without D", Retry(), LAST, LET_GO, CAP, GONE),
-    Row("A-2.7: cap without D, d is ignored", RetryAfter(5), LAST_COUNTED, LET_GO_STORED, CAP, GONE),
-    Row("A-2.8: D without a cap", Retry(), OURS, LET_GO, ONLY_D, dead_after(OURS, NoRetryLimit("orders.dead"))),
+    Row("limit and dead_letter", Retry(), LAST, PRESETTLED, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),
+    Row("delay is ignored", RetryAfter(5), LAST, PRESETTLED, BOTH, dead_after(LAST, CapReached(4, "orders.dead"))),
+    Row("limit without dead_letter", Retry(), LAST, PRESETTLED, LIMITED, GONE),
+    Row("limit without dead_letter, delay is ignored", RetryAfter(5), LAST_COUNTED, PRESETTLED_STORED, LIMITED, GONE),
     Row(
-        "A-2.8: D without a cap, d is ignored",
-        RetryAfter(5),
-        FOREIGN,
-        LET_GO,
-        ONLY_D,
-        dead_after(FOREIGN, NoRetryLimit("orders.dead")),
+        "dead_letter without a limit",
+        Retry(),
+        UNCOUNTED,
+        PRESETTLED,
+        DEAD_LETTER_ONLY,
+        dead_after(UNCOUNTED, NoRetryLimit("orders.dead")),
     ),
-    Row("DESIGN 2: DeadLetter()", DeadLetter(), OURS, LET_GO, BOTH, dead_after(OURS, None)),
-    Row("DESIGN 2: DeadLetter() at the cap", DeadLetter(), LAST, LET_GO_STORED, ONLY_D, dead_after(LAST, None)),
+    Row(
+        "dead_letter without a limit, delay is ignored",
+        RetryAfter(5),
+        COUNTED,
+        PRESETTLED,
+        DEAD_LETTER_ONLY,
+        dead_after(COUNTED, NoRetryLimit("orders.dead")),
+    ),
+    Row("DeadLetter()", DeadLetter(), UNCOUNTED, PRESETTLED, BOTH, dead_after(UNCOUNTED, None)),
+    Row(
+        "DeadLetter() at the limit",
+        DeadLetter(),
+        LAST,
+        PRESETTLED_STORED,
+        DEAD_LETTER_ONLY,
+        dead_after(LAST, None),
+    ),
 ]
 
 
-@pytest.mark.parametrize("row", [pytest.param(row, id=row.rule) for row in AT_LEAST_ONCE_TABLE + AT_MOST_ONCE_TABLE])
-def test_what_an_outcome_means(row: Row) -> None:
-    """A-1 to A-4, C-3, C-4 and DESIGN 6: every cell, the rule in the row."""
+@pytest.mark.parametrize("row", [pytest.param(row, id=row.name) for row in AT_LEAST_ONCE_TABLE + AT_MOST_ONCE_TABLE])
+def test_outcome_produces_the_expected_plan(row: Row) -> None:
     decided = decide(row.outcome, row.delivery, row.facts, row.policy)
 
     assert repr(row.expected) == repr(decided)
 
 
-def test_the_modified_that_a_retry_says_is_the_plain_one() -> None:
-    """A-1.2: no annotation unless `Native` asks for one."""
+def test_modified_has_no_delay_annotation_by_default() -> None:
     assert Modified().deliver_after is None
 
 
@@ -435,27 +494,24 @@ def test_the_modified_that_a_retry_says_is_the_plain_one() -> None:
         (Ack(), COPIES, BOTH),
         (Drop(), COPIES, BOTH),
         (Retry(), COPIES, BOTH),
-        (Ack(), LET_GO, BOTH),
-        (Drop(), LET_GO, BOTH),
-        (Retry(), LET_GO, BOTH),
+        (Ack(), PRESETTLED, BOTH),
+        (Drop(), PRESETTLED, BOTH),
+        (Retry(), PRESETTLED, BOTH),
     ],
 )
-def test_the_hot_path_builds_nothing(outcome: Ending, facts: Facts, policy: Policy) -> None:
-    """DESIGN 3.2: the plan of a plain outcome is one constant."""
-    assert decide(outcome, FOREIGN, facts, policy) is decide(outcome, FOREIGN, facts, policy)
+def test_simple_outcomes_reuse_a_constant_plan(outcome: Ending, facts: Facts, policy: Policy) -> None:
+    assert decide(outcome, COUNTED, facts, policy) is decide(outcome, COUNTED, facts, policy)
 
 
-def test_the_header_of_copies_has_the_name_that_the_broker_was_given() -> None:
-    """DESIGN 6, Counting: the header is configurable per broker."""
-    plan = decide(Retry(), OURS, Facts("orders", retry_header="x-tries"), CAP)
+def test_copies_use_the_configured_retry_header() -> None:
+    plan = decide(Retry(), UNCOUNTED, Facts("orders", retry_header="x-tries"), LIMITED)
 
     (step,) = plan.before
     assert isinstance(step, Publish)
     assert step.letter.headers == {"trace": b"7", "x-tries": b"1"}
 
 
-def test_a_dead_letter_is_as_it_arrived() -> None:
-    """C-4.9: headers unchanged, the retry count present where it was and absent where it was not."""
+def test_a_dead_letter_keeps_its_headers_unchanged() -> None:
     for delivery in (LAST, LAST_COUNTED):
         (step,) = decide(Retry(), delivery, COPIES, BOTH).before
         assert isinstance(step, Publish)
@@ -463,39 +519,37 @@ def test_a_dead_letter_is_as_it_arrived() -> None:
         assert delivery is step.letter.original
 
 
-def test_dead_letter_without_one_is_a_mistake_of_the_caller() -> None:
-    """DESIGN 2: no policy can answer so (`Policy` refuses it), so `decide` does not invent a verb."""
-    for facts in (COPIES, LET_GO):
+def test_dead_letter_requires_a_destination() -> None:
+    for facts in (COPIES, PRESETTLED):
         with pytest.raises(ValueError, match=r"requires Policy\(dead_letter="):
-            decide(DeadLetter(), OURS, facts, CAP)
+            decide(DeadLetter(), UNCOUNTED, facts, LIMITED)
 
 
 @pytest.mark.parametrize("delays", [Hold(1), Native()])
-def test_what_was_let_go_cannot_be_held(delays: Hold | Native) -> None:
-    """DESIGN 6: `Hold` and `Native` with at most once are a `ValueError` that names what is legal."""
+def test_at_most_once_rejects_hold_and_native(delays: Hold | Native) -> None:
     with pytest.raises(
         ValueError, match=rf"^delays={type(delays).__name__}\(.*AT_MOST_ONCE.*use Copies, Scheduled or Stored$"
     ):
         Facts("orders", delays, AT_MOST_ONCE)
 
 
-def test_the_defaults_are_the_seeds() -> None:
-    """C-15: at least once, and copies."""
+def test_defaults_are_at_least_once_with_copies() -> None:
     facts = Facts("orders")
 
     assert (Copies(), amqp.AT_LEAST_ONCE, HEADER) == (facts.delays, facts.settle, facts.retry_header)
 
 
 @pytest.mark.parametrize("delay", [9.1e15, 1e300, 1.7e308])
-@pytest.mark.parametrize("facts", [NATIVE, SCHEDULED, LET_GO_SCHEDULED], ids=["Native", "Scheduled", "at most once"])
-def test_a_delay_that_64_bits_cannot_say_is_cut_with_a_word(delay: float, facts: Facts) -> None:
-    """DESIGN 6, `delays`: the annotation is milliseconds in 64 bits; a warning, and no error that ends the runtime."""
-    plan = decide(RetryAfter(delay), FOREIGN, facts, FREE)
+@pytest.mark.parametrize(
+    "facts", [NATIVE, SCHEDULED, PRESETTLED_SCHEDULED], ids=["Native", "Scheduled", "at most once"]
+)
+def test_a_delay_beyond_64_bits_is_shortened_with_a_notice(delay: float, facts: Facts) -> None:
+    plan = decide(RetryAfter(delay), COUNTED, facts, UNLIMITED)
     assert plan.notice == DelayIgnored(delay, "the delay does not fit in a 64-bit AMQP annotation", LONGEST)
-    (cut,) = [plan.verb.deliver_after] if isinstance(plan.verb, Modified) else _delays_of(plan)
-    assert cut == LONGEST
-    assert decide(RetryAfter(LONGEST), FOREIGN, facts, FREE).notice is None
+    (shortened,) = [plan.verb.deliver_after] if isinstance(plan.verb, Modified) else _delays_of(plan)
+    assert shortened == LONGEST
+    assert decide(RetryAfter(LONGEST), COUNTED, facts, UNLIMITED).notice is None
 
 
-def _delays_of(plan: Plan[Verb]) -> list[float | None]:
+def _delays_of(plan: Plan[SettlementAction]) -> list[float | None]:
     return [step.letter.deliver_after for step in (*plan.before, *plan.after) if isinstance(step, Publish)]

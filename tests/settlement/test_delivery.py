@@ -1,4 +1,4 @@
-"""What comes in and what goes out."""
+"""`Delivery`, `OutgoingMessage` and `Destination`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from settlement.delivery import NO_HEADERS, Delivery, Destination, OutgoingMessa
 
 
 @attrs.frozen
-class Elsewhere:
+class OtherPublisher:
     name: str
 
 
@@ -26,8 +26,7 @@ VALUES: dict[str, Any] = {
     "id": "7",
     "key": "customer",
 }
-PLACE = object()
-"""A transport's handle."""
+HANDLE = object()
 
 
 def delivery(**changes: Any) -> Delivery[str]:
@@ -38,8 +37,8 @@ def fields(of: Delivery[Any]) -> dict[str, Any]:
     return attrs.asdict(of, recurse=False)
 
 
-def test_a_delivery_has_no_method_that_acts() -> None:
-    """C-1.5, DESIGN 2: a handler answers by its return value, so nothing can be settled twice."""
+def test_a_delivery_has_no_public_methods() -> None:
+    """A handler settles by returning an outcome, so it cannot settle twice."""
     assert {name for name in dir(Delivery) if not name.startswith("_")} == {
         "attempt",
         "body",
@@ -52,8 +51,8 @@ def test_a_delivery_has_no_method_that_acts() -> None:
     }
 
 
-def test_two_deliveries_of_one_message_are_two() -> None:
-    """DESIGN 2: compared by identity, whatever is in them, so that a body need not be hashable or comparable."""
+def test_deliveries_compare_by_identity() -> None:
+    """The message therefore does not need to be hashable or comparable."""
     one, other = delivery(), delivery()
     again = one
 
@@ -63,40 +62,37 @@ def test_two_deliveries_of_one_message_are_two() -> None:
 
 
 def test_a_delivery_cannot_be_changed() -> None:
-    """DESIGN 2: a value."""
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         delivery().attempt = 1  # type: ignore[misc]
 
 
-def test_the_cheap_way_makes_the_same_delivery() -> None:
-    """DESIGN 3.2: what links make for each message is of the same class, with the same fields, and frozen."""
-    cheap = new_delivery(**VALUES, handle=PLACE)
+def test_new_delivery_is_equivalent_to_the_constructor() -> None:
+    fast = new_delivery(**VALUES, handle=HANDLE)
 
-    assert type(cheap) is Delivery
-    assert fields(cheap) == fields(delivery(handle=PLACE)) == {**VALUES, "_handle": PLACE}
-    assert repr(cheap) == repr(delivery())
+    assert type(fast) is Delivery
+    assert fields(fast) == fields(delivery(handle=HANDLE)) == {**VALUES, "_handle": HANDLE}
+    assert repr(fast) == repr(delivery())
     assert new_delivery(**VALUES) != new_delivery(**VALUES)
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
-        cheap.attempt = 1  # type: ignore[misc]
+        fast.attempt = 1  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("make", [delivery, lambda **changes: new_delivery(**VALUES | changes)], ids=["usual", "cheap"])
-def test_a_decoded_delivery_is_the_same_with_another_message(make: Callable[..., Delivery[Any]]) -> None:
-    """DESIGN 3.8: all but the message is kept, the transport's handle too; the first one stays as it is."""
-    first = make(handle=PLACE)
+def test_decoded_replaces_only_the_message(make: Callable[..., Delivery[Any]]) -> None:
+    first = make(handle=HANDLE)
     second = decoded(first, ["hi"])
 
-    assert fields(second) == {**VALUES, "message": ["hi"], "_handle": PLACE}
+    assert fields(second) == {**VALUES, "message": ["hi"], "_handle": HANDLE}
     assert type(second) is Delivery
     assert first.message == "hi"
 
 
 def test_the_constructor_is_used_if_the_slot_layouts_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("settlement.delivery._Draft", attrs.make_class("WithoutSlots", [*VALUES, "_handle"]))
-    result = new_delivery(**VALUES, handle=PLACE)
+    result = new_delivery(**VALUES, handle=HANDLE)
 
     assert type(result) is Delivery
-    assert fields(result) == {**VALUES, "_handle": PLACE}
+    assert fields(result) == {**VALUES, "_handle": HANDLE}
 
 
 def test_the_fast_path_works_with_the_installed_attrs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,39 +101,34 @@ def test_the_fast_path_works_with_the_installed_attrs(monkeypatch: pytest.Monkey
     assert type(new_delivery(**VALUES)) is Delivery
 
 
-def test_a_handle_is_nobodys_business() -> None:
-    """DESIGN 3.8: a transport's handle is private: no repr shows it, and a delivery of a test has none."""
-    assert "PLACE" not in repr(delivery(handle="PLACE"))
+def test_the_handle_is_optional_and_hidden_from_repr() -> None:
+    assert "HANDLE" not in repr(delivery(handle="HANDLE"))
     assert fields(delivery())["_handle"] is None
 
 
-def test_a_letter_as_it_arrived() -> None:
-    """C-4.9: body, headers and key unchanged; the original goes with it, so that raw sections can be spliced."""
+def test_a_message_made_from_a_delivery_keeps_its_content_and_original() -> None:
     original = delivery()
-    letter = OutgoingMessage.of(original)
+    message = OutgoingMessage.of(original)
 
-    assert (letter.body, letter.key, letter.deliver_after) == (b'"hi"', "customer", None)
-    assert letter.headers is original.headers
-    assert letter.original is original
+    assert (message.body, message.key, message.deliver_after) == (b'"hi"', "customer", None)
+    assert message.headers is original.headers
+    assert message.original is original
 
 
-def test_a_letter_that_waits() -> None:
-    """DESIGN 6: `Scheduled` and `Stored` let the receiving side wait."""
+def test_a_message_made_from_a_delivery_can_be_delayed() -> None:
     assert OutgoingMessage.of(delivery(key=None), deliver_after=5.0).deliver_after == 5.0
 
 
-def test_a_letter_of_a_users_own() -> None:
-    """DESIGN 2: a body is enough; the empty headers cannot be filled by accident."""
-    letter = OutgoingMessage(b"hello")
+def test_a_message_needs_only_a_body_and_its_default_headers_are_immutable() -> None:
+    message = OutgoingMessage(b"hello")
 
-    assert letter.headers is NO_HEADERS
-    assert (letter.key, letter.deliver_after, letter.original) == (None, None, None)
+    assert message.headers is NO_HEADERS
+    assert (message.key, message.deliver_after, message.original) == (None, None, None)
     with pytest.raises(TypeError):
         NO_HEADERS["a"] = b"b"  # type: ignore[index]
 
 
-def test_a_destination_is_something_with_a_name() -> None:
-    """DESIGN 2: a publisher of any transport is one; a name on the own broker is a plain string."""
-    assert isinstance(Elsewhere("audit"), Destination)
+def test_any_object_with_a_name_is_a_destination() -> None:
+    assert isinstance(OtherPublisher("audit"), Destination)
     assert not isinstance("orders.dead", Destination)
-    assert (name_of(Elsewhere("audit")), name_of("orders.dead")) == ("audit", "orders.dead")
+    assert (name_of(OtherPublisher("audit")), name_of("orders.dead")) == ("audit", "orders.dead")

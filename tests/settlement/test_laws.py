@@ -1,7 +1,7 @@
-"""Laws that hold for every transport, tried on small pure models of the four brokers.
+"""Properties that hold for every transport, tested against small models of the four brokers.
 
-A model holds one message, hands it out with the counters that its broker would report, and carries out plans. It knows
-nothing of the tables: what a verb does to a message is written here from the specification.
+A model holds one message, delivers it with the counters that the real broker would report, and applies plans. The
+models are independent of the `decide` functions under test.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Decide = Callable[[Ending, Delivery[Any], Policy], Plan[Any]]
 
 
 @attrs.frozen
-class Elsewhere:
+class OtherPublisher:
     """A publisher of another transport."""
 
     name: str
@@ -53,21 +53,21 @@ class Model(ABC):
 
     decide: Decide
     ready: list[tuple[Mapping[str, bytes], int | None]]
-    """What can be delivered: headers, and the broker's own counter where it has one."""
+    """Deliverable messages, each as its headers and the broker's counter, if any."""
     dead: list[Mapping[str, bytes]] = attrs.field(factory=list)
     dead_counter: int | None = None
-    """The counter of the message that was moved, not published, to the dead letter."""
-    taken: tuple[Mapping[str, bytes], int | None] = ({}, None)
+    """The counter of a message that the broker itself moved to the dead-letter destination."""
+    in_flight: tuple[Mapping[str, bytes], int | None] = ({}, None)
 
     def receive(self, source: str = "orders") -> Delivery[bytes]:
-        """Hand out the next one."""
-        headers, counter = self.taken = self.ready.pop(0)
+        """Deliver the next message."""
+        headers, counter = self.in_flight = self.ready.pop(0)
         redeliveries = self.reported(counter)
         return Delivery(
             body=b"body",
             message=b"body",
             headers=headers,
-            attempt=int(headers.get(HEADER, b"0")) + (redeliveries or 0) + 1,  # DESIGN 6, Counting
+            attempt=int(headers.get(HEADER, b"0")) + (redeliveries or 0) + 1,
             redelivery_count=redeliveries,
             source=source,
             id="7",
@@ -75,15 +75,15 @@ class Model(ABC):
         )
 
     def reported(self, counter: int | None) -> int | None:
-        """How often the broker says that it delivered before."""
+        """Return the redelivery count that the broker reports."""
         return counter
 
     def put_back(self, more: int) -> None:
-        headers, counter = self.taken
+        headers, counter = self.in_flight
         self.ready.append((headers, None if counter is None else counter + more))
 
     def move(self) -> None:
-        headers, self.dead_counter = self.taken
+        headers, self.dead_counter = self.in_flight
         self.dead.append(headers)
 
     def publish(self, step: Publish) -> None:
@@ -96,23 +96,23 @@ class Model(ABC):
         raise AssertionError("this broker moves messages itself: no copies")
 
     @abstractmethod
-    def say(self, verb: Any) -> None:
-        """What `verb` does to the message that is taken."""
+    def settle(self, action: Any) -> None:
+        """Apply a settlement action to the in-flight message."""
 
     @abstractmethod
     def leave_unsettled(self) -> None:
-        """What becomes of it when nobody answers."""
+        """End the delivery without a settlement."""
 
-    def carry_out(self, plan: Plan[Any], *, cut: bool = False) -> None:
-        """Do what the plan says; `cut`: a drain ended before a step of `before` succeeded."""
-        if cut and plan.before:
-            self.say(plan.instead)
+    def apply(self, plan: Plan[Any], *, interrupted: bool = False) -> None:
+        """Apply a plan. If `interrupted`, simulate a drain that ends before the `before` steps succeed."""
+        if interrupted and plan.before:
+            self.settle(plan.instead)
             return
         for step in plan.before:
             if isinstance(step, Publish):
                 self.publish(step)
         if plan.verb is not None:
-            self.say(plan.verb)
+            self.settle(plan.verb)
         for step in plan.after:
             if isinstance(step, Publish):
                 self.publish(step)
@@ -124,26 +124,26 @@ class Amqp(Model):
 
     copies_have_section: bool = False
     counts: bool = True
-    """Does *modified* raise delivery-count, and write a section where there was none (A-1.2, A-3.4)?"""
+    """Whether *modified* increments delivery-count, adding a header section if necessary."""
 
     def counter_of_copies(self) -> int | None:
         return 0 if self.copies_have_section else None
 
-    def say(self, verb: Any) -> None:
-        match verb:
+    def settle(self, action: Any) -> None:
+        match action:
             case amqp.Modified():
                 if self.counts:
-                    headers, counter = self.taken
+                    headers, counter = self.in_flight
                     self.ready.append((headers, (counter or 0) + 1))
                 else:
                     self.put_back(0)
             case amqp.Accepted() | amqp.Rejected():
                 pass
             case _:
-                raise AssertionError(verb)
+                raise AssertionError(action)
 
     def leave_unsettled(self) -> None:
-        self.put_back(0)  # A-1.5: the broker requeues
+        self.put_back(0)  # the broker requeues
 
 
 @attrs.define
@@ -154,16 +154,16 @@ class Sql(Model):
 
     def receive(self, source: str = "orders") -> Delivery[bytes]:
         delivery = super().receive(source)
-        headers, counter = self.taken
-        if self.counts_at_claim and counter is not None:  # S-2.5: reported is the value before the claim
-            self.taken = (headers, counter + 1)
+        headers, counter = self.in_flight
+        if self.counts_at_claim and counter is not None:  # the delivery reports the value before the claim
+            self.in_flight = (headers, counter + 1)
         return delivery
 
     def reported(self, counter: int | None) -> int | None:
-        return None if counter is None else counter - 1  # S-1.2: a fresh row holds 1
+        return None if counter is None else counter - 1  # a new row has attempt 1
 
-    def say(self, verb: Any) -> None:
-        match verb:
+    def settle(self, action: Any) -> None:
+        match action:
             case sql.PutBack(count=count) | sql.Delay(count=count):
                 self.put_back(int(count))
             case sql.MoveToGroup(to) | sql.MoveToTable(to):
@@ -172,35 +172,39 @@ class Sql(Model):
             case sql.Finish():
                 pass
             case _:
-                raise AssertionError(verb)
+                raise AssertionError(action)
 
     def leave_unsettled(self) -> None:
-        self.put_back(0)  # S-4.3: what a claim has counted stays counted
+        self.put_back(0)  # an attempt counted by the claim stays counted
 
 
 @attrs.define
 class PubSub(Model):
     """A subscription; the counter is the service's delivery attempt, None without a dead-letter policy."""
 
-    cap: int | None = None
+    max_attempts: int | None = None
 
     def reported(self, counter: int | None) -> int | None:
         return None if counter is None else counter - 1
 
-    def say(self, verb: Any) -> None:
-        match verb:
+    def settle(self, action: Any) -> None:
+        match action:
             case pubsub.Nack():
-                if self.cap is not None and self.taken[1] is not None and self.taken[1] >= self.cap:
+                if (
+                    self.max_attempts is not None
+                    and self.in_flight[1] is not None
+                    and self.in_flight[1] >= self.max_attempts
+                ):
                     self.move()
                 else:
                     self.put_back(1)
             case pubsub.Acknowledge():
                 pass
             case _:
-                raise AssertionError(verb)
+                raise AssertionError(action)
 
     def leave_unsettled(self) -> None:
-        self.say(pubsub.Nack())  # DESIGN 6: nacked in the goodbye
+        self.settle(pubsub.Nack())  # closing the link nacks it
 
 
 @attrs.define
@@ -210,14 +214,14 @@ class Memory(Model):
     def counter_of_copies(self) -> int | None:
         return 0
 
-    def say(self, verb: Any) -> None:
-        match verb:
+    def settle(self, action: Any) -> None:
+        match action:
             case memory.PutBack():
                 self.put_back(1)
             case memory.Accept() | memory.Reject():
                 pass
             case _:
-                raise AssertionError(verb)
+                raise AssertionError(action)
 
     def leave_unsettled(self) -> None:
         self.put_back(0)
@@ -225,14 +229,14 @@ class Memory(Model):
 
 @attrs.frozen
 class Case:
-    """A transport as it may be met."""
+    """One configuration of a transport."""
 
     name: str
     start: Callable[[int | None], Model]
-    """A fresh model with one message; Pub/Sub's own service must know the cap."""
-    caps: tuple[int, int] = (1, 8)
-    half: bool = False
-    """May a cap stand without a dead letter?"""
+    """Creates a model with one message. The argument is the retry limit, which Pub/Sub enforces itself."""
+    limit_range: tuple[int, int] = (1, 8)
+    allows_limit_alone: bool = False
+    """Whether `max_attempts` is allowed without `dead_letter`."""
 
 
 def _decide(table: Any, facts: Any) -> Decide:
@@ -244,42 +248,44 @@ DELAYS: dict[str, amqp.Delays] = {
     "Hold": Hold(4, max_delay=60.0),
     "Native": Native(),
     "Scheduled": Scheduled("x-opt-delivery-delay"),
-    "Stored": Stored(Elsewhere("waiting")),
+    "Stored": Stored(OtherPublisher("waiting")),
 }
 PEERS: dict[str, tuple[int | None, bool, bool]] = {
-    "a foreign message": (0, False, True),
-    "a durable one, whose copies have a section": (0, True, True),
-    "ours, counted once it is redelivered": (None, False, True),
+    "message with a header section": (0, False, True),
+    "durable message whose copies have a header section": (0, True, True),
+    "no header section until redelivered": (None, False, True),
     "a queue that never counts": (None, False, False),
 }
 
 
-def _amqp(facts: amqp.Facts, first: int | None, section: bool, counts: bool, _cap: int | None) -> Model:
+def _amqp(facts: amqp.Facts, first: int | None, section: bool, counts: bool, _max_attempts: int | None) -> Model:
     return Amqp(_decide(amqp, facts), [({}, first)], copies_have_section=section, counts=counts)
 
 
-def _sql(facts: sql.Facts, _cap: int | None) -> Model:
+def _sql(facts: sql.Facts, _max_attempts: int | None) -> Model:
     at_claim = not isinstance(facts.claim, sql.RowLock)
     return Sql(_decide(sql, facts), [({}, 1 if facts.has_attempt else None)], counts_at_claim=at_claim)
 
 
-def _pubsub(cap: int | None) -> Model:
-    facts = pubsub.Facts("orders", cap)
-    return PubSub(_decide(pubsub, facts), [({}, None if cap is None else 1)], cap=cap)
+def _pubsub(max_attempts: int | None) -> Model:
+    facts = pubsub.Facts("orders", max_attempts)
+    return PubSub(_decide(pubsub, facts), [({}, None if max_attempts is None else 1)], max_attempts=max_attempts)
 
 
-def _memory(facts: memory.Facts, _cap: int | None) -> Model:
+def _memory(facts: memory.Facts, _max_attempts: int | None) -> Model:
     return Memory(_decide(memory, facts), [({}, 0)])
 
 
-CLAIMS: dict[str, sql.ClaimForm] = {
+CLAIMS: dict[str, sql.ClaimStrategy] = {
     "row lock": sql.RowLock(),
     "lease": sql.Lease(),
     "advisory": sql.AdvisoryLock("order-{id}"),
 }
 CASES = [
     *(
-        Case(f"amqp, {name}, {peer}", partial(_amqp, amqp.Facts("orders", delays), *PEERS[peer]), half=True)
+        Case(
+            f"amqp, {name}, {peer}", partial(_amqp, amqp.Facts("orders", delays), *PEERS[peer]), allows_limit_alone=True
+        )
         for name, delays in DELAYS.items()
         for peer in PEERS
     ),
@@ -287,7 +293,7 @@ CASES = [
         Case(
             f"amqp at most once, {name}",
             partial(_amqp, amqp.Facts("orders", DELAYS[name], amqp.AT_MOST_ONCE), None, False, True),
-            half=True,
+            allows_limit_alone=True,
         )
         for name in ("Copies", "Scheduled", "Stored")
     ),
@@ -300,9 +306,9 @@ CASES = [
         for delays in (True, False)
         for groups in (True, False)
     ),
-    Case("pubsub", _pubsub, caps=(5, 12)),
-    Case("memory, Native", partial(_memory, memory.Facts("orders")), half=True),
-    Case("memory, Copies", partial(_memory, memory.Facts("orders", Copies())), half=True),
+    Case("pubsub", _pubsub, limit_range=(5, 12)),
+    Case("memory, Native", partial(_memory, memory.Facts("orders")), allows_limit_alone=True),
+    Case("memory, Copies", partial(_memory, memory.Facts("orders", Copies())), allows_limit_alone=True),
 ]
 each_case = pytest.mark.parametrize("case", [pytest.param(case, id=case.name) for case in CASES])
 
@@ -316,41 +322,39 @@ retries = st.one_of(st.just(Retry()), st.builds(RetryAfter, delays))
 @each_case
 @some
 @given(data=st.data())
-def test_under_cap_n_the_handler_is_called_n_times(case: Case, data: st.DataObject) -> None:
-    """DESIGN 6, Counting; A-4.10, S-4.2, P-3.8: any mix of Retry and RetryAfter, and then once into the dead letter."""
-    cap = data.draw(st.integers(*case.caps), label="cap")
+def test_any_mix_of_retries_calls_the_handler_max_attempts_times(case: Case, data: st.DataObject) -> None:
+    max_attempts = data.draw(st.integers(*case.limit_range), label="max_attempts")
     mix = data.draw(st.lists(retries, min_size=1, max_size=12), label="outcomes")
-    has_dead_letter = data.draw(st.booleans(), label="dead letter") if case.half else True
-    policy = Policy(max_attempts=cap, dead_letter=DEAD if has_dead_letter else None)
-    model = case.start(cap)
+    has_dead_letter = data.draw(st.booleans(), label="dead letter") if case.allows_limit_alone else True
+    policy = Policy(max_attempts=max_attempts, dead_letter=DEAD if has_dead_letter else None)
+    model = case.start(max_attempts)
 
     seen: list[int] = []
     for outcome in cycle(mix):
-        if not model.ready or len(seen) > cap:
+        if not model.ready or len(seen) > max_attempts:
             break
         delivery = model.receive()
         seen.append(delivery.attempt)
-        model.carry_out(model.decide(outcome, delivery, policy))
+        model.apply(model.decide(outcome, delivery, policy))
 
-    assert seen == list(range(1, cap + 1))
+    assert seen == list(range(1, max_attempts + 1))
     assert len(model.dead) == int(has_dead_letter)
     assert model.ready == []
 
 
 @pytest.mark.parametrize(("name", "left"), [("row lock", 3), ("lease", 4), ("advisory", 4)])
-def test_the_attempt_that_a_dead_row_keeps(name: str, left: int) -> None:
-    """S-4.2, S-4.7: a row lock leaves 3 after cap 3, a lease and an advisory lock have counted the last claim too."""
+def test_the_attempt_of_a_dead_lettered_row_depends_on_the_claim_strategy(name: str, left: int) -> None:
+    """Leases and advisory locks increment it when claiming, so they also count the last claim."""
     model = _sql(sql.Facts("orders", CLAIMS[name], has_attempt=True, has_retry_after=True, has_group=True), None)
     while model.ready:
         delivery = model.receive()
-        model.carry_out(model.decide(Retry(), delivery, Policy(max_attempts=3, dead_letter=DEAD)))
+        model.apply(model.decide(Retry(), delivery, Policy(max_attempts=3, dead_letter=DEAD)))
 
     assert model.dead_counter == left
 
 
 @pytest.mark.parametrize(("name", "spent"), [("row lock", 0), ("lease", 1), ("advisory", 1)])
-def test_what_a_crash_spends(name: str, spent: int) -> None:
-    """S-4.3: nothing under a row lock, one attempt under a lease and an advisory lock."""
+def test_a_crash_uses_an_attempt_except_under_a_row_lock(name: str, spent: int) -> None:
     model = _sql(sql.Facts("orders", CLAIMS[name], has_attempt=True, has_retry_after=True, has_group=True), None)
     first = model.receive().attempt
     model.leave_unsettled()
@@ -361,13 +365,12 @@ def test_what_a_crash_spends(name: str, spent: int) -> None:
 @each_case
 @some
 @given(data=st.data())
-def test_attempts_never_fall(case: Case, data: st.DataObject) -> None:
-    """DESIGN 6, Counting; OQ-2: not by copies, redeliveries, crashes or drains, with a cap or without one."""
-    cap = data.draw(st.none() | st.integers(*case.caps), label="cap")
-    model = case.start(cap)
-    policy = Policy(max_attempts=cap, dead_letter=None if cap is None else DEAD)
+def test_attempts_never_decrease(case: Case, data: st.DataObject) -> None:
+    max_attempts = data.draw(st.none() | st.integers(*case.limit_range), label="max_attempts")
+    model = case.start(max_attempts)
+    policy = Policy(max_attempts=max_attempts, dead_letter=None if max_attempts is None else DEAD)
     events = data.draw(
-        st.lists(st.tuples(retries, st.sampled_from(["done", "cut", "crash"])), max_size=15), label="events"
+        st.lists(st.tuples(retries, st.sampled_from(["done", "interrupted", "crash"])), max_size=15), label="events"
     )
 
     seen = [1]
@@ -379,14 +382,14 @@ def test_attempts_never_fall(case: Case, data: st.DataObject) -> None:
         if event == "crash":
             model.leave_unsettled()
         else:
-            model.carry_out(model.decide(outcome, delivery, policy), cut=event == "cut")
+            model.apply(model.decide(outcome, delivery, policy), interrupted=event == "interrupted")
 
     assert seen == sorted(seen)
 
 
-# --- what holds for every plan that there is
+# --- properties of every plan
 
-VERBS: dict[str, tuple[type, ...]] = {
+ACTIONS: dict[str, tuple[type, ...]] = {
     "amqp": (amqp.Accepted, amqp.Modified, amqp.Rejected),
     "sql": (sql.Finish, sql.PutBack, sql.Delay, sql.MoveToGroup, sql.MoveToTable),
     "pubsub": (pubsub.Acknowledge, pubsub.Nack),
@@ -401,12 +404,12 @@ KEEPS = (
     pubsub.Nack,
     memory.PutBack,
 )
-"""Verbs after which the message is still with the broker."""
+"""Settlement actions after which the broker still has the message."""
 
 
 @attrs.frozen
 class Decision:
-    """One cell, somewhere in the tables."""
+    """The inputs and the result of one `decide` call."""
 
     transport: str
     facts: Any
@@ -420,25 +423,29 @@ class Decision:
         return isinstance(self.facts, amqp.Facts) and self.facts.settle is amqp.AT_MOST_ONCE
 
     @property
-    def at_cap(self) -> bool:
-        cap = self.policy.max_attempts
-        return isinstance(self.outcome, Retry | RetryAfter) and cap is not None and self.delivery.attempt >= cap
+    def at_limit(self) -> bool:
+        max_attempts = self.policy.max_attempts
+        return (
+            isinstance(self.outcome, Retry | RetryAfter)
+            and max_attempts is not None
+            and self.delivery.attempt >= max_attempts
+        )
 
 
 amqp_delays: st.SearchStrategy[amqp.Delays] = st.one_of(
-    st.sampled_from([Copies(), Native(), Scheduled("x-opt-delivery-delay"), Stored(Elsewhere("waiting"))]),
+    st.sampled_from([Copies(), Native(), Scheduled("x-opt-delivery-delay"), Stored(OtherPublisher("waiting"))]),
     st.builds(Hold, st.integers(1, 9), st.floats(0.1, 5000)),
 )
 memory_delays: st.SearchStrategy[memory.Delays] = st.sampled_from([Native(), Copies()])
 claims = st.sampled_from(list(CLAIMS.values()))
-dead_letters: st.SearchStrategy[Any] = st.none() | st.just(DEAD) | st.just(Elsewhere("audit"))
+dead_letters: st.SearchStrategy[Any] = st.none() | st.just(DEAD) | st.just(OtherPublisher("audit"))
 policies = st.builds(Policy, max_attempts=st.none() | st.integers(1, 9), dead_letter=dead_letters)
 
 
 @st.composite
 def decisions(draw: st.DrawFn) -> Decision:
     """Every legal combination of outcome, delivery, facts and policy."""
-    transport = draw(st.sampled_from(list(VERBS)))
+    transport = draw(st.sampled_from(list(ACTIONS)))
     policy = draw(policies)
     facts: Any
     table: Any
@@ -446,8 +453,8 @@ def decisions(draw: st.DrawFn) -> Decision:
         case "amqp":
             table = amqp
             delays = draw(amqp_delays)
-            may_let_go = not isinstance(delays, Hold | Native)
-            settle = draw(st.sampled_from(amqp.Settle)) if may_let_go else amqp.AT_LEAST_ONCE
+            supports_at_most_once = not isinstance(delays, Hold | Native)
+            settle = draw(st.sampled_from(amqp.Settle)) if supports_at_most_once else amqp.AT_LEAST_ONCE
             facts = amqp.Facts("orders", delays, settle)
         case "sql":
             table = sql
@@ -460,8 +467,8 @@ def decisions(draw: st.DrawFn) -> Decision:
             table = pubsub
             declared = draw(st.none() | st.integers(5, 100))
             policy = Policy(max_attempts=declared, dead_letter=None if declared is None else DEAD)
-            cap = declared if declared is not None else draw(st.none() | st.integers(5, 100))
-            facts = pubsub.Facts("orders", cap, draw(st.floats(0.1, 5000)))
+            max_attempts = declared if declared is not None else draw(st.none() | st.integers(5, 100))
+            facts = pubsub.Facts("orders", max_attempts, draw(st.floats(0.1, 5000)))
             pubsub.check(facts, policy)
         case _:
             table = memory
@@ -495,14 +502,13 @@ def law(check: Callable[[Decision], None]) -> Callable[[Decision], None]:
 @many
 @given(decisions())
 def test_every_decision_obeys_every_law(decision: Decision) -> None:
-    """The laws share their examples, because drawing one costs far more than checking it."""
+    """The laws share their examples, because generating one costs far more than checking it."""
     for check in LAWS:
         check(decision)
 
 
 @law
-def a_plan_exists_for_every_legal_combination(decision: Decision) -> None:
-    """DESIGN 0.2: `decide` is total, its steps are Wait and Publish, and a log can print every plan."""
+def every_valid_input_has_a_printable_plan(decision: Decision) -> None:
     plan = decision.plan
 
     assert isinstance(plan.line, FinalStatus)
@@ -512,19 +518,17 @@ def a_plan_exists_for_every_legal_combination(decision: Decision) -> None:
 
 
 @law
-def at_most_one_thing_is_said(decision: Decision) -> None:
-    """C-1.1, A-2, DESIGN 0.2: one verb of the own transport; none, and nothing before it, at most once."""
+def a_plan_has_an_action_of_its_transport_unless_at_most_once(decision: Decision) -> None:
     plan = decision.plan
 
     if decision.at_most_once:
         assert (plan.verb, plan.before, plan.instead) == (None, (), None)
     else:
-        assert isinstance(plan.verb, VERBS[decision.transport])
+        assert isinstance(plan.verb, ACTIONS[decision.transport])
 
 
 @law
-def a_drain_always_knows_what_to_say(decision: Decision) -> None:
-    """DESIGN 3.6: where a step stands before the verb, a retry verb stands ready for a drain that ends first."""
+def a_plan_with_before_steps_has_a_fallback_that_keeps_the_message(decision: Decision) -> None:
     plan = decision.plan
 
     assert bool(plan.before) == (plan.instead is not None)
@@ -532,8 +536,7 @@ def a_drain_always_knows_what_to_say(decision: Decision) -> None:
 
 
 @law
-def a_dead_letter_is_published_before_its_original_goes(decision: Decision) -> None:
-    """DESIGN 6, C-4.9: published as it arrived and confirmed, then the verb; or the database moves the row itself."""
+def a_dead_letter_is_moved_or_published_before_its_original_is_removed(decision: Decision) -> None:
     plan, policy = decision.plan, decision.policy
     if plan.line is not FinalStatus.DEAD_LETTERED:
         return
@@ -549,7 +552,7 @@ def a_dead_letter_is_published_before_its_original_goes(decision: Decision) -> N
 
 @law
 def no_plan_loses_an_at_least_once_delivery(decision: Decision) -> None:
-    """DESIGN 6: only Ack, Drop, a cap without a dead letter, and the window of `Copies` let an original go alone."""
+    """The exceptions are `Ack`, `Drop`, a retry limit without `dead_letter`, and the delay of `Copies`."""
     plan, outcome = decision.plan, decision.outcome
     still_there = isinstance(plan.verb, KEEPS)
     replaced = any(isinstance(step, Publish) for step in plan.before)
@@ -557,7 +560,7 @@ def no_plan_loses_an_at_least_once_delivery(decision: Decision) -> None:
         return
     if isinstance(outcome, Ack | Drop):
         return
-    if decision.at_cap and decision.policy.dead_letter is None:
+    if decision.at_limit and decision.policy.dead_letter is None:
         assert plan.notice == CapReached(decision.delivery.attempt, None)
         return
     assert isinstance(outcome, RetryAfter)
@@ -568,8 +571,7 @@ def no_plan_loses_an_at_least_once_delivery(decision: Decision) -> None:
 
 
 @law
-def only_copies_leave_something_to_do_after_the_verb(decision: Decision) -> None:
-    """DESIGN 0.3: everything else is done by the time that the verb was said."""
+def only_copies_have_steps_after_the_settlement(decision: Decision) -> None:
     plan = decision.plan
 
     if plan.after and not decision.at_most_once:
@@ -578,16 +580,15 @@ def only_copies_leave_something_to_do_after_the_verb(decision: Decision) -> None
 
 
 @law
-def the_cap_warns_once_and_only_when_it_is_reached(decision: Decision) -> None:
-    """C-3.3, C-3.5, A-4.7: never for Ack, Drop, DeadLetter() or a D without a cap; Pub/Sub's cap is the service's."""
+def the_retry_limit_notice_appears_exactly_at_the_limit(decision: Decision) -> None:
+    """Pub/Sub enforces the limit itself, so it never has this notice."""
     warned = isinstance(decision.plan.notice, CapReached)
 
-    assert warned == (decision.at_cap and decision.transport != "pubsub")
+    assert warned == (decision.at_limit and decision.transport != "pubsub")
 
 
 @law
-def every_copy_counts_the_delivery_that_it_copies(decision: Decision) -> None:
-    """DESIGN 6, Counting: the header of every copy is the attempt; body and key stay."""
+def every_copy_has_the_attempt_body_and_key_of_its_original(decision: Decision) -> None:
     for step in (*decision.plan.before, *decision.plan.after):
         if isinstance(step, Publish) and decision.plan.line is not FinalStatus.DEAD_LETTERED:
             assert step.letter.headers[HEADER] == b"%d" % decision.delivery.attempt
@@ -595,7 +596,7 @@ def every_copy_counts_the_delivery_that_it_copies(decision: Decision) -> None:
             assert step.letter.original is decision.delivery
 
 
-LINES: dict[type, frozenset[FinalStatus]] = {
+STATUSES: dict[type, frozenset[FinalStatus]] = {
     Ack: frozenset({FinalStatus.ACKED, FinalStatus.REFUSED}),
     Drop: frozenset({FinalStatus.DROPPED, FinalStatus.REFUSED}),
     Retry: frozenset({FinalStatus.RETRIED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED, FinalStatus.REFUSED}),
@@ -607,10 +608,9 @@ LINES: dict[type, frozenset[FinalStatus]] = {
 
 
 @law
-def a_plan_ends_in_a_line_of_its_outcome(decision: Decision) -> None:
-    """DESIGN 3.9: *refused* at most once alone; superseded, unsettled and unknown are nobody's decision."""
-    line = decision.plan.line
+def the_final_status_matches_the_outcome(decision: Decision) -> None:
+    status = decision.plan.line
 
-    assert line in LINES[type(decision.outcome)]
-    assert line is not FinalStatus.REFUSED or decision.at_most_once
-    assert line is not FinalStatus.ACKED or isinstance(decision.outcome, Ack)
+    assert status in STATUSES[type(decision.outcome)]
+    assert status is not FinalStatus.REFUSED or decision.at_most_once
+    assert status is not FinalStatus.ACKED or isinstance(decision.outcome, Ack)

@@ -1,4 +1,4 @@
-"""The two books."""
+"""The ledger's counters and equations."""
 
 from __future__ import annotations
 
@@ -7,19 +7,17 @@ import pytest
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 
 
-def test_every_line_has_a_place_of_its_own() -> None:
-    """DESIGN 3.9: a delivery ends in exactly one line; each counts on its own."""
+def test_each_final_status_has_a_separate_counter() -> None:
     ledger = Ledger()
-    for count, line in enumerate(FinalStatus, start=1):
-        ledger.enter(Ended(line, count))
+    for count, status in enumerate(FinalStatus, start=1):
+        ledger.enter(Ended(status, count))
 
     assert (ledger.acked, ledger.retried, ledger.delayed, ledger.dropped, ledger.dead_lettered) == (1, 2, 3, 4, 5)
     assert (ledger.refused, ledger.superseded, ledger.unsettled, ledger.unknown) == (6, 7, 8, 9)
     assert ledger.received == 0
 
 
-def test_received_is_entered_and_not_derived() -> None:
-    """DESIGN 3.9: a delivery that was taken and ended in no line shows as a difference."""
+def test_a_delivery_that_is_unaccounted_for_unbalances_the_ledger() -> None:
     ledger = Ledger()
     ledger.enter(Took(3))
     ledger.enter(Ended(FinalStatus.ACKED))
@@ -31,8 +29,7 @@ def test_received_is_entered_and_not_derived() -> None:
     assert not ledger.snapshot(in_flight=3, waiting=0).balanced
 
 
-def test_the_book_of_copies() -> None:
-    """DESIGN 3.9: owed = published + lost + waiting."""
+def test_copies_balance_against_published_lost_and_waiting() -> None:
     ledger = Ledger()
     for entry in (CopiesOwed(5), CopiesPublished(), CopiesPublished(2), CopiesLost()):
         ledger.enter(entry)
@@ -44,14 +41,12 @@ def test_the_book_of_copies() -> None:
 
 
 def test_an_entry_without_a_count_counts_one() -> None:
-    """DESIGN 3.9: one delivery, one copy."""
     entries = (Ended(FinalStatus.ACKED), CopiesOwed(), CopiesPublished(), CopiesLost())
 
     assert [entry.count for entry in entries] == [1, 1, 1, 1]
 
 
 def test_an_empty_ledger_balances() -> None:
-    """DESIGN 3.9: at every stop."""
     assert Ledger().balanced
 
 
@@ -67,8 +62,7 @@ def test_an_empty_ledger_balances() -> None:
         CopiesLost(0),
     ],
 )
-def test_an_entry_counts_something(entry: Entry) -> None:
-    """DESIGN 3.9: nothing is ever taken back out of the books."""
+def test_an_entry_with_a_count_below_one_is_rejected(entry: Entry) -> None:
     ledger = Ledger()
     with pytest.raises(ValueError, match=r"^the count of a ledger entry must be 1 or more, not -?\d$"):
         ledger.enter(entry)
@@ -76,7 +70,6 @@ def test_an_entry_counts_something(entry: Entry) -> None:
 
 
 def test_a_snapshot_does_not_change() -> None:
-    """DESIGN 2: `runtime.ledger(name)` is a value of its moment."""
     ledger = Ledger()
     ledger.enter(Took(1))
     before = ledger.snapshot(in_flight=1, waiting=0)
@@ -86,8 +79,7 @@ def test_a_snapshot_does_not_change() -> None:
     assert (ledger.dropped, ledger.in_flight) == (1, 0)
 
 
-def test_a_book_reads_as_its_equation() -> None:
-    """DESIGN 3.9: what a log line shows, every line of it in order."""
+def test_a_balance_prints_as_an_equation() -> None:
     ledger = Ledger(received=3, acked=2, unsettled=1, owed=2, published=1)
 
     assert str(ledger.deliveries) == (
@@ -97,9 +89,8 @@ def test_a_book_reads_as_its_equation() -> None:
     assert str(ledger.copies) == "2 owed = 1 published + 0 lost + 0 waiting  (does not balance: 2 ≠ 1)"
 
 
-def test_the_lines_are_the_designs() -> None:
-    """DESIGN 3.9: *lost* is no line of a delivery."""
-    assert [line.value for line in FinalStatus] == [
+def test_final_status_values_are_stable() -> None:
+    assert [status.value for status in FinalStatus] == [
         "acked",
         "retried",
         "delayed",

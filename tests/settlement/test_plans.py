@@ -1,4 +1,4 @@
-"""A decision as a value, and what a log says of it."""
+"""Plans, notices and their text."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from settlement.plans import (
 
 
 @attrs.frozen
-class Elsewhere:
+class OtherPublisher:
     name: str
 
 
-LETTER = OutgoingMessage(b"body")
+MESSAGE = OutgoingMessage(b"body")
 
 
 @pytest.mark.parametrize(
@@ -35,22 +35,21 @@ LETTER = OutgoingMessage(b"body")
         (Plan(FinalStatus.ACKED, Accepted()), "accepted"),
         (Plan(FinalStatus.REFUSED, None), "no settlement"),
         (
-            Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(5.0), Publish(LETTER, "orders"))),
+            Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(5.0), Publish(MESSAGE, "orders"))),
             "rejected → wait 5 s → publish to orders",
         ),
         (
             Plan(
                 FinalStatus.DELAYED,
                 Accepted(),
-                before=(Wait(0.5), Publish(LETTER, Elsewhere("audit"))),
+                before=(Wait(0.5), Publish(MESSAGE, OtherPublisher("audit"))),
                 instead=Modified(),
             ),
             "wait 0.5 s → publish to audit → accepted",
         ),
     ],
 )
-def test_a_plan_reads_from_left_to_right(plan: Plan[object], text: str) -> None:
-    """DESIGN 0.2: steps before the verb, the verb, steps after it."""
+def test_a_plan_prints_its_steps_in_order(plan: Plan[object], text: str) -> None:
     assert text == str(plan)
 
 
@@ -101,18 +100,16 @@ def test_a_plan_reads_from_left_to_right(plan: Plan[object], text: str) -> None:
     ],
 )
 def test_a_notice_says_what_happened(notice: Notice, text: str) -> None:
-    """C-3.5, S-3.5, P-2.6, A-2.2, DESIGN 6: the texts of the log."""
     assert text == str(notice)
 
 
-def test_a_plan_has_one_verb_and_nothing_else_by_default() -> None:
-    """DESIGN 0.2: one thing is said to the broker."""
+def test_a_plan_has_no_steps_or_notice_by_default() -> None:
     plan = Plan(FinalStatus.ACKED, Accepted())
 
     assert (plan.before, plan.after, plan.instead, plan.notice) == ((), (), None, None)
 
 
 def test_a_plan_cannot_be_changed() -> None:
-    """DESIGN 3.2: constants are shared by every delivery."""
+    """Constant plans are shared by all deliveries."""
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         Plan(FinalStatus.ACKED, Accepted()).line = FinalStatus.DROPPED  # type: ignore[misc]

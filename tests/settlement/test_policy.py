@@ -1,4 +1,4 @@
-"""What a subscription wants done: the cap, and the answers to failures."""
+"""Retry limits, failure actions and delay strategies."""
 
 from __future__ import annotations
 
@@ -18,67 +18,61 @@ DELIVERY = Delivery(
 
 
 @attrs.frozen
-class Elsewhere:
+class OtherPublisher:
     name: str
 
 
 class Busy(Exception):
-    """A failure that passes."""
+    """A transient failure."""
 
 
 class VeryBusy(Busy):
-    """One of its kinds."""
+    """A more specific transient failure."""
 
 
 class Broken(Exception):
-    """A failure that stays."""
+    """A permanent failure."""
 
 
 # --- construction
 
 
-@pytest.mark.parametrize("cap", [0, -1, True, False, 1.0, 2.5, "3", float("nan")])
-def test_a_cap_that_is_none_is_refused(cap: Any) -> None:
-    """C-3.1: n is 1 or more; the message names the argument and its range."""
+@pytest.mark.parametrize("max_attempts", [0, -1, True, False, 1.0, 2.5, "3", float("nan")])
+def test_invalid_max_attempts_is_rejected(max_attempts: Any) -> None:
     with pytest.raises(ValueError, match=r"^max_attempts must be a whole number, 1 or more, not "):
-        Policy(max_attempts=cap)
+        Policy(max_attempts=max_attempts)
 
 
-@pytest.mark.parametrize("cap", [None, 1, 2, 10**9])
-def test_caps(cap: int | None) -> None:
-    """C-3.1: any whole number from 1 on, or none."""
-    assert cap == Policy(max_attempts=cap).max_attempts
+@pytest.mark.parametrize("max_attempts", [None, 1, 2, 10**9])
+def test_max_attempts_accepts_none_or_a_positive_integer(max_attempts: int | None) -> None:
+    assert max_attempts == Policy(max_attempts=max_attempts).max_attempts
 
 
-def test_a_policy_is_written_with_names() -> None:
-    """DESIGN 2: `Policy(5)` would not say what 5 is."""
+def test_policy_arguments_are_keyword_only() -> None:
     with pytest.raises(TypeError):
         Policy(5)  # type: ignore[call-arg]
 
 
-@pytest.mark.parametrize("empty", ["", Elsewhere("")])
+@pytest.mark.parametrize("empty", ["", OtherPublisher("")])
 def test_an_empty_dead_letter_is_refused(empty: Any) -> None:
-    """C-3.1: a dead letter has a name."""
     with pytest.raises(ValueError, match=r"^dead_letter must not be an empty name"):
         Policy(dead_letter=empty)
 
 
 @pytest.mark.parametrize("wrong", [b"dead", 5, object(), ["dead"]])
-def test_a_dead_letter_that_is_none_is_refused(wrong: Any) -> None:
-    """DESIGN 2: a name on the own broker, or a publisher."""
+def test_dead_letter_must_be_a_name_or_a_publisher(wrong: Any) -> None:
     with pytest.raises(ValueError, match=r"^dead_letter must be a name or a publisher, not "):
         Policy(dead_letter=wrong)
 
 
 @pytest.mark.parametrize("half", [Policy(max_attempts=3), Policy(dead_letter="dead")])
-def test_half_a_cap_is_a_policy(half: Policy) -> None:
-    """C-3.6: AMQP takes either half alone; SQL and Pub/Sub refuse it where a subscription is made (their `check`)."""
+def test_policy_accepts_max_attempts_or_dead_letter_alone(half: Policy) -> None:
+    """AMQP supports each alone. SQL and Pub/Sub reject that later, when the subscription is created."""
     assert (half.max_attempts is None) != (half.dead_letter is None)
 
 
 @pytest.mark.parametrize("wrong", [Retry, DeadLetter, "drop", None, 5])
-def test_an_answer_that_is_none_is_refused(wrong: Any) -> None:
-    """DESIGN 2: an outcome, FailFast(), DeadLetter() or a function; a class instead of a value is a slip."""
+def test_an_invalid_failure_action_is_rejected(wrong: Any) -> None:
     with pytest.raises(ValueError, match=r"^failures\[Busy\] must be Ack\(\), Retry\(\), .*, not "):
         Policy(failures={Busy: wrong})
     if wrong is not None:
@@ -89,14 +83,12 @@ def test_an_answer_that_is_none_is_refused(wrong: Any) -> None:
 
 
 @pytest.mark.parametrize("key", [KeyboardInterrupt, BaseException, Busy(), "Busy", int])
-def test_a_key_of_failures_is_a_class_of_exceptions(key: Any) -> None:
-    """C-6.8: cancellation and Ctrl-C are no failures, so nothing can be answered to them."""
+def test_keys_of_failures_must_be_exception_subclasses(key: Any) -> None:
     with pytest.raises(ValueError, match=r"^the keys of failures must be Exception subclasses, not "):
         Policy(failures={key: Drop()})
 
 
-def test_dead_letter_needs_one() -> None:
-    """DESIGN 2: `DeadLetter()` without `dead_letter` has nowhere to go."""
+def test_the_dead_letter_action_requires_a_destination() -> None:
     with pytest.raises(ValueError, match=r"^on_error=DeadLetter\(\) requires Policy\(dead_letter=\.\.\.\)$"):
         Policy(on_error=DeadLetter())
     with pytest.raises(ValueError, match=r"^on_undecodable=DeadLetter\(\)"):
@@ -105,8 +97,7 @@ def test_dead_letter_needs_one() -> None:
         Policy(failures={Busy: DeadLetter()})
 
 
-def test_a_policy_does_not_change_with_the_dict_that_it_was_made_of() -> None:
-    """DESIGN 2: a value."""
+def test_failures_is_an_immutable_copy() -> None:
     failures: dict[type[Exception], Answer] = {Busy: Retry()}
     policy = Policy(failures=failures)
     failures[Busy] = Drop()
@@ -116,18 +107,17 @@ def test_a_policy_does_not_change_with_the_dict_that_it_was_made_of() -> None:
         policy.failures[Busy] = Drop()  # type: ignore[index]
 
 
-def test_the_dead_letters_name() -> None:
-    """C-3.5: what the warning names."""
-    named = Policy(dead_letter="dead"), Policy(dead_letter=Elsewhere("audit")), Policy()
+def test_dead_letter_name_is_the_name_of_the_destination() -> None:
+    named = Policy(dead_letter="dead"), Policy(dead_letter=OtherPublisher("audit")), Policy()
 
     assert [policy.dead_letter_name for policy in named] == ["dead", "audit", None]
 
 
-# --- the cap
+# --- the retry limit
 
 
 @pytest.mark.parametrize(
-    ("cap", "dead_letter", "attempt", "turn"),
+    ("max_attempts", "dead_letter", "attempt", "expected"),
     [
         (None, None, 1, RetryDecision.BACK),
         (None, None, 10**6, RetryDecision.BACK),
@@ -145,12 +135,13 @@ def test_the_dead_letters_name() -> None:
         (1, "dead", 1, RetryDecision.DEAD_LETTER),
     ],
 )
-def test_what_becomes_of_a_retry(cap: int | None, dead_letter: str | None, attempt: int, turn: RetryDecision) -> None:
-    """C-3.4, C-3.2: the table, row by row; n = 1 ends at the first retry."""
-    assert turn is Policy(max_attempts=cap, dead_letter=dead_letter).turn(attempt)
+def test_retry_decision_applies_the_limit(
+    max_attempts: int | None, dead_letter: str | None, attempt: int, expected: RetryDecision
+) -> None:
+    assert expected is Policy(max_attempts=max_attempts, dead_letter=dead_letter).retry_decision(attempt)
 
 
-# --- the answers to failures
+# --- failure actions
 
 
 @pytest.mark.parametrize(
@@ -168,13 +159,11 @@ def test_what_becomes_of_a_retry(cap: int | None, dead_letter: str | None, attem
         (Policy(on_error=DeadLetter(), dead_letter="dead"), DeadLetter()),
     ],
 )
-def test_what_an_exception_is_answered_with(policy: Policy, answer: Answer) -> None:
-    """C-1.3, C-6.1, DESIGN 2: by default fail fast, but retry where a cap or a dead letter bounds it."""
+def test_an_exception_gets_on_error_or_the_default_action(policy: Policy, answer: Answer) -> None:
     assert answer == policy.failed(DELIVERY, Broken())
 
 
 def test_failures_are_looked_up_along_the_mro() -> None:
-    """DESIGN 2: the nearest class wins, whatever the order in the mapping; then `on_error`."""
     policy = Policy(failures={Exception: Ack(), Busy: Retry(), VeryBusy: RetryAfter(9)}, on_error=Drop())
 
     assert RetryAfter(9) == policy.failed(DELIVERY, VeryBusy())
@@ -184,7 +173,6 @@ def test_failures_are_looked_up_along_the_mro() -> None:
 
 
 def test_a_function_sees_the_delivery_and_the_error() -> None:
-    """DESIGN 2: an answer may depend on both."""
     seen = []
 
     def answer(delivery: Delivery[Any], error: Exception) -> Answer:
@@ -198,8 +186,7 @@ def test_a_function_sees_the_delivery_and_the_error() -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, "retry", Retry, 5])
-def test_a_function_that_answers_wrongly_is_told_the_menu(wrong: Any) -> None:
-    """DESIGN 2: who asked treats it as FailFast; the cause is the handler's own error."""
+def test_an_invalid_result_of_a_function_lists_the_valid_actions(wrong: Any) -> None:
     error = Busy()
     with pytest.raises(
         TypeError,
@@ -209,8 +196,7 @@ def test_a_function_that_answers_wrongly_is_told_the_menu(wrong: Any) -> None:
     assert caught.value.__cause__ is error
 
 
-def test_a_function_that_answers_dead_letter_needs_one() -> None:
-    """DESIGN 2: the same as at construction, only later."""
+def test_a_function_that_returns_dead_letter_requires_a_destination() -> None:
     with pytest.raises(ValueError, match=r"returned DeadLetter\(\), which requires Policy\(dead_letter=\.\.\.\)$"):
         Policy(on_undecodable=lambda *_: DeadLetter()).undecodable(DELIVERY, Busy())
 
@@ -218,8 +204,7 @@ def test_a_function_that_answers_dead_letter_needs_one() -> None:
     assert DeadLetter() == policy.undecodable(DELIVERY, Busy())
 
 
-def test_what_a_function_raises_comes_out() -> None:
-    """DESIGN 2: as it is; who asked treats it as FailFast."""
+def test_an_exception_from_a_function_propagates() -> None:
 
     def answer(delivery: Delivery[Any], error: Exception) -> Answer:
         raise Broken
@@ -228,43 +213,38 @@ def test_what_a_function_raises_comes_out() -> None:
         Policy(on_error=answer).failed(DELIVERY, Busy())
 
 
-def test_a_group_is_answered_by_its_leaves_when_they_agree() -> None:
-    """DESIGN 2: whatever the nesting."""
+def test_a_group_gets_the_action_that_all_its_exceptions_share() -> None:
     policy = Policy(failures={Busy: RetryAfter(3)}, on_error=Drop())
     group = ExceptionGroup("two", [Busy(), ExceptionGroup("one", [VeryBusy()])])
 
     assert RetryAfter(3) == policy.failed(DELIVERY, group)
 
 
-def test_a_group_is_answered_by_on_error_when_they_do_not() -> None:
-    """DESIGN 2: different delays are different answers."""
+def test_a_group_with_conflicting_actions_falls_back_to_on_error() -> None:
     policy = Policy(failures={Busy: Retry(), Broken: Drop()}, on_error=FailFast())
 
     assert FailFast() == policy.failed(DELIVERY, ExceptionGroup("both", [Busy(), Broken()]))
 
 
-def test_a_function_answers_a_divided_group_as_a_whole() -> None:
-    """DESIGN 2: `on_error` gets the group itself then."""
+def test_on_error_receives_the_whole_group_if_actions_conflict() -> None:
     group = ExceptionGroup("both", [Busy(), Broken()])
     policy = Policy(failures={Busy: Retry()}, on_error=lambda _, error: Drop(type(error).__name__))
 
     assert Drop("ExceptionGroup") == policy.failed(DELIVERY, group)
 
 
-def test_what_cannot_be_decoded_is_dropped() -> None:
-    """C-6.2, S-4.10, P-2.9: the default of the seed; `on_error` and `failures` have no say."""
+def test_an_undecodable_message_is_dropped_by_default_regardless_of_on_error() -> None:
     policy = Policy(on_error=Retry(), failures={Busy: Ack()})
 
     assert Drop() == policy.undecodable(DELIVERY, Busy())
     assert Retry() == Policy(on_undecodable=Retry()).undecodable(DELIVERY, Busy())
 
 
-# --- the choices of a delay (settlement/delays.py) and the number they share
+# --- delay strategies
 
 
 @pytest.mark.parametrize("count", [0, -1, True, 1.0, "1", None])
-def test_counts_that_are_none(count: Any) -> None:
-    """DESIGN 6: a bound is a whole number, 1 or more; the message names the argument and its range."""
+def test_counts_must_be_positive_integers(count: Any) -> None:
     for name, make in (("Copies(max_waiting)", Copies), ("Hold(max_held)", Hold)):
         with pytest.raises(
             ValueError, match=rf"^{name[:4]}\w*\(\w+\) must be a whole number, 1 or more, not "
@@ -276,22 +256,19 @@ def test_counts_that_are_none(count: Any) -> None:
 
 
 @pytest.mark.parametrize("delay", [0, -1.0, float("nan"), float("inf"), True, "5"])
-def test_a_hold_lasts_for_some_time(delay: Any) -> None:
-    """DESIGN 6: max_delay is a duration above 0."""
+def test_max_delay_must_be_positive_and_finite(delay: Any) -> None:
     with pytest.raises(ValueError, match=r"^Hold\(max_delay\) must be a finite number of seconds above 0, not "):
         Hold(1, delay)
 
 
-def test_an_annotation_has_a_name() -> None:
-    """DESIGN 6: `Scheduled` writes it on the wire."""
+def test_an_empty_annotation_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"^Scheduled\(annotation\) must not be empty"):
         Scheduled("")
 
 
-def test_the_defaults_of_delays() -> None:
-    """DESIGN 6: 10 000 copies, ten minutes."""
+def test_delay_strategy_defaults() -> None:
     assert (Copies().max_waiting, Hold(1).max_delay) == (10_000, 600.0)
-    assert (Native(), Stored(Elsewhere("waiting"))) == (Native(), Stored(Elsewhere("waiting")))
+    assert (Native(), Stored(OtherPublisher("waiting"))) == (Native(), Stored(OtherPublisher("waiting")))
 
 
 def test_a_default_drop_is_distinguished_from_a_chosen_one() -> None:

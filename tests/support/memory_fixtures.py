@@ -1,4 +1,4 @@
-"""What the tests of `links.memory` share."""
+"""Helpers for the tests of `links.memory`."""
 
 from collections.abc import AsyncGenerator, Generator, Iterable
 from contextlib import asynccontextmanager, contextmanager
@@ -11,11 +11,11 @@ from links.errors import ConnectionBroken
 from links.memory import Entry, MemoryBroker, MemoryQueue
 from settlement import OutgoingMessage, Plan
 from settlement.ledger import FinalStatus
-from settlement.memory import Accept, Verb
+from settlement.memory import Accept, SettlementAction
 
 
-def nothing_lost(received: Received[bytes], line: FinalStatus) -> None:
-    raise AssertionError(f"{received} was lost: {line}")
+def nothing_lost(received: Received[bytes], status: FinalStatus) -> None:
+    raise AssertionError(f"{received} was lost: {status}")
 
 
 @asynccontextmanager
@@ -26,26 +26,26 @@ async def attached(queue: MemoryQueue) -> AsyncGenerator[Link[bytes], None]:
 
 @asynccontextmanager
 async def kept_open(broker: MemoryBroker) -> AsyncGenerator[trio.Nursery, None]:
-    """The broker is open and connected; a break of the connection is not followed by another life."""
+    """Open and connect the broker. If the connection fails, it stays open but does not reconnect."""
     with broker.opened():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(one_life, broker)
+            nursery.start_soon(run_until_broken, broker)
             await broker.until_up()
             yield nursery
             nursery.cancel_scope.cancel()
 
 
-async def one_life(broker: MemoryBroker) -> None:
+async def run_until_broken(broker: MemoryBroker) -> None:
     with pytest.raises(ConnectionBroken):
         await broker.run()
 
 
-def order(received: Received[bytes], verb: Verb | None = None) -> Settlement:
-    return Settlement(received, Plan(FinalStatus.ACKED, Accept() if verb is None else verb))
+def settlement_for(received: Received[bytes], action: SettlementAction | None = None) -> Settlement:
+    return Settlement(received, Plan(FinalStatus.ACKED, Accept() if action is None else action))
 
 
-def orders(received: Iterable[Received[bytes]], verb: Verb | None = None) -> list[Settlement]:
-    return [order(each, verb) for each in received]
+def settlements_for(received: Iterable[Received[bytes]], action: SettlementAction | None = None) -> list[Settlement]:
+    return [settlement_for(each, action) for each in received]
 
 
 def bodies(found: Iterable[Received[bytes]] | Iterable[OutgoingMessage]) -> list[bytes]:
@@ -70,14 +70,14 @@ async def call(link: Link[bytes], name: str, received: list[Received[bytes]]) ->
         case "receive":
             return await link.receive(1)
         case "settle":
-            return await link.settle(orders(received))
+            return await link.settle(settlements_for(received))
         case _:
             return await link.extend(received)
 
 
 @contextmanager
-def breaks(error: type[Exception]) -> Generator[None, None, None]:
-    """The block ends with this error, and at once."""
+def raises_promptly(error: type[Exception]) -> Generator[None, None, None]:
+    """Assert that the block raises `error` within a second."""
     before = trio.current_time()
     with pytest.raises(error):
         yield

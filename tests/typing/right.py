@@ -1,10 +1,11 @@
-"""The public API as a user may write it: neither type checker says anything about this file. It is never run."""
+"""Correct uses of the public API, which both type checkers must accept. This file is never run."""
 
 from __future__ import annotations
 
 import json
 import sqlite3
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 import attrs
@@ -90,11 +91,11 @@ async def row(delivery: Delivery[dict[str, Any]]) -> Outcome:
     return Ack() if delivery.message["id"] else Drop()
 
 
-async def all_alike(batch: list[Delivery[Order]]) -> Outcome:
+async def one_outcome(batch: list[Delivery[Order]]) -> Outcome:
     return Ack() if batch else Retry()
 
 
-async def each_its_own(batch: list[Delivery[Order]]) -> Sequence[Outcome | None]:
+async def outcome_per_delivery(batch: list[Delivery[Order]]) -> Sequence[Outcome | None]:
     return [None if each.message.id else Retry() for each in batch]
 
 
@@ -158,10 +159,19 @@ Subscription(payloads, charge, decode=order)
 Subscription(rows, row)
 Subscription(rows, charge, decode=order_of_row)
 Subscription(sql.queue(orders, group="alice"), charge)
-BatchSubscription(sql.queue(orders, group="alice"), all_alike, size=1)
-BatchSubscription(queue, all_alike, decode=order, size=10)
-BatchSubscription(queue, each_its_own, decode=order, size=10, wait=0.5, concurrency=2)
+BatchSubscription(sql.queue(orders, group="alice"), one_outcome, size=1)
+BatchSubscription(queue, one_outcome, decode=order, size=10)
+BatchSubscription(queue, outcome_per_delivery, decode=order, size=10, wait=0.5, concurrency=2)
 BatchSubscription(queue, list_of_acks, size=10)
+
+minute = timedelta(minutes=1)
+memory.queue("orders", lease=minute)
+durations: list[float | None] = [
+    Hold(1, minute).max_delay,
+    Lease(minute).duration,
+    OutgoingMessage(b"", deliver_after=minute).deliver_after,
+]
+connections: int = memory.connection_count
 
 Subscription(rabbit.queue("orders"), raw)
 Subscription(rabbit.queue("orders", delays=Hold(100), credit=256), charge, decode=order, concurrency=16)
@@ -175,7 +185,7 @@ Subscription(rabbit.queue("orders"), raw, policy=Policy(dead_letter=rabbit.publi
 # --- policies
 
 
-def answer(delivery: Delivery[Any], error: Exception) -> Retry | DeadLetter:
+def choose_action(delivery: Delivery[Any], error: Exception) -> Retry | DeadLetter:
     return Retry() if delivery.attempt < 3 else DeadLetter()
 
 
@@ -183,8 +193,10 @@ Policy()
 Policy(max_attempts=5)
 Policy(max_attempts=5, dead_letter="orders.dead")
 Policy(dead_letter=elsewhere, on_error=DeadLetter(), on_undecodable=DeadLetter())
+Policy(on_error=RetryAfter(timedelta(minutes=1)))
 Policy(
-    on_error=answer, failures={TimeoutError: RetryAfter(5), KeyError: Drop(), OSError: FailFast(), ValueError: answer}
+    on_error=choose_action,
+    failures={TimeoutError: RetryAfter(5), KeyError: Drop(), OSError: FailFast(), ValueError: choose_action},
 )
 Subscription(queue, raw, policy=Policy(on_error=lambda delivery, error: Drop(f"{error} of {delivery.id}")))
 
@@ -200,9 +212,9 @@ async def main() -> None:
     async with open_runtime(one, two, grace=10.0, close_timeout=3.0, observers=[observe]) as runtime:
         await memory.publisher("orders").publish(b'{"id": 1}', headers={"tenant": b"7"}, key="7")
         await memory.publisher("orders").send(OutgoingMessage(b"{}", deliver_after=1.5))
-        books: Ledger = runtime.ledger("two")
+        ledger: Ledger = runtime.ledger("two")
         state: dict[str, Statistics] = runtime.statistics()
-        assert books.balanced or state["two"].in_flight
+        assert ledger.balanced or state["two"].in_flight
         runtime.drain()
         await runtime.finished()
     async with trio.open_nursery() as nursery:

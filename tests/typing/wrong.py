@@ -1,6 +1,6 @@
-"""The public API as it must not be written: both type checkers find an error on exactly the marked lines.
+"""Incorrect uses of the public API. Both type checkers must report exactly the marked lines.
 
-Never run, and left out of the checks of the whole repository; `tests/test_typing.py` reads it.
+This file is never run and is excluded from the repository-wide checks. `tests/test_typing.py` checks it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def dead_letters(delivery: Delivery[Order]) -> Outcome | DeadLetter:
     return DeadLetter()
 
 
-async def nothing_taken() -> Outcome:
+async def no_arguments() -> Outcome:
     return Ack()
 
 
@@ -96,7 +96,7 @@ payloads = sql.queue(Table("orders", id="id", payload="body", locked_until="leas
 rows = sql.queue(Table("rows", id="id", locked_until="lease"))
 orders = sql.queue(Table("orders", id="id", locked_until="lease", row=Order))
 
-# --- the handler's message is not what decode makes, or the source hands out
+# --- the handler's message type does not match the decoder or the source
 
 Subscription(queue, charge)  # wrong
 Subscription(queue, bill, decode=order)  # wrong
@@ -110,13 +110,13 @@ Subscription(orders, bill)  # wrong
 Subscription(orders, charge, decode=order)  # wrong
 mistaken: Subscription[Invoice] = Subscription(queue, charge, decode=order)  # wrong
 
-# --- what the handler returns is no outcome, or it is no handler
+# --- the handler has the wrong signature or return type
 
 Subscription(queue, text, decode=order)  # wrong
 Subscription(queue, truth, decode=order)  # wrong
 Subscription(queue, outcome_class, decode=order)  # wrong
 Subscription(queue, dead_letters, decode=order)  # wrong
-Subscription(queue, nothing_taken, decode=order)  # wrong
+Subscription(queue, no_arguments, decode=order)  # wrong
 Subscription(queue, not_async, decode=order)  # wrong
 
 # --- batches
@@ -128,7 +128,7 @@ BatchSubscription(queue, charge, decode=order, size=10)  # wrong
 BatchSubscription(queue, batch, decode=order)  # wrong
 Subscription(queue, batch, decode=order)  # wrong
 
-# --- arguments of the wrong type, or of a wrong name
+# --- arguments with the wrong type or name
 
 Subscription("orders", raw)  # wrong
 Subscription(queue, raw, concurrency="4")  # wrong
@@ -165,12 +165,12 @@ def one_argument(delivery: Delivery[Any]) -> Retry:
     return Retry()
 
 
-def answers_text(delivery: Delivery[Any], error: Exception) -> str:
+def returns_text(delivery: Delivery[Any], error: Exception) -> str:
     return "retry"
 
 
 Policy(on_error=one_argument)  # wrong
-Policy(on_error=answers_text)  # wrong
+Policy(on_error=returns_text)  # wrong
 
 
 async def main(delivery: Delivery[Order]) -> None:
