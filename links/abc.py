@@ -121,7 +121,7 @@ class Settlement:
 
 
 Verdict: TypeAlias = SettlementError | None
-"""The result of one settlement: None on success, otherwise the error."""
+"""The result of one settlement, which is None on success and the error otherwise."""
 
 Lost: TypeAlias = Callable[[Received[Any], FinalStatus], None]
 """A synchronous callback, `lost(received, status)`, by which a link reports that it no longer holds a delivery.

@@ -61,6 +61,7 @@ __all__ = [
     "Rejected",
     "Settle",
     "SettlementAction",
+    "Verb",
     "decide",
 ]
 
@@ -130,14 +131,14 @@ LONGEST: Final = 9e15
 class Facts:
     """The settings of an AMQP source that `decide` depends on.
 
+    Raises:
+        ValueError: If `Hold` or `Native` is combined with `AT_MOST_ONCE`. Both need an unsettled delivery.
+
     Attributes:
         address: The address of the source, to which retry copies are published.
         delays: How `RetryAfter` is implemented. Defaults to `Copies()`.
         settle: When a delivery is settled. Defaults to `AT_LEAST_ONCE`.
         retry_header: The name of the header in which retry copies count attempts.
-
-    Raises:
-        ValueError: If `Hold` or `Native` is combined with `AT_MOST_ONCE`. Both need an unsettled delivery.
     """
 
     address: str | Destination

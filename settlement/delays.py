@@ -32,12 +32,12 @@ class Copies:
 
     During the delay the message exists only in memory, so a crash loses it.
 
+    Raises:
+        ValueError: If `max_waiting` is not an integer of at least 1.
+
     Attributes:
         max_waiting: The maximum number of waiting copies; 10,000 by default. At this limit, further delayed deliveries
             stay unsettled until there is capacity.
-
-    Raises:
-        ValueError: If `max_waiting` is not an integer of at least 1.
     """
 
     max_waiting: int = attrs.field(default=10_000, converter=_max_waiting)
@@ -47,14 +47,14 @@ class Copies:
 class Hold:
     """Delay a message by leaving it unsettled, and return it to the queue when the delay is over.
 
+    Raises:
+        ValueError: If `max_held` is not an integer of at least 1, or `max_delay` is not positive and finite.
+
     Attributes:
         max_held: The maximum number of held deliveries, which is added to the link's credit. At this limit, the next
             delayed delivery occupies a handler slot until there is capacity.
         max_delay: The longest delay, in seconds or as a `timedelta`; 600 seconds by default. Longer delays are
             shortened to this value, with a warning.
-
-    Raises:
-        ValueError: If `max_held` is not an integer of at least 1, or `max_delay` is not positive and finite.
     """
 
     max_held: int = attrs.field(converter=_max_held)
@@ -70,11 +70,11 @@ class Native:
 class Scheduled:
     """Delay a message by publishing a retry copy that the broker delivers later, then accepting the original.
 
-    Attributes:
-        annotation: The broker's annotation for a delay in milliseconds, such as `x-opt-delivery-delay`.
-
     Raises:
         ValueError: If `annotation` is empty.
+
+    Attributes:
+        annotation: The broker's annotation for a delay in milliseconds, such as `x-opt-delivery-delay`.
     """
 
     annotation: str

@@ -137,7 +137,7 @@ class Balance:
 
     @property
     def difference(self) -> int:
-        """The total minus the sum of the terms: 0 if balanced, positive if items are unaccounted for."""
+        """The total minus the sum of the terms. It is 0 if balanced, and positive if items are unaccounted for."""
         return self.left - sum(count for _, count in self.right)
 
     def __str__(self) -> str:

@@ -27,7 +27,7 @@ from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
 from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
 
-__all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "decide"]
+__all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "Verb", "decide"]
 
 
 @attrs.frozen

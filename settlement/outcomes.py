@@ -16,7 +16,7 @@ import attrs
 __all__ = ["Ack", "Drop", "Duration", "Outcome", "Retry", "RetryAfter", "is_outcome", "no_outcome", "seconds"]
 
 Duration: TypeAlias = float | timedelta
-"""A length of time: seconds, or a `datetime.timedelta`."""
+"""A length of time, in seconds or as a `datetime.timedelta`."""
 
 
 def seconds(name: str, value: object, *, zero: bool = True) -> float:
@@ -73,12 +73,12 @@ def _delay(delay: Duration) -> float:
 class RetryAfter:
     """Deliver the message again after a delay. The retry counts towards `Policy.max_attempts`.
 
+    Raises:
+        ValueError: If `delay` is negative, NaN, infinite or not a duration.
+
     Attributes:
         delay: The delay, in seconds or as a `timedelta`; stored as seconds. It starts when the runtime applies the
             outcome. Zero is allowed.
-
-    Raises:
-        ValueError: If `delay` is negative, NaN, infinite or not a duration.
     """
 
     delay: float = attrs.field(converter=_delay)

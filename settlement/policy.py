@@ -52,10 +52,10 @@ class DeadLetter:
 
 
 Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter
-"""The input of a transport's `decide` function: an outcome or `DeadLetter`."""
+"""An outcome or `DeadLetter`, which a transport's `decide` function turns into a plan."""
 
 Answer: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast
-"""A failure action: an outcome, `DeadLetter` or `FailFast`."""
+"""A failure action, which is an outcome, `DeadLetter` or `FailFast`."""
 
 FailureAnswer: TypeAlias = Answer | Callable[[Delivery[Any], Exception], Answer]
 """A failure action, or a synchronous function of `(delivery, error)` that returns one."""
@@ -106,6 +106,10 @@ class Policy:
 
     If that function raises or returns anything else, the runtime stops and the delivery stays unsettled.
 
+    Raises:
+        ValueError: If `max_attempts` is less than 1, `dead_letter` is empty, an action or exception class is invalid,
+            `DeadLetter()` is used without `dead_letter`, or a function is async or cannot take two arguments.
+
     Attributes:
         max_attempts: The retry limit: the number of attempts per message, including the first. It is checked only when
             a retry is requested, so it does not stop redeliveries after a crash. None by default; see above.
@@ -119,10 +123,6 @@ class Policy:
             explicit `Drop()` silences the warning.
         failures: Actions for specific exception classes, which take precedence over `on_error`. The closest class in
             the exception's MRO wins.
-
-    Raises:
-        ValueError: If `max_attempts` is less than 1, `dead_letter` is empty, an action or exception class is invalid,
-            `DeadLetter()` is used without `dead_letter`, or a function is async or cannot take two arguments.
     """
 
     max_attempts: int | None = None

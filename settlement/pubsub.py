@@ -26,10 +26,10 @@ from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
 from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 
-__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "check", "decide"]
+__all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "Verb", "check", "decide"]
 
 CAP_RANGE = range(5, 101)
-"""The values of `max_attempts` that a Pub/Sub dead-letter policy accepts: 5 to 100."""
+"""The values of `max_attempts` that a Pub/Sub dead-letter policy accepts, 5 to 100."""
 
 
 @attrs.frozen
@@ -62,13 +62,13 @@ def _max_lease(max_lease: Duration) -> float:
 class Facts:
     """The settings of a Pub/Sub source that `decide` depends on.
 
+    Raises:
+        ValueError: If `max_lease` is not positive and finite.
+
     Attributes:
         subscription: The subscription name to show in errors.
         cap: The retry limit, as declared or as read from Pub/Sub at start-up. None if absent or unreadable.
         max_lease: The longest delay for which a delivery is held, in seconds or as a `timedelta`.
-
-    Raises:
-        ValueError: If `max_lease` is not positive and finite.
     """
 
     subscription: str

@@ -46,6 +46,7 @@ __all__ = [
     "PutBack",
     "RowLock",
     "SettlementAction",
+    "Verb",
     "check",
     "decide",
     "lease_of",
@@ -61,13 +62,13 @@ class RowLock:
 
     A crash does not use up an attempt.
 
+    Raises:
+        ValueError: If `isolation` is not one of these levels.
+
     Attributes:
         isolation: The isolation level, in lower case: "read committed" (the default), "repeatable read", "serializable"
             or, on MySQL and MariaDB, "read uncommitted". At levels stricter than the default, concurrent transactions
             can make the COMMIT fail; at "serializable", concurrent claims are enough. The row is then delivered again.
-
-    Raises:
-        ValueError: If `isolation` is not one of these levels.
     """
 
     isolation: str = "read committed"
@@ -87,12 +88,12 @@ class Lease:
 
     A crash uses up one attempt.
 
+    Raises:
+        ValueError: If `duration` is not positive and finite.
+
     Attributes:
         duration: The length of the lease, in seconds or as a `timedelta`; 30 seconds by default. The lease is renewed
             after a third of this time.
-
-    Raises:
-        ValueError: If `duration` is not positive and finite.
     """
 
     duration: float = attrs.field(default=30.0, converter=_duration)
@@ -115,12 +116,12 @@ class AdvisoryLock:
 
     A crash uses up one attempt.
 
+    Raises:
+        ValueError: If `key` is empty or is not a valid template.
+
     Attributes:
         key: A template with column names in braces, such as `"order-{customer}"`. Double a brace to include it
             literally. NULL is treated as an empty string.
-
-    Raises:
-        ValueError: If `key` is empty or is not a valid template.
     """
 
     key: str

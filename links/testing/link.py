@@ -208,10 +208,10 @@ async def stopping(context: CheckContext) -> None:
         await context.publish(broker, name, b"before")
         held = await context.take(link, 1)
         link.stop()
-        await context.publish(broker, name, b"behind")
+        await context.publish(broker, name, b"after")
         context.equal(await context.settle(source, link, Ack(), *held), [None], "results of settle()")
     found = await context.remaining(name)
-    expected = [(b"behind", 1)] if context.capabilities.backlog else []
+    expected = [(b"after", 1)] if context.capabilities.backlog else []
     context.equal([(each.body, each.attempt) for each in found], expected, "bodies and attempts left in the queue")
 
 
