@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,18 @@ from links.abc import Broker, ConnectionState, Link, Lost, Publisher, Received, 
 from links.errors import LinkBroken, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker, MemoryLink, MemoryPublisher, MemoryQueue
 from links.sql import AdvisoryLock, Lease, SqlBroker, SqlQueue, Table
-from links.testing import CHECKS, Capabilities, Check, ConformanceError, Harness, RetryLimitSupport, Routing, run_all
+from links.testing import (
+    CHECKS,
+    Capabilities,
+    Check,
+    CheckContext,
+    ConformanceError,
+    Harness,
+    Recorder,
+    RetryLimitSupport,
+    Routing,
+    run_all,
+)
 from settlement import Copies, Native, OutgoingMessage, Plan, Policy
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, SettlementAction
@@ -521,7 +533,9 @@ CLAIMS: Sequence[tuple[Capabilities, str]] = [
 
 
 @pytest.mark.memory
-@pytest.mark.parametrize(("can", "rule"), CLAIMS, ids=[f"{number}-{rule}" for number, (_, rule) in enumerate(CLAIMS)])
+@pytest.mark.parametrize(
+    ("capabilities", "rule"), CLAIMS, ids=[f"{number}-{rule}" for number, (_, rule) in enumerate(CLAIMS)]
+)
 async def test_wrongly_declared_capabilities_are_caught(
     capabilities: Capabilities, rule: str, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -546,3 +560,15 @@ def test_every_rule_has_a_check() -> None:
     expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 35), 50, 60]}
     assert {rule for check in CHECKS for rule in check.rules} == expected | {f"L-{number}" for number in range(1, 10)}
     assert all(check.description for check in CHECKS)
+
+
+async def test_durations_accept_timedelta(autojump_clock: trio.testing.MockClock) -> None:
+    minute = timedelta(minutes=1)
+    capabilities = Capabilities(lease=minute, patience=minute, quiet=minute)
+    assert capabilities == Capabilities(lease=60.0, patience=60.0, quiet=60.0)
+    harness = MemoryHarness(capabilities)
+    context = CheckContext(harness, "durations")
+    async with harness.memory.connect(), context.attached(harness.memory, "q", lease=minute) as (source, _):
+        assert source.lease == 60.0
+    with pytest.raises(ConformanceError, match="within 120 s"):
+        await Recorder(context).sees(b"missing", within=minute)
