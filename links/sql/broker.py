@@ -77,8 +77,9 @@ class SqlBroker(Broker):
         """
         if isinstance(trio.lowlevel.current_clock(), MockClock):
             raise LinkRefused(
-                f"{self.name}: this trio.run has a mock clock, and a database answers in real time: a mock clock runs "
-                "ahead of it; test in virtual time with MemoryBroker, or without autojump_clock"
+                f"{self.name}: this trio.run has a mock clock, but a database responds in real time, so timeouts "
+                "would expire early; use MemoryBroker for tests in virtual time, or remove the mock clock "
+                "(autojump_clock)"
             )
         await self._database.run(close_timeout, task_status.started)
 
@@ -124,7 +125,10 @@ class SqlBroker(Broker):
     def table(self, table: Table[Any]) -> None:
         """Let `publisher(name)` find this table, which has no groups, by its name. Raises `ValueError` for groups."""
         if table.group is not None:
-            raise ValueError(f"table must have no groups, not {table.name!r}: use publisher(table, group=…)")
+            raise ValueError(
+                f"table {table.name!r} has a group column, so it cannot be registered by name; use publisher(table, "
+                "group=…)"
+            )
         self._route(table.name, table, None)
 
     def _route(self, name: str, table: Table[Any], group: str | None) -> None:
@@ -142,13 +146,17 @@ class SqlBroker(Broker):
             to.check_group(group)
             return SqlPublisher(self._database, to, group)
         if group is not None:
-            raise ValueError(f"group must be None where to is a name, not {group!r}: the name is the group's")
+            raise ValueError(
+                f"group must be None if the destination is a name, not {group!r}; pass the group's name alone, or a "
+                "Table with group=…"
+            )
         routes = self._routes.get(to, [])
         if len(routes) != 1:
             known = ", ".join(sorted(map(repr, self._routes))) or "none yet"
             raise ValueError(
-                f"to must be a name with one route here ({known}), not {to!r} with {len(routes)}: make a queue of it, "
-                "call broker.table(table), or use publisher(table, group=…)"
+                f"{to!r} must match exactly one queue or table on this broker, but matches {len(routes)} (known "
+                f"names: {known}); pass the Table instead, or register a missing name with broker.queue(…) or "
+                "broker.table(…)"
             )
         return SqlPublisher(self._database, *routes[0])
 

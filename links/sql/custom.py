@@ -55,9 +55,9 @@ def check_custom(custom: Mapping[str, str], claim: ClaimForm, table: Table[Any])
     """The statements as they are carried out. Raises `ValueError` for what they cannot be, with the way out."""
     for event, text in custom.items():
         if event not in BINDS:
-            raise ValueError(f"custom must be statements for {', '.join(BINDS)}, not {event!r}")
+            raise ValueError(f"each key of custom must be one of {', '.join(BINDS)}, not {event!r}")
         if not isinstance(text, str) or not text.strip(" \t\n;"):
-            raise ValueError(f"custom[{event!r}] must be a statement, not {text!r}")
+            raise ValueError(f"custom[{event!r}] must be a SQL statement, not {text!r}")
     _check_together(custom, claim, table)
     for event, text in custom.items():
         _check_names(event, text, claim)
@@ -67,28 +67,32 @@ def check_custom(custom: Mapping[str, str], claim: ClaimForm, table: Table[Any])
 def _check_together(custom: Mapping[str, str], claim: ClaimForm, table: Table[Any]) -> None:
     for one, other in (("lock", "unlock"), ("unlock", "lock")):
         if one in custom and other not in custom:
-            raise ValueError(f"custom[{one!r}] needs custom[{other!r}] as well: what locks a key must also free it")
+            raise ValueError(
+                f"custom[{one!r}] needs custom[{other!r}] as well: a custom lock can only be released by a matching "
+                "statement"
+            )
     if "lock" in custom and not isinstance(claim, AdvisoryLock):
         raise ValueError(
-            f"custom['lock'] and custom['unlock'] need claim=AdvisoryLock(key), not {claim!r}, under which no key is "
-            "locked; leave them out"
+            f"custom['lock'] and custom['unlock'] need claim=AdvisoryLock(key), not {claim!r}, which locks no keys; "
+            "remove them or change the claim strategy"
         )
     if "claim" in custom and isinstance(claim, AdvisoryLock):
         raise ValueError(
-            f"custom['claim'] cannot be under {claim!r}, where a claim tries the key of row by row; use custom['lock'] "
-            "and custom['unlock'], or claim by RowLock() or Lease(seconds)"
+            f"custom['claim'] is not supported with {claim!r}; use custom['lock'] and custom['unlock'], or "
+            "claim=RowLock() or claim=Lease(seconds)"
         )
     if "extend" in custom and not isinstance(claim, Lease):
         raise ValueError(
-            f"custom['extend'] needs claim=Lease(seconds), not {claim!r}, under which nothing is extended; leave it out"
+            f"custom['extend'] needs claim=Lease(seconds), not {claim!r}, which has no lease to extend; remove it or "
+            "change the claim strategy"
         )
     if "fetch" in custom and "claim" not in custom:
-        raise ValueError("custom['fetch'] needs custom['claim'] as well: it reads the rows whose ids that gives")
+        raise ValueError("custom['fetch'] needs custom['claim'] as well: it reads the rows whose ids the claim returns")
     for event in ("claim", "extend"):
         if event in custom and table.fifo:
             raise ValueError(
-                f"custom[{event!r}] cannot be for the FIFO table {table.name!r}, whose order is kept by the library's "
-                "own claim and extend; leave it out, or leave fifo out of Table(…)"
+                f"custom[{event!r}] is not supported for the FIFO table {table.name!r}, whose order depends on the "
+                "built-in statements; remove the statement, or remove fifo=True from Table(…)"
             )
 
 
@@ -100,11 +104,13 @@ def _check_names(event: str, text: str, claim: ClaimForm) -> None:
     elif event == "claim":
         needs = ("until",)
     for name in sorted(bound.difference(names)):
-        raise ValueError(f"custom[{event!r}] binds :{name}, which is none of {', '.join(names)}")
+        raise ValueError(
+            f"custom[{event!r}] uses the unknown parameter :{name}; available parameters: {', '.join(names)}"
+        )
     for name in needs:
         if name not in bound:
-            why = ": it must write that, the lease's end, into locked_until" if name == "until" else ""
-            raise ValueError(f"custom[{event!r}] must bind :{name}{why}")
+            why = " (the lease expiry) and write it to the locked_until column" if name == "until" else ""
+            raise ValueError(f"custom[{event!r}] must use the parameter :{name}{why}")
 
 
 @cache
@@ -131,12 +137,12 @@ def ids_of(found: Sequence[Sequence[Any]], room: int) -> list[Any]:
     for row in found:
         key = row[0] if row else None
         if not isinstance(key, Hashable):
-            raise OperationFailed(f"the statement for 'claim' must give ids, not {key!r}")
+            raise OperationFailed(f"the custom 'claim' statement must return ids, not {key!r}")
         if key is not None:
             ids[key] = None
     if len(ids) > room:
         raise OperationFailed(
-            f"the statement for 'claim' gave {len(ids)} rows, and there is room for {room}: let it end with LIMIT :room"
+            f"the custom 'claim' statement returned {len(ids)} rows, but the limit is {room}; add LIMIT :room"
         )
     return list(ids)
 
@@ -153,18 +159,18 @@ def ours_of(ids: Sequence[Any], looked: Sequence[Row], passing: Passing, missing
     ours: dict[Any, Row] = {}
     for place, key in enumerate(ids):
         if place not in there:
-            passing.failed[key] = ValueError(f"the statement for 'claim' gave it, but it is {missing}")
+            passing.failed[key] = ValueError(f"the custom 'claim' statement returned the row, but it is {missing}")
     for _, claimable, *row in looked:
         if row[0] in passing.held:
             raise OperationFailed(
-                f"the statement for 'claim' has leased row {name_of(row[0])}, which is in hand; let it take those "
-                "alone whose locked_until is NULL or over"
+                f"the custom 'claim' statement leased row {name_of(row[0])}, which is already in flight; it must "
+                "select only rows whose locked_until is NULL or in the past"
             )
         if claimable:
             ours.setdefault(row[0], tuple(row))
         else:
             passing.failed[row[0]] = ValueError(
-                "the statement for 'claim' gave it, but it is not due, or finished, or of another group"
+                "the custom 'claim' statement returned the row, but it is not due, already finished or in another group"
             )
     return list(ours.values())
 
@@ -179,10 +185,10 @@ def fetched(table: Table[Any], row: Row, names: Sequence[str], found: Sequence[S
     lacks = [column for column in roles if column is not None and column not in content]
     wrong: Exception | None = None
     if len(found) != 1:
-        wrong = ValueError(f"the statement for 'fetch' gave {len(found)} rows for row {name_of(row[0])}, not 1")
+        wrong = ValueError(f"the custom 'fetch' statement returned {len(found)} rows for id {name_of(row[0])}, not 1")
     elif lacks:
         wrong = ValueError(
-            f"the statement for 'fetch' gave no column {lacks[0]!r} for row {name_of(row[0])}; it gave "
+            f"the custom 'fetch' statement returned no column {lacks[0]!r} for id {name_of(row[0])}; it returned "
             f"{', '.join(names)}"
         )
     if wrong is not None:
@@ -198,5 +204,7 @@ def yes(event: str, found: Sequence[Sequence[Any]]) -> bool:
     answer = found[0][0] if len(found) == 1 and found[0] else None
     if answer not in (True, False):
         what = f"{answer!r}" if len(found) == 1 else f"{len(found)} rows"
-        raise OperationFailed(f"the statement for {event!r} must give one row with true or false, not {what}")
+        raise OperationFailed(
+            f"the custom {event!r} statement must return one row containing true or false, not {what}"
+        )
     return bool(answer)

@@ -33,7 +33,7 @@ class Database:
     @property
     def life(self) -> SqlLife:
         """The connections of the present life."""
-        assert self._life is not None, "asked for while up"  # noqa: S101 -- an invariant of ours
+        assert self._life is not None, "the broker has not connected yet"  # noqa: S101 -- an invariant of ours
         return self._life
 
     async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
@@ -57,7 +57,7 @@ class Database:
             if isinstance(job.error, ConnectionBroken):
                 if again or job.sent == 0:
                     continue
-                raise LinkBroken(f"{where}: {job.error}; it was done or not") from job.error
+                raise LinkBroken(f"{where}: {job.error}; the write may or may not have been committed") from job.error
             job.check(where)
             result: Any = job.result  # None may be what it gave
             given: T = result
@@ -73,8 +73,8 @@ class Database:
             if other == name and (part == group or part is None or group is None):
                 queue = f"group {group!r} of table {table.name!r}" if group is not None else f"table {table.name!r}"
                 raise LinkRefused(
-                    f"subscription {subscription!r}: {queue} is already subscribed on this broker, by {holder!r}; "
-                    "use concurrency, or a second broker"
+                    f"subscription {subscription!r}: {queue} is already consumed on this broker by subscription "
+                    f"{holder!r}; raise that subscription's concurrency, or use a second SqlBroker"
                 )
         self._attached[name, group] = (subscription, wakes)
         try:

@@ -168,8 +168,9 @@ def refuse_fifo(claim: ClaimForm | None, table: Table[Any]) -> None:
     """Raise `ValueError` for advisory locks on a FIFO table: a lock of the group's would be the order already."""
     if table.fifo and isinstance(claim, AdvisoryLock):
         raise ValueError(
-            f"claim must be Lease(seconds) or RowLock() for the FIFO table {table.name!r}, not {claim!r}: leave fifo "
-            "out, and put the group into the key, such as AdvisoryLock('queue-{" + str(table.group) + "}')"
+            f"claim must be Lease(seconds) or RowLock() for the FIFO table {table.name!r}, not {claim!r}; to use "
+            "advisory locks, remove fifo=True and put the group in the key, such as "
+            f"AdvisoryLock('queue-{{{table.group}}}')"
         )
 
 
@@ -181,7 +182,9 @@ def dialect_of(url: str, direct_url: str | None = None, *, listen_notify: bool =
     """
     scheme, found, _ = url.partition("://") if isinstance(url, str) else ("", "", "")
     if not found or scheme not in _DIALECTS:
-        other = f"one of scheme {scheme!r}" if found and _SCHEME.fullmatch(scheme) else "one without a scheme"
+        other = (
+            f"a URL with the scheme {scheme!r}" if found and _SCHEME.fullmatch(scheme) else "a value without a scheme"
+        )
         raise ValueError(f"url must be {' or '.join(_LEGAL.values())}, not {other}")
     module, name = _DIALECTS[scheme]
     try:

@@ -31,7 +31,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
     Cancellation of the handler: the message was published or not, and the row stays.
     """
     if not isinstance(publisher, Publisher):
-        raise TypeError(f"publisher must be a publisher of a broker, not {publisher!r}")
+        raise TypeError(f"publisher must be a Publisher, as returned by broker.publisher(…), not {publisher!r}")
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
         await publisher.send(OutgoingMessage(delivery.body, delivery.headers, delivery.key, durable=True))

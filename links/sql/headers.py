@@ -99,4 +99,4 @@ def _cell(column: str, value: Any) -> Any:
         case {"base64": str()}:
             return _bytes(value)
         case _:
-            raise ValueError(f"column {column!r} cannot hold {type(value).__name__}")
+            raise ValueError(f"the value for column {column!r} must be a JSON scalar, not {type(value).__name__}")

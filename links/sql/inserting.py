@@ -97,17 +97,21 @@ def written(
             continue
         column: str | None = getattr(table, role)
         if column is None:
-            raise PublishNotAccepted(f"table {table.name!r} cannot hold what is given as {role}: it has no such column")
+            raise PublishNotAccepted(
+                f"table {table.name!r} has no {role} column, which this message needs; add one and name it in the "
+                "table definition"
+            )
         if column in table.generated and role != "id":
             raise PublishNotAccepted(
-                f"table {table.name!r} cannot hold what is given as {role}: column {column!r} is in generated=(…)"
+                f"table {table.name!r} cannot store the message's {role}: column {column!r} is listed in "
+                "generated=(…), so inserts omit it"
             )
         if column in row:
             raise ValueError(f"column {column!r} of {table.name!r} is given twice, as {role} and in the message")
         if role != "retry_after":
             row[column] = value
     if once and row.get(table.id) is None:
-        raise ValueError(f"once=True needs an id: by it a row of {table.name!r} is known again")
+        raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
     return Written(table, row, when, once)
 
 
@@ -119,13 +123,18 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
             )
         return {table.payload: body}
     if not isinstance(body, Mapping):
-        raise ValueError(f"body must be a mapping of columns, not {type(body).__name__}: {table.name!r} is in row mode")
+        raise ValueError(
+            f"body must be a mapping of columns, not {type(body).__name__}: {table.name!r} has no payload column "
+            "(row mode)"
+        )
     given: Mapping[Any, Any] = body  # pyright: ignore[reportUnknownVariableType] -- looked at below
     for column in given:
         if not isinstance(column, str) or not column or "\0" in column:
-            raise ValueError(f"a column is a name of 1 character or more, not {column!r}")
+            raise ValueError(f"a column name must be a non-empty string, not {column!r}")
         if column in table.generated:
-            raise ValueError(f"column {column!r} of {table.name!r} is in generated=(…): leave it out of the message")
+            raise ValueError(
+                f"column {column!r} of {table.name!r} is listed in generated=(…); remove it from the message"
+            )
     return dict(given)
 
 
@@ -232,7 +241,8 @@ def insert(
     if folder is None:
         kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
         raise TypeError(
-            f"connection must be psycopg's, pymysql's or sqlite3's, not {kind}: for others: insert_statement(…)"
+            f"connection must be a psycopg, PyMySQL or sqlite3 connection, not {kind}; for other drivers, use "
+            "insert_statement(…)"
         )
     inserted: bool | Awaitable[bool] = import_module(f"links.sql.{folder}.inserting").insert(connection, what)
     return inserted

@@ -43,7 +43,10 @@ class JobQueue:
 
     def _late(self, job: Job) -> str:
         """Why it has not begun."""
-        return f"{self._name}: not begun within {trio.current_time() - job.since:.1f} s; nothing was changed"
+        return (
+            f"{self._name}: the operation did not start within {trio.current_time() - job.since:.1f} s; nothing was "
+            "changed"
+        )
 
     async def carry_out(self, job: Job) -> None:
         """Submit the job and wait for its end.

@@ -338,7 +338,7 @@ class Insert(Job):
     @property
     def which(self) -> str:
         """The letter that it was at, where there is more than one."""
-        return f", letter {self.number} of {len(self.letters)}" if self.number else ""
+        return f", message {self.number} of {len(self.letters)}" if self.number else ""
 
 
 class Purge(Job):

@@ -139,7 +139,7 @@ class LeaseLink(Link[R]):
         if self._stopped:
             self._let_go(job.received)
             return []
-        job.check(f"claim of {self._subscription!r}")
+        job.check(f"claiming rows for {self._subscription!r}")
         return job.received
 
     def _claimed(self, job: Claim) -> None:
@@ -210,8 +210,8 @@ class LeaseLink(Link[R]):
         try:
             while not self._extending.isdisjoint(settling):
                 if not await patience.until(self._extended):
-                    why = f"an extension was still under way after {patience.waited:.1f} s"
-                    return [NotApplied(f"settlement of {self._subscription!r}: {why}") for _ in settlements]
+                    why = f"a lease extension was still running after {patience.waited:.1f} s"
+                    return [NotApplied(f"settlement for {self._subscription!r}: {why}") for _ in settlements]
             if self._loans:
                 verdicts = await self._loans.settle(settlements, partial(self._say_all, patience))
             else:
@@ -235,10 +235,13 @@ class LeaseLink(Link[R]):
                 await job.done.wait()
         if not job.done.is_set():
             job.alone = True
-            why = f"the database has not answered within {patience.waited:.1f} s"
-            return [SettlementUnknown(f"settlement of {self._subscription!r}: {why}") for _ in said]
+            why = (
+                f"the database did not respond within {patience.waited:.1f} s; the result is unknown and the message "
+                "may be redelivered"
+            )
+            return [SettlementUnknown(f"settlement for {self._subscription!r}: {why}") for _ in said]
         if isinstance(job.error, ConnectionBroken):
-            job.check(f"settlement of {self._subscription!r}")
+            job.check(f"settlement for {self._subscription!r}")
         return [each.verdict for each in said]
 
     def _settled(self, job: Settling) -> None:
@@ -286,13 +289,13 @@ class LeaseLink(Link[R]):
         if not mine:
             await trio.lowlevel.checkpoint()
             if self._writer.error is not None:
-                raise ConnectionBroken(f"extension of {self._subscription!r}: {self._writer.error}")
+                raise ConnectionBroken(f"lease extension for {self._subscription!r}: {self._writer.error}")
             return []
         job = Extend(self._form, mine, PATIENCE)
         self._extending.update(mine)
         self._enter(job, partial(self._extension, job))
         await self._writer.carry_out(job)
-        job.check(f"extension of {self._subscription!r}")
+        job.check(f"lease extension for {self._subscription!r}")
         return [each for each in mine if each in job.tokens and job.tokens[each] is None]
 
     def _extension(self, job: Extend) -> None:
@@ -316,10 +319,13 @@ class LeaseLink(Link[R]):
                 job.error = OperationFailed(str(why))
                 job.error.__cause__ = why
                 return
-            which = f"{len(job.failed)} not extended, such as row {received.delivery.id}: {why}"
-            self.degraded("to extend each lease", which)
+            which = (
+                f"failed for {len(job.failed)} row(s), which may be redelivered when their leases expire; first was "
+                f"row {received.delivery.id}: {why}"
+            )
+            self.degraded("extending leases", which)
         elif self._unextended:
-            self.degraded("to extend each lease", None)
+            self.degraded("extending leases", None)
         self._unextended = bool(job.failed)
 
     def forget(self, received: Received[R]) -> None:
@@ -354,9 +360,9 @@ class LeaseLink(Link[R]):
             self._rows.leave(mine)
             job = self._letting_go(mine)
             await self._writer.carry_out(job)
-            job.check(f"giving back of {self._subscription!r}")
+            job.check(f"releasing rows for {self._subscription!r}")
             for received, why in job.failed.items():
-                where = f"giving back of {self._subscription!r}, row {received.delivery.id}"
+                where = f"releasing rows for {self._subscription!r}, row {received.delivery.id}"
                 raise OperationFailed(f"{where}: {why}") from why
 
     async def _still(self, some: Collection[Received[R]]) -> None:
@@ -405,7 +411,8 @@ class LeaseLink(Link[R]):
                 await job.done.wait()
         if left := len(self._rows):
             _log.warning(
-                "%r could not let go %d rows; they come back when their lease ends, within %g s",
+                "%s: could not release %d row(s) before closing; they will be redelivered when their leases expire, "
+                "within %g s",
                 self._subscription,
                 left,
                 self._form.lease,

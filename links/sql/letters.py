@@ -35,7 +35,7 @@ def moment(delay: float | timedelta | None, due: datetime | None) -> When | None
     if due is None:
         return None if delay is None else span("delay", delay)
     if delay is not None:
-        raise ValueError("delay or due must be None: a letter is due once")
+        raise ValueError("pass either delay or due, not both")
     if not isinstance(due, datetime) or due.utcoffset() is None:
         raise ValueError(f"due must be a datetime with a time zone, such as datetime.now(UTC), not {due!r}")
     return due
@@ -142,14 +142,14 @@ def row_of(
         row[table.attempt] = 1
     if table.id in table.generated and table.id not in row and not columns.fills(table.id):
         raise PublishNotAccepted(
-            f"table {table.name!r}: column {table.id!r} (id) is in generated=(…), but nothing fills it: declare it "
-            f"{fills}"
+            f"table {table.name!r}: column {table.id!r} (id) is listed in generated=(…), but the database does not "
+            f"generate it; declare it {fills}"
         )
     if lacks(table.id) and not columns.fills(table.id):
         if not columns[table.id].textual:
             raise PublishNotAccepted(
-                f"table {table.name!r}: column {table.id!r} (id) needs a value: publish_once(id, …), or name it "
-                "in generated=(…) where the database fills it"
+                f"table {table.name!r}: column {table.id!r} (id) needs a value; use publish_once(id, …), or let the "
+                "database generate it and list it in generated=(…)"
             )
         row[table.id] = uuid.uuid4().hex
     return row
@@ -161,7 +161,10 @@ def _message(table: Table[Any], columns: Columns, letter: OutgoingMessage) -> di
         try:
             return load_row(letter.body)
         except (ValueError, RecursionError) as error:
-            raise PublishNotAccepted(f"table {table.name!r} takes rows: {error}") from error
+            raise PublishNotAccepted(
+                f"table {table.name!r} has no payload column, so the body must be a JSON object of column values: "
+                f"{error}"
+            ) from error
     if columns[column].textual:
         try:
             return {column: letter.body.decode()}
@@ -173,10 +176,13 @@ def _message(table: Table[Any], columns: Columns, letter: OutgoingMessage) -> di
 def _column(table: Table[Any], role: str, what: str) -> str:
     column: str | None = getattr(table, role)
     if column is None:
-        raise PublishNotAccepted(f"table {table.name!r} cannot hold {what}: it has no {role} column")
+        raise PublishNotAccepted(
+            f"table {table.name!r} cannot store {what}: it has no {role} column; add one and name it in the table "
+            "definition"
+        )
     if column in table.generated:
         raise PublishNotAccepted(
-            f"table {table.name!r} cannot hold {what}: column {column!r} ({role}) is in generated=(…), so it is left "
-            "out of inserts"
+            f"table {table.name!r} cannot store {what}: column {column!r} ({role}) is listed in generated=(…), so "
+            "inserts omit it"
         )
     return column

@@ -29,7 +29,7 @@ __all__ = ["Leased", "Loans"]
 
 R = TypeVar("R")
 
-_LATE = "its COMMIT was not reached in time; what the handler wrote is rolled back"
+_LATE = "the handler transaction did not reach COMMIT within the close timeout; the handler's writes were rolled back"
 
 
 class Leased:
@@ -82,9 +82,13 @@ class Loans:
         which = f"{delivery.source!r}: delivery {delivery.id}"
         received = self._rows.held.get(leased.key)
         if received is None or _handle(received) is not leased or received in self._settling:
-            raise TransactionUsageError(f"{which} is in hand no more")
+            raise TransactionUsageError(
+                f"{which} is no longer in flight; use transaction(delivery) only while its handler is running"
+            )
         if leased in self._lent:
-            raise TransactionUsageError(f"{which}: its connection is lent already")
+            raise TransactionUsageError(
+                f"{which} already has an open transaction(delivery) block; use that block's connection"
+            )
         if (loan := self._at.get(leased)) is None:
             loan = self._at[leased] = self._lender.loan()
         self._lent[leased] = loan
@@ -93,7 +97,9 @@ class Loans:
                 await self._still([received])
             lent = await loan.lend()
             if self._at.get(leased) is not loan:
-                raise TransactionUsageError(f"{which} is in hand no more")
+                raise TransactionUsageError(
+                    f"{which} is no longer in flight; use transaction(delivery) only while its handler is running"
+                )
         except BaseException:
             if self._at.get(leased) is not loan:  # it was settled or forgotten meanwhile
                 loan.give_up()

@@ -68,7 +68,7 @@ class Outbox:
         if not isinstance(broker, SqlBroker):
             raise TypeError(f"broker must be a SqlBroker, not {broker!r}")
         if not isinstance(header, str) or not header:
-            raise ValueError(f"header must be a name of 1 character or more, not {header!r}")
+            raise ValueError(f"header must be a non-empty string, not {header!r}")
         self.table, self.broker, self.header = table, broker, header
         self.min_age = span("min_age", min_age)
         self._records = broker.database.dialect.records(table)
@@ -92,16 +92,19 @@ class Outbox:
         """
         check_name(name)
         if not isinstance(to, Publisher):
-            raise TypeError(f"to must be a publisher of a broker, not {to!r}")
+            raise TypeError(f"to must be a Publisher, as returned by broker.publisher(…), not {to!r}")
         if name in self._publishers:
-            raise ValueError(f"name must be registered once, and {name!r} is already, for {self._publishers[name]!r}")
+            raise ValueError(f"the name {name!r} is already registered with this outbox, as {self._publishers[name]!r}")
         publisher = self._publishers[name] = OutboxPublisher(name, to, self._add, self.header, self._fingerprint)
         return publisher
 
     def _publisher(self, name: str) -> OutboxPublisher:
         if name not in self._publishers:
             known = ", ".join(sorted(map(repr, self._publishers))) or "none yet"
-            raise ValueError(f"name must be one that is registered ({known}), not {name!r}")
+            raise ValueError(
+                f"the name {name!r} is not registered with this outbox (registered names: {known}); call "
+                "register(name, publisher) first"
+            )
         return self._publishers[name]
 
     # --- recording ---------------------------------------------------------------------------------------------------
@@ -154,7 +157,8 @@ class Outbox:
         if self._records.driver not in drivers:
             kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
             raise TypeError(
-                f"connection must be one of {self._records.driver}, not {kind}: for others: record_statement(…)"
+                f"connection must be a {self._records.driver} connection, not {kind}; for other drivers, use "
+                "record_statement(…)"
             )
         return self._records.record(connection, what)
 
@@ -187,7 +191,7 @@ class Outbox:
             check_message(letter)
         except ValueError as mistake:
             raise NotAccepted(f"{name!r}: {mistake}") from None
-        where = f"a record for {name!r} in table {self.table.table!r}"
+        where = f"writing an outbox record for {name!r} in table {self.table.table!r}"
         try:
             return await self._ask(self._records.add(name, letter), where, again=False)
         except (OperationFailed, LinkRefused) as error:
@@ -205,8 +209,8 @@ class Outbox:
         Cancellation: sent or not; the record stays.
         """
         if isinstance(key, bool) or not isinstance(key, int):
-            raise ValueError(f"key must be the id of a record, a whole number, not {key!r}")
-        where = f"record {key} of table {self.table.table!r}"
+            raise ValueError(f"key must be the integer id of an outbox record, not {key!r}")
+        where = f"outbox record {key} in table {self.table.table!r}"
         found = await self._ask(self._records.one(key), where)
         if found is None or found.processed:
             return False
@@ -224,12 +228,14 @@ class Outbox:
         try:
             return RecordContent(record, self.header)
         except Exception as error:
-            raise NotAccepted(f"record {record.id} of table {self.table.table!r} cannot be read: {error}") from error
+            raise NotAccepted(
+                f"outbox record {record.id} in table {self.table.table!r} cannot be read: {error}"
+            ) from error
 
     async def _fingerprint(self, key: int) -> bytes:
         """Read a record back, since the database may have reformatted it. Cancellation: no effect."""
         try:
-            found = await self._ask(self._records.one(key), f"record {key} of table {self.table.table!r}")
+            found = await self._ask(self._records.one(key), f"outbox record {key} in table {self.table.table!r}")
         except (OperationFailed, LinkRefused) as error:
             raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
         return _NO_RECORD if found is None else self._content(found).fingerprint
@@ -256,7 +262,7 @@ class Outbox:
         given = self._publishers if names is None else [names] if isinstance(names, str) else names
         chosen = sorted({self._publisher(name).name for name in given})
         age = self.min_age if min_age is None else span("min_age", min_age)
-        where = f"republishing table {self.table.table!r}"
+        where = f"republishing from outbox table {self.table.table!r}"
         until = await self._ask(self._records.look(age), where)
         if not chosen:
             return 0
@@ -264,7 +270,10 @@ class Outbox:
         async with self._turn(where) as turn:
             while True:
                 if not await turn.holds():
-                    raise LinkBroken(f"{where}, after {count}: the lock was lost, another instance may send now")
+                    raise LinkBroken(
+                        f"{where}: stopped after {count} record(s) because the outbox lock was lost; the next "
+                        "republish sends the rest"
+                    )
                 page = await self._ask(self._records.page(chosen, until, after, _PAGE), where)
                 sent, errors = await self._send_page(page, where)
                 count, refused = count + sent, refused + len(errors)
@@ -273,7 +282,9 @@ class Outbox:
                     break
                 after = page[-1].id
         if first is not None:
-            raise NotAccepted(f"{where}: {count} were sent, and {refused} not, first: {first}") from first
+            raise NotAccepted(
+                f"{where}: {count} sent, {refused} not accepted and kept for the next republish; first error: {first}"
+            ) from first
         return count
 
     async def _send_page(self, page: Collection[Record], where: str) -> tuple[int, list[Exception]]:
@@ -288,7 +299,9 @@ class Outbox:
             try:
                 await self._send_stored(publisher, record)
             except NotAccepted as error:
-                _log.warning("%s: record %d is not accepted: %s", where, record.id, error)
+                _log.warning(
+                    "%s: record %d was not accepted and is kept for the next republish: %s", where, record.id, error
+                )
                 refused.append(error)
             except Exception as error:  # noqa: BLE001 -- raised below
                 failure = error
@@ -393,4 +406,4 @@ class Outbox:
             try:
                 await self.republish()
             except (LinkError, ValueError) as error:
-                _log.warning("%s", error)
+                _log.warning("outbox republishing failed and will be retried in %g s: %s", pause, error)

@@ -28,7 +28,7 @@ class OutboxPublisher(Publisher):
         self._record, self._fingerprint, self._header = record, fingerprint, header
 
     def __repr__(self) -> str:
-        return f"<OutboxPublisher of {self.name!r} to {self.to.name!r} on {self.broker.name}>"
+        return f"<OutboxPublisher for {self.name!r} to {self.to.name!r} on {self.broker.name}>"
 
     async def send(self, letter: OutgoingMessage) -> None:
         """Record the letter in a transaction of its own, and send it.
@@ -44,7 +44,9 @@ class OutboxPublisher(Publisher):
         try:
             await self.send_record(key, letter)
         except Exception as error:
-            error.add_note(f"record {key} of the outbox stays, and is sent when it is republished")
+            error.add_note(
+                f"outbox record {key} was saved; Outbox.republish will send it, so do not publish the message again"
+            )
             raise
 
     async def send_record(self, key: int, letter: OutgoingMessage, fingerprint: bytes | None = None) -> None:

@@ -25,7 +25,7 @@ _log = logging.getLogger("trio_settlement")
 _MOST_NAMED = 20
 """How many rows have a log line of their own in one life."""
 
-_WHAT = "to claim each row"
+_WHAT = "claiming rows"
 
 _REREADS_PER_SECOND = 10
 """Rows with unreadable headers wait longer when there are many, so that rereading them does not starve the queue."""
@@ -122,9 +122,15 @@ class PassedOver:
         self._named += 1
         if self._named <= _MOST_NAMED:
             which = (self._subscription, name_of(row), self._table)
-            _log.warning("%s: row %s of table %r cannot be claimed, it is passed over: %s", *which, why)
+            _log.warning(
+                "%s: row %s of table %r cannot be claimed; it is skipped and will be tried again later: %s", *which, why
+            )
         elif self._named == _MOST_NAMED + 1:
-            _log.warning("%s: more rows of table %r cannot be claimed", self._subscription, self._table)
+            _log.warning(
+                "%s: more rows of table %r cannot be claimed; they are skipped for now and not logged individually",
+                self._subscription,
+                self._table,
+            )
 
     def _tell(self) -> None:
         self._well = not self._rows
@@ -134,4 +140,4 @@ class PassedOver:
         row, passed = next(iter(self._rows.items()))
         count = len(self._rows)
         others = f" and {count - 1} more" if count > 1 else ""
-        self._degraded(_WHAT, f"table {self._table!r}: row {name_of(row)}{others} passed over: {passed.why}")
+        self._degraded(_WHAT, f"table {self._table!r}: row {name_of(row)}{others} skipped: {passed.why}")

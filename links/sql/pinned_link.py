@@ -172,7 +172,10 @@ class PinnedLink(Link[R]):
                 verdicts.update(order.verdicts)
                 continue
             slot.give_up()
-            why = f"{self.subscription!r}: the database has not answered within {patience.waited:.1f} s"
+            why = (
+                f"{self.subscription!r}: the database did not respond within {patience.waited:.1f} s; the result is "
+                "unknown and the message may be redelivered"
+            )
             verdicts.update({received: SettlementUnknown(why) for received in order.verbs})
         results = [self._verdict(each.received, each.plan.verb, verdicts) for each in settlements]
         await run_callbacks(settlements, results, patience)
@@ -181,7 +184,9 @@ class PinnedLink(Link[R]):
     def _verdict(self, received: Received[Any], verb: Verb | None, verdicts: dict[Received[Any], Verdict]) -> Verdict:
         if received not in verdicts:
             which = f"{self.subscription!r}: row {received.delivery.id}"
-            return LeaseLost(f"{which}: its connection has ended, and the claim with it")
+            return LeaseLost(
+                f"{which}: the connection that held the row's lock was closed; the message will be redelivered"
+            )
         verdict = verdicts[received]
         if verdict is None:
             self._over_at.pop(received.token[0], None)
@@ -318,7 +323,12 @@ class PinnedLink(Link[R]):
         if received in self._ready:  # nobody has seen it
             self._ready.remove(received)
             return
-        _log.warning("%s: the claim of delivery %s has ended: %s", self.subscription, received.delivery.id, why)
+        _log.warning(
+            "%s: lost the lock on delivery %s, so the message will be redelivered: %s",
+            self.subscription,
+            received.delivery.id,
+            why,
+        )
         self._lost(received, FinalStatus.UNSETTLED)
 
     def pass_over(self, received: Received[R], *, crossed: bool) -> None:
@@ -340,4 +350,4 @@ class PinnedLink(Link[R]):
         """Claims cannot be made, or (None) can again."""
         if why is not None:
             self._wakes.wake()  # nobody has seen what there is
-        self.degraded("to claim on a connection for each delivery", why)
+        self.degraded("claiming on a dedicated connection", why)

@@ -99,7 +99,7 @@ class SqlPublisher(Publisher):
             try:
                 check_message(letter)
             except ValueError as mistake:
-                which = f", letter {number} of {len(letters)}" if len(letters) > 1 else ""
+                which = f", message {number} of {len(letters)}" if len(letters) > 1 else ""
                 raise PublishNotAccepted(f"{self.name!r}{which}: {mistake}") from None
         while True:
             await self.broker.until_up()
@@ -112,7 +112,10 @@ class SqlPublisher(Publisher):
                 case ConnectionBroken() if job.sent == 0:
                     continue  # it has not begun: the next life may carry it out
                 case ConnectionBroken() as error:
-                    raise LinkBroken(f"{self.name!r}: {error}; the row may be there or not") from error
+                    raise LinkBroken(
+                        f"{self.name!r}: {error}; the insert may or may not have been committed, so publishing again "
+                        "can create a duplicate"
+                    ) from error
                 case PublishNotAccepted() as error if not job.which:
                     raise error
                 case OperationFailed() as error:

@@ -25,16 +25,16 @@ def _column(table: Table[Any], group: str | None, dead_since: str | None) -> str
     if dead_since is None:
         if table.processed_at is None:
             raise ValueError(
-                f"table {table.name!r} must have a processed_at column: without one a row is deleted when it is "
-                "finished; dead letters are deleted by dead_since=…, a time column of your own"
+                f"table {table.name!r} has no processed_at column, so it keeps no finished rows to purge; to purge "
+                "dead letters, name a timestamp column with dead_since=…"
             )
         return table.processed_at
     if not isinstance(dead_since, str) or not dead_since or "\0" in dead_since:
-        raise ValueError(f"dead_since must be a column name of 1 character or more, not {dead_since!r}")
+        raise ValueError(f"dead_since must be a non-empty column name, not {dead_since!r}")
     if role := next((role for role, column in table.roles.items() if column == dead_since), None):
         raise ValueError(
-            f"dead_since must be a column that says since when a row is a dead letter, not {dead_since!r}, which is "
-            f"{role} and was written before"
+            f"dead_since must name a column that records when the row was dead-lettered, not {dead_since!r}, which "
+            f"is the {role} column"
         )
     return dead_since
 
@@ -63,8 +63,10 @@ async def purge(
         if isinstance(job.error, ConnectionBroken):
             if job.sent == 0:
                 continue  # it has not begun: the next life may carry it out
-            raise LinkBroken(f"purge of table {table.name!r}, after {deleted} rows: {job.error}") from job.error
-        job.check(f"purge of table {table.name!r}, after {deleted} rows")
+            raise LinkBroken(
+                f"purge of table {table.name!r} failed after deleting {deleted} row(s): {job.error}"
+            ) from job.error
+        job.check(f"purge of table {table.name!r} failed after deleting {deleted} row(s)")
         deleted += job.deleted
         if job.found < _ROOM:
             return deleted

@@ -96,8 +96,8 @@ class SqlQueue(Source[R]):
     def _refuse_more(self, what: str, count: int) -> None:
         if count > 1:
             raise ValueError(
-                f"{what} must be 1, not {count}: table {self.table.name!r} is FIFO, so its group {self.group!r} has "
-                "one row in work at a time; what may be worked on side by side belongs into several groups"
+                f"{what} must be 1, not {count}: table {self.table.name!r} is FIFO, so its group {self.group!r} is "
+                "processed one row at a time; use several groups to process rows concurrently"
             )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[sql.Verb]:
@@ -115,7 +115,9 @@ class SqlQueue(Source[R]):
         else:
             itself = to == self.name
         if itself:
-            raise ValueError(f"dead_letter must be another queue than {self.name!r} itself")
+            raise ValueError(
+                f"dead_letter must not be the subscription's own queue {self.name!r}; name another table or group"
+            )
 
     @property
     def place(self) -> Hashable:
@@ -127,17 +129,22 @@ class SqlQueue(Source[R]):
         table = self.table
         where = f"Stored(queue), table {table.name!r}"
         for role, why in (
-            ("payload", "bytes that hold the message"),
-            ("headers", "a text that says where the message goes"),
-            ("retry_after", "a time until when it waits"),
+            ("payload", "the message body"),
+            ("headers", "the message's destination"),
+            ("retry_after", "the time when the message is due"),
         ):
             column: str | None = getattr(table, role)
             if column is None:
-                raise ValueError(f"{where}: there is no {role}: give it a column for {why}, Table(…, {role}=…)")
+                raise ValueError(
+                    f"{where}: there is no {role} column to store {why}; add one and name it with Table(…, {role}=…)"
+                )
             if column in table.generated:
-                raise ValueError(f"{where}: column {column!r} ({role}) must not be in generated=(…): it is written")
+                raise ValueError(
+                    f"{where}: column {column!r} ({role}) must not be listed in generated=(…), because the library "
+                    "writes it"
+                )
         if table.fifo:
-            raise ValueError(f"{where}: fifo must be False: a message that waits would keep all behind it")
+            raise ValueError(f"{where}: fifo must be False: a delayed message would block all later ones")
         store = copy.copy(self)
         store._stores = True  # noqa: SLF001 -- ours
         return store, SqlPublisher(self._database, table, self.group)
@@ -147,8 +154,9 @@ class SqlQueue(Source[R]):
         column = self.table.payload
         if self._stores and column is not None and form.schema[column].textual:
             raise LinkRefused(
-                f"subscription {subscription!r}, table {self.table.name!r}: column {column!r} (payload) holds texts, "
-                "and a stored message is bytes; declare it BLOB, on PostgreSQL bytea, on MySQL LONGBLOB"
+                f"subscription {subscription!r}, table {self.table.name!r}: column {column!r} (payload) has a text "
+                "type, but stored messages are binary; declare it BLOB (SQLite), bytea (PostgreSQL) or LONGBLOB "
+                "(MySQL)"
             )
 
     def _check_foreign_keys(self, subscription: str, form: Form, policy: Policy) -> None:
@@ -183,8 +191,8 @@ class SqlQueue(Source[R]):
             itself = await trio.to_thread.run_sync(look, abandon_on_cancel=True, limiter=limiter)
         if itself:
             raise LinkRefused(
-                f"subscription {subscription!r}, table {self.table.name!r}: the dead letter {to.name!r} on "
-                f"{to.broker.name} is this queue itself, by another name of its file; give it a table of its own"
+                f"subscription {subscription!r}, table {self.table.name!r}: the dead-letter destination {to.name!r} "
+                f"on {to.broker.name} is this same queue, reached through a different URL; use a separate table"
             )
 
     @asynccontextmanager
@@ -232,7 +240,7 @@ class SqlQueue(Source[R]):
             if error is not None:  # a connection of its own broke, or others were in the way: another attempt may do
                 raise LinkBroken(f"subscription {subscription!r}: {error}") from error
             form = look.form
-            assert form is not None, "it was looked at"  # noqa: S101 -- an invariant of ours
+            assert form is not None, "the table has not been inspected"  # noqa: S101 -- an invariant of ours
             self._check_stored(subscription, form)
             self._check_foreign_keys(subscription, form, policy)
             for line in form.warnings:

@@ -23,7 +23,7 @@ def fields_of(row: type[Any]) -> Mapping[str, tuple[str, bool]]:
     Raises `ValueError` for what is none of the three, and for a class that no row could become an instance of.
     """
     if inspect.isabstract(row):
-        raise ValueError(f"row must be a class that has instances, not {row!r}: it is abstract")
+        raise ValueError(f"row must be a concrete class, but {row!r} is abstract")
     if isinstance(row, type) and attrs.has(row):
         return {
             each.name: (each.alias or each.name, each.default is attrs.NOTHING)
@@ -39,12 +39,13 @@ def fields_of(row: type[Any]) -> Mapping[str, tuple[str, bool]]:
     if isinstance(row, type) and hasattr(row, "__struct_fields__"):
         if row.__struct_config__.array_like:
             raise ValueError(
-                f"row must be a Struct of named fields, not {row!r}: it is array_like, and columns have names"
+                f"row must not be an array_like Struct such as {row!r}, because columns are matched to fields by name"
             )
         structs = import_module("msgspec.structs")
         return {each.name: (each.encode_name, each.required) for each in structs.fields(row)}
     raise ValueError(
-        f"row must be an attrs class, a dataclass or a msgspec.Struct, not {row!r}: use decode=… for others"
+        f"row must be an attrs class, a dataclass or a msgspec.Struct, not {row!r}; use Subscription(decode=…) for "
+        "other types"
     )
 
 

@@ -118,7 +118,9 @@ class RowReader(Generic[R]):
             redeliveries = before - 1
         else:  # the header counts, as where there is no such column (S-4.9)
             before = attempt(header_count(headers), None)
-            unreadable = ValueError(f"the attempt is no whole number: {count!r} after this claim")
+            unreadable = ValueError(
+                f"the attempt column must contain an integer, but contains {count!r} after this claim"
+            )
         delivery: Delivery[R] = new_delivery(
             body,
             message,

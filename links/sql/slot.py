@@ -208,13 +208,14 @@ class Slot:
         """
         if self._owner.size > 1:
             raise ValueError(
-                f"{delivery.source!r}: the rows of a batch share one transaction, so a handler's writes would be those "
-                "of each; use Subscription(…) for a handler that writes in it"
+                f"{delivery.source!r}: transaction(delivery) is not available in a batch handler with RowLock or "
+                "AdvisoryLock, because the rows of a batch share one transaction; use Subscription(…)"
             )
         self._check_held(delivery, claimed)
         if self._lent:
             raise TransactionUsageError(
-                f"{delivery.source!r}: the connection of delivery {delivery.id} is lent already"
+                f"{delivery.source!r}: delivery {delivery.id} already has an open transaction(delivery) block; use "
+                "that block's connection"
             )
         self._lent = self._borrowed = True
         try:
@@ -232,7 +233,10 @@ class Slot:
     def _check_held(self, delivery: Delivery[Any], claimed: Claimed) -> None:
         """Raises `TransactionUsageError`."""
         if not self._rows or self.claimed is not claimed or self._orders:
-            raise TransactionUsageError(f"{delivery.source!r}: delivery {delivery.id} is in hand no more")
+            raise TransactionUsageError(
+                f"{delivery.source!r}: delivery {delivery.id} is no longer in flight; use transaction(delivery) only "
+                "while its handler is running"
+            )
 
     def take_back(self) -> None:
         """It is lent no more; a plain call."""
@@ -267,7 +271,9 @@ class Slot:
                 with trio.move_on_after(CLAIM) as limit:
                     rows = await self.pin.claim(passing, self._owner.room)
                 if limit.cancelled_caught:
-                    trouble = OperationFailed(f"{self._owner.subscription!r}: no answer to a claim within {CLAIM:g} s")
+                    trouble = OperationFailed(
+                        f"{self._owner.subscription!r}: the claim timed out after {CLAIM:g} s and will be retried"
+                    )
             except LinkRefused as error:
                 self._owner.refuse(error)
             except (ConnectionBroken, OperationFailed) as error:
@@ -322,7 +328,10 @@ class Slot:
     @staticmethod
     def _tell(order: Order) -> None:
         for received in order.verbs:
-            order.verdicts.setdefault(received, LeaseLost("its connection has ended, and the claim with it"))
+            order.verdicts.setdefault(
+                received,
+                LeaseLost("the connection that held the row's lock was closed; the message will be redelivered"),
+            )
         order.done.set()
 
     async def _until_told(self) -> None:
@@ -336,7 +345,14 @@ class Slot:
     async def _carry_out(self, order: Order) -> tuple[Sequence[Row] | None, Passing | None]:
         """Carry out one; what was claimed behind it, where something was looked for."""
         said = {received: verb for received, verb in order.verbs.items() if verb and received in self._rows}
-        order.verdicts.update(dict.fromkeys(said, SettlementUnknown("the connection was closed while it was said")))
+        order.verdicts.update(
+            dict.fromkeys(
+                said,
+                SettlementUnknown(
+                    "connection closed during settlement; the result is unknown and the message may be redelivered"
+                ),
+            )
+        )
         dropped = [received for received, verb in order.verbs.items() if verb is None and received in self._rows]
         let_go = [(self._rows.pop(received), received.started) for received in dropped]
         order.verdicts.update(dict.fromkeys(dropped))
@@ -357,7 +373,7 @@ class Slot:
                 if self.pin.committed:
                     order.verdicts[received] = None
                 self._end(received)
-            self._lose_all("its connection was closed: an order was not carried out in time")
+            self._lose_all("the connection was closed because a settlement, release or rollback timed out")
         if order in self._orders:  # else the slot has ended
             self._orders.remove(order)
         self._tell(order)
@@ -379,7 +395,7 @@ class Slot:
             gone = {row[0] for row in settled.lost}
             for received in [received for received, row in self._rows.items() if row[0] in gone]:
                 self._end(received)
-                self._owner.lose(received, "somebody else has it: the claim ended with a part of its rows")
+                self._owner.lose(received, "the row could not be locked again after part of its batch was settled")
         return settled.claimed
 
     def _end(self, received: Received[Any]) -> None:

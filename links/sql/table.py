@@ -46,7 +46,7 @@ def split(name: str) -> tuple[str, ...]:
     """The parts of `"table"` or `"schema.table"`. Raises `ValueError` for any other shape."""
     parts = tuple(name.split(".")) if isinstance(name, str) else ()
     if len(parts) not in (1, 2) or not all(parts) or "\0" in name:
-        raise ValueError(f"a table must be 'table' or 'schema.table', each 1 character or more, not {name!r}")
+        raise ValueError(f"a table name must have the form 'table' or 'schema.table', not {name!r}")
     return parts
 
 
@@ -57,9 +57,12 @@ def check_roles(table: str, roles: Mapping[str, object], required: Collection[st
         if column is None and role not in required:
             continue
         if not isinstance(column, str) or not column or "\0" in column:
-            raise ValueError(f"{role} must be a column name of 1 character or more, not {column!r}")
+            raise ValueError(f"{role} must be a non-empty column name, not {column!r}")
         if column in played:
-            raise ValueError(f"column {column!r} of {table!r} plays two roles, {played[column]} and {role}")
+            raise ValueError(
+                f"column {column!r} of {table!r} is used for both {played[column]} and {role}; each role needs a "
+                "separate column"
+            )
         played[column] = role
     return played
 
@@ -214,13 +217,18 @@ class Table(Generic[R]):
         split(self.name)
         played = check_roles(self.name, {role: getattr(self, role) for role in _ROLES}, required=("id",))
         if strangers := sorted(self.generated - played.keys()):
-            raise ValueError(f"generated must name columns that play a role in {self.name!r}, not {strangers}")
+            raise ValueError(f"generated may only list columns that have a role in {self.name!r}, not {strangers}")
         if self.row is not None:
             fields_of(self.row)
         if self.row is not None and self.payload is not None:
-            raise ValueError(f"row must be None where there is a payload column, not {self.row!r}: use decode=…")
+            raise ValueError(
+                f"row={self.row!r} cannot be combined with a payload column; use Subscription(decode=…) to parse the "
+                "payload"
+            )
         if self.fifo and self.group is None:
-            raise ValueError(f"fifo must be False for {self.name!r}, which has no group column: name one by group=…")
+            raise ValueError(
+                f"fifo=True needs a group column, but {self.name!r} has none; name one with Table(…, group=…)"
+            )
 
     def ddl(self, dialect: str) -> str:
         """The table to create for these roles, as SQL text with its reasons: queue, index, dead-letter table.
@@ -249,4 +257,4 @@ class Table(Generic[R]):
         if self.group is None and group is not None:
             raise ValueError(f"group must be None, not {group!r}: table {self.name!r} has no group column")
         if self.group is not None and (not isinstance(group, str) or not group):
-            raise ValueError(f"group must be a name of 1 character or more, not {group!r}: {self.name!r} has groups")
+            raise ValueError(f"group must be a non-empty string, not {group!r}: table {self.name!r} has a group column")

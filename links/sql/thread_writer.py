@@ -136,7 +136,7 @@ class ThreadWriter(JobQueue):
 
     def _held(self, since: float) -> str:
         waited = trio.current_time() - since
-        return f"{self._name}: another process has held the lock of the file for {waited:.1f} s; nothing was changed"
+        return f"{self._name}: another connection has kept the database locked for {waited:.1f} s; nothing was changed"
 
     def _late(self, job: Job) -> str:
         return self._held(job.since) if self._resting else super()._late(job)
@@ -186,7 +186,7 @@ class ThreadWriter(JobQueue):
             self._take_in(jobs, outcome)
         except BaseException as bug:  # noqa: ASYNC103, BLE001 -- called outside every task: `run` raises it
             self._bug = bug
-            self._end(ConnectionBroken(f"{self._name}: a bug ended the connection"))
+            self._end(ConnectionBroken(f"{self._name}: the connection was closed after an unexpected internal error"))
         self._next()
         if self._closing or self._resting or self.error:
             self._change()
@@ -240,7 +240,11 @@ class ThreadWriter(JobQueue):
         self._end(ConnectionBroken(f"{self._name} was closed"))
         left, self._flying = self._flying, []
         for job in left:
-            job.leave(ConnectionBroken(f"{self._name} was closed, and the thread that had this has not ended"))
+            job.leave(
+                ConnectionBroken(
+                    f"{self._name} was closed while the operation was still running in a thread; its result is unknown"
+                )
+            )
         if self._bug is not None:
             raise self._bug
 

@@ -43,7 +43,7 @@ _FINISHED: Final = (FinalStatus.ACKED, FinalStatus.DROPPED, FinalStatus.DEAD_LET
 def check_name(name: object, what: str = "name") -> None:
     """Raise `ValueError` unless `name` is a non-empty string."""
     if not isinstance(name, str) or not name:
-        raise ValueError(f"{what} must be a text of 1 character or more, not {name!r}")
+        raise ValueError(f"{what} must be a non-empty string, not {name!r}")
 
 
 def _is_async(handler: object) -> bool:
@@ -131,7 +131,11 @@ class Tracking:
         except NotConnected:
             raise
         except LinkError as error:
-            _log.warning("%s: not looked up, so it is retried: %s", self._where(reference), error)
+            _log.warning(
+                "%s: lookup failed, so the handler was not called and the outcome is Retry(): %s",
+                self._where(reference),
+                error,
+            )
             return Retry()
         if content is None:
             return await handler(delivery)
@@ -152,12 +156,14 @@ class Tracking:
             if status in _FINISHED and await self._mark(reference, delivery, content, earned):
                 self._note_marked(delivery, reference)
 
-        if not after_transaction(delivery, mark, f"{self._where(reference)}: not marked, so it may be sent again"):
+        if not after_transaction(
+            delivery, mark, f"{self._where(reference)}: not marked as processed, so it may be republished"
+        ):
             await mark(intended)
         return outcome
 
     def _where(self, reference: _Reference) -> str:
-        return f"record {reference.id} of {reference.name!r}, table {self._table.table!r}"
+        return f"outbox record {reference.id} for {reference.name!r} in table {self._table.table!r}"
 
     def _reference(self, delivery: Delivery[Any]) -> _Reference | None:
         """Return None if the delivery is not tracked."""
@@ -216,7 +222,7 @@ class Tracking:
                     refusal = error
             await self._ask(self._records.mark(*reference), self._where(reference))
         except LinkError as error:
-            _log.warning("%s: not marked, so it may be sent again: %s", self._where(reference), error)
+            _log.warning("%s: not marked as processed, so it may be republished: %s", self._where(reference), error)
             return False
         if refusal is not None:
             self._warn_unstored(str(refusal))
@@ -281,7 +287,11 @@ class Tracking:
 
     def _mark_later(self, delivery: Delivery[Any], reference: _Reference) -> None:
         if len(self._pending) >= _REMEMBERED:
-            _log.warning("%s: not marked, so it is sent again: too many wait for that", self._where(reference))
+            _log.warning(
+                "%s: not marked as processed (too many pending updates), so it will be republished; check that "
+                "Outbox.run is running",
+                self._where(reference),
+            )
             return
         body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed
         self._pending[OutgoingMessage(body, dict(delivery.headers))] = reference

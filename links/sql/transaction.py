@@ -75,7 +75,9 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
     """
     handle = _handle(delivery)
     if not isinstance(handle, Lends):
-        raise ValueError(f"delivery {delivery.id} of {delivery.source!r} has no transaction: it is no row of a table")
+        raise ValueError(
+            f"delivery {delivery.id} of {delivery.source!r} has no transaction: it did not come from a SQL queue table"
+        )
     connection = await handle.lend(delivery)
     handle.callbacks = handle.callbacks or []
     try:
@@ -109,7 +111,7 @@ async def run_callbacks(settlements: Sequence[Settlement], verdicts: Sequence[Ve
         while callbacks and verdict is None:
             callback, warning = callbacks.pop()
             if not await _run_shielded(callback, settlement.plan.line, deadline):
-                _log.warning("%s: the database did not answer within %.1f s", warning, deadline.waited)
+                _log.warning("%s: the database did not respond within %.1f s", warning, deadline.waited)
 
 
 async def _run_shielded(

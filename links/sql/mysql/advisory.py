@@ -44,7 +44,7 @@ _Candidate: TypeAlias = tuple[Any, str, Any]
 """Of a row: id, lock, attempt."""
 _TRIES: Final = 1000
 """Candidates of one claim, at most: other places may have found new ones meanwhile."""
-_FREED: Final = "it was not applied, and the lock was released, so the row is as it was"
+_FREED: Final = "the settlement failed and the lock was released; the message will be redelivered"
 
 
 class MysqlAdvisory(PinnedForm[AdvisoryStatements]):
@@ -159,7 +159,7 @@ class AdvisoryPin(MysqlPin[AdvisoryStatements]):
             return rows
         session.say(f"DO IF(@won, RELEASE_LOCK({text}), 0)")
         if rows:
-            passing.failed[key] = Ignored("its attempt could not be counted")
+            passing.failed[key] = Ignored("the attempt column could not be incremented")
         return []
 
     def _settle(
@@ -251,7 +251,12 @@ class AdvisoryPin(MysqlPin[AdvisoryStatements]):
             if ids and uncount:
                 session.say(self._form.text(uncount, ids=ids))
         except pymysql.MySQLError as error:
-            _log.warning("table %r: an attempt stays counted: %s", self._form.table.name, first_line(error))
+            _log.warning(
+                "table %r: could not restore the attempt count of rows released before their handler ran, so they "
+                "lose one attempt: %s",
+                self._form.table.name,
+                first_line(error),
+            )
         if whole:
             self._end(session)
         else:

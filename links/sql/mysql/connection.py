@@ -97,7 +97,7 @@ class MysqlConnection:
             broken.__cause__ = error
             if self._over.is_set():
                 raise Fatal(first_line(error)) from error
-            _log.warning("%s: a connection broke: %s", self._name, first_line(error))
+            _log.warning("%s: connection lost, reconnecting: %s", self._name, first_line(error))
             return not work.lost(broken)
         except Exception as error:  # noqa: BLE001 -- a mistake in one job must not end the others
             if not session.closed:
@@ -117,7 +117,7 @@ class MysqlConnection:
                 self.open()
             except (ConnectionBroken, LinkRefused) as error:
                 if time.monotonic() + pause >= end or self._over.is_set():
-                    why = f"the connection broke, and there is no other: {error}"
+                    why = f"the connection was lost and reconnecting failed: {error}"
                     raise Fatal(why) from error  # noqa: ASYNC104 -- in a thread
             else:
                 return

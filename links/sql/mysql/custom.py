@@ -54,7 +54,7 @@ def asked(
     except (pymysql.MySQLError, ValueError) as error:
         if session.closed or is_again(error) or is_reshaped(error):
             raise
-        raise OperationFailed(f"the statement for {event!r}: {first_line(error)}") from error
+        raise OperationFailed(f"the custom {event!r} statement failed: {first_line(error)}") from error
     for answer in answers:  # of a CALL: what it selects, then that it is done
         if answer.columns:
             return answer.columns, answer.rows
@@ -73,7 +73,7 @@ def claimed(form: Any, session: MysqlSession, room: int, passing: Passing) -> li
     until = str(end.rows[0][0])
     names, found = asked(session, "claim", form.own["claim"], {"group": form.group, "room": room, "until": until})
     if not names:
-        raise OperationFailed("the statement for 'claim' gives no rows, and must give ids")
+        raise OperationFailed("the custom 'claim' statement has no result set; it must return the claimed ids")
     ids = ids_of(found, room)
     passing.complete = len(ids) < room
     looked: list[Row] = []
@@ -82,7 +82,7 @@ def claimed(form: Any, session: MysqlSession, room: int, passing: Passing) -> li
         places = {key: place for place, key in enumerate(ids)}
         there = [row for row in chosen.rows if row[1] == until and row[2] in places]
         looked = sorted(((places[row[2]], row[0], *_row(form, row)) for row in there), key=lambda each: int(each[0]))
-    rows = ours_of(ids, looked, passing, "not there, or not leased until :until")
+    rows = ours_of(ids, looked, passing, "missing, or its locked_until was not set to :until")
     if "fetch" in form.own:
         rows = [_fetched(form, session, row) for row in rows]
     session.say("COMMIT")

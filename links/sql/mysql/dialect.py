@@ -46,8 +46,8 @@ class MysqlDialect:
         if direct_url is not None or listen_notify:
             what = "direct_url must be None" if direct_url is not None else "listen_notify must be False"
             raise ValueError(
-                f"{what} for MySQL and MariaDB, whose server tells other processes nothing: they look each "
-                "poll_interval, so make that shorter"
+                f"{what} for MySQL and MariaDB: only PostgreSQL supports this option; lower poll_interval to find "
+                "new rows sooner"
             )
         self._url = parsed = parse(url)
         if parsed.unix_socket is not None:
@@ -95,16 +95,19 @@ class MysqlDialect:
         if claim is None:
             return Lease(30.0) if leases else RowLock()
         if isinstance(claim, Lease) and not leases:
-            raise ValueError(f"table must have a locked_until column for Lease(…), and {table.name!r} has none")
+            raise ValueError(
+                f"Lease(…) needs a locked_until column, but table {table.name!r} has none; add one and name it with "
+                "Table(…, locked_until=…)"
+            )
         if isinstance(claim, RowLock) and table.fifo and claim.isolation != "read committed":
             raise ValueError(
-                f"RowLock(isolation) must be 'read committed' for {table.name!r}, which is FIFO: a claim looks at what "
-                "others have committed since its transaction began"
+                f"RowLock(isolation) must be 'read committed' for {table.name!r}, which is FIFO: a claim must see "
+                "changes committed after its transaction began"
             )
         if isinstance(claim, RowLock | AdvisoryLock) and leases:
             raise ValueError(
-                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: {table.name!r} "
-                "may be leased by others; leave the role out of Table(…) where it is not"
+                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: other "
+                f"consumers may hold leases on {table.name!r}; if none do, remove locked_until from Table(…)"
             )
         return claim
 
@@ -112,13 +115,13 @@ class MysqlDialect:
         """Raise `ValueError` for what a claim cannot have here."""
         if "claim" in events and "fetch" not in events:
             raise ValueError(
-                "custom['claim'] needs custom['fetch'] as well on MySQL and MariaDB, where a claim gives ids alone: "
-                "such as SELECT … WHERE id = :id"
+                "custom['claim'] needs custom['fetch'] as well on MySQL and MariaDB, because the claim returns only "
+                "ids; for example: SELECT … WHERE id = :id"
             )
         if "lock" in events:
             raise ValueError(
-                "custom['lock'] and custom['unlock'] cannot be on MySQL and MariaDB: leave them out, and the library "
-                "takes a named lock of the server by GET_LOCK"
+                "custom['lock'] and custom['unlock'] are not supported on MySQL and MariaDB; remove them to use the "
+                "built-in locks (GET_LOCK)"
             )
 
     def records(self, table: OutboxTable) -> MysqlRecords:
@@ -157,8 +160,8 @@ def _check_room(session: MysqlSession, job: Look) -> None:
     room = min(room, own) if own else room
     if job.places + 2 > room:
         raise LinkRefused(
-            f"subscription {job.subscription!r}, table {job.table.name!r}: each of {job.places} places holds a "
-            f"connection of its own, two more look at tables and publish, and the server allows {room} "
-            "(max_connections, max_user_connections); lower the concurrency, raise that limit, or use a lease, which "
-            "needs one connection for all"
+            f"subscription {job.subscription!r}, table {job.table.name!r}: needs {job.places} connections for "
+            f"concurrent claims and 2 for inspection and publishing, but the server allows {room} (max_connections, "
+            "max_user_connections); lower the concurrency, raise that limit, or use Lease(seconds), which shares "
+            "one connection"
         )

@@ -58,10 +58,14 @@ def as_stored(due: datetime, column: MysqlColumn) -> datetime:
         when = in_utc(due)
         when += timedelta(microseconds=-when.microsecond % unit)
     except OverflowError:
-        raise PublishNotAccepted(f"column {column.name!r} is {column.declared}, which ends before {due}") from None
+        raise PublishNotAccepted(
+            f"column {column.name!r} is {column.declared}, which cannot store a time as late as {due}"
+        ) from None
     if column.type == "timestamp":
         if when > _LATEST:
-            raise PublishNotAccepted(f"column {column.name!r} is {column.declared}, which ends before {due}")
+            raise PublishNotAccepted(
+                f"column {column.name!r} is {column.declared}, which cannot store a time as late as {due}"
+            )
         return max(when, _EARLIEST)
     return when
 
@@ -113,7 +117,9 @@ class MysqlInserter:
         if self._schema is None:
             schema = read_schema(session, self.table.name)
             if schema is None:
-                raise PublishNotAccepted(f"there is no table {self.table.name!r}")
+                raise PublishNotAccepted(
+                    f"there is no table {self.table.name!r}; create it first, for example with the SQL from ddl()"
+                )
             self._schema = schema
         return self._schema
 
@@ -150,7 +156,8 @@ class MysqlInserter:
             value = as_stored(value, schema[column])
         if isinstance(value, bytes) and column in schema and schema[column].textual:
             raise PublishNotAccepted(
-                f"table {self.table.name!r}: column {column!r} is {schema[column].declared}, and the value is no UTF-8"
+                f"table {self.table.name!r}: column {column!r} is {schema[column].declared}, but the value is not "
+                "valid UTF-8; use a binary column or encode the value as text"
             )
         values[name] = value
         return f"%({name})s"

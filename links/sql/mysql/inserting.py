@@ -49,7 +49,7 @@ def _due(what: Written, bind: Binding) -> str:
             instant = in_utc(what.due)
         except OverflowError:
             raise PublishNotAccepted(
-                f"table {what.table.name!r}: no time column holds {what.due}, which in UTC is behind the year 9999"
+                f"table {what.table.name!r}: the due time {what.due} is out of range: in UTC it is after the year 9999"
             ) from None
         moment = f"CAST({bind.value(instant.isoformat(' ', 'microseconds'))} AS DATETIME(6))"
     else:
@@ -98,8 +98,8 @@ def check_strict(cursor: Any, table: str) -> None:
     """Raise `PublishNotAccepted` where a value that does not fit would be cut without a word."""
     if not _has_mode(cursor, "STRICT_"):
         raise PublishNotAccepted(
-            f"table {table!r}: this session's sql_mode is not strict, so a value that does not fit would be cut "
-            "without a word; add STRICT_TRANS_TABLES to it"
+            f"table {table!r}: this session's sql_mode is not strict, so a value that does not fit would be silently "
+            "truncated; add STRICT_TRANS_TABLES to sql_mode"
         )
 
 
@@ -107,8 +107,8 @@ def _check_zero(cursor: Any, table: str) -> None:
     """Raise `PublishNotAccepted` where an id of 0 would become the next number, another one each time."""
     if not _has_mode(cursor, "NO_AUTO_VALUE_ON_ZERO"):
         raise PublishNotAccepted(
-            f"table {table!r}: in this session an id of 0 means the next number; add NO_AUTO_VALUE_ON_ZERO to its "
-            "sql_mode, or give another id"
+            f"table {table!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
+            "NO_AUTO_VALUE_ON_ZERO to sql_mode, or use another id"
         )
 
 

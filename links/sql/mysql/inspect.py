@@ -26,7 +26,7 @@ from settlement.sql import AdvisoryLock, ClaimForm, Lease, RowLock
 
 __all__ = ["GRANT", "MysqlLook", "check_engine", "check_key", "check_message", "check_names", "check_times", "inspect"]
 
-GRANT: Final = "grant this user SELECT, INSERT, UPDATE and DELETE on its tables"
+GRANT: Final = "grant this user SELECT, INSERT, UPDATE and DELETE on the queue and dead-letter tables"
 _KEYS: Final = COUNTING | {
     "decimal", "char", "varchar", "binary", "varbinary", "uuid", "inet4", "inet6", "datetime", "timestamp", "date",
     "enum",
@@ -66,19 +66,19 @@ def inspect(
     check_names((*table.name.split("."), *table.roles.values(), *(dead_letter or "").split(".")), here)
     schema = read_schema(session, table.name)
     if schema is None:
-        raise LinkRefused(f"{here}: there is no such table; create it, the library creates none")
+        raise LinkRefused(f"{here}: there is no such table; create it first, for example with the SQL from ddl()")
     if not schema.columns:
-        raise LinkRefused(f"{here}: this user may not see its columns; {GRANT}")
+        raise LinkRefused(f"{here}: this user has no privileges on the table's columns; {GRANT}")
     for role, column in table.roles.items():
         if column not in schema:
             raise LinkRefused(
-                f"{here}: there is no column {column!r} for the role {role}; it has {', '.join(schema.names)}; "
-                "add the column, or leave the role out of Table(…)"
+                f"{here}: there is no column {column!r} for the role {role}; existing columns: "
+                f"{', '.join(schema.names)}; add the column, or remove the role from Table(…)"
             )
     if table.row is not None and (fields := lacking(table.row, schema.names)):
         raise LinkRefused(
-            f"{here}: there is no column {fields[0]!r} for that field of {table.row.__name__}, which has no default; "
-            f"it has {', '.join(schema.names)}; add the column, or give the field a default"
+            f"{here}: there is no column {fields[0]!r} for the required field of that name in {table.row.__name__}; "
+            f"existing columns: {', '.join(schema.names)}; add the column, or give the field a default"
         )
     check_engine(schema, here)
     check_times(table, schema, here)
@@ -89,7 +89,8 @@ def inspect(
         for column in claim.columns:
             if column not in schema:
                 raise LinkRefused(
-                    f"{here}: there is no column {column!r} for the key {claim.key!r}; it has {', '.join(schema.names)}"
+                    f"{here}: there is no column {column!r} for the advisory lock key {claim.key!r}; existing "
+                    f"columns: {', '.join(schema.names)}"
                 )
     texts = _statements(table, schema, claim)
     warnings = _warnings(table, schema)
@@ -118,14 +119,15 @@ def check_names(names: Iterable[str], here: str) -> None:
     """Raise `LinkRefused` for one that no table or column can have."""
     for name in names:
         if len(name) > LONGEST:
-            raise LinkRefused(f"{here}: {name!r} is longer than {LONGEST} characters; give it a shorter name")
+            raise LinkRefused(f"{here}: {name!r} is longer than {LONGEST} characters; use a shorter name")
 
 
 def check_engine(schema: MysqlSchema, here: str) -> None:
     """Raise `LinkRefused` for a table without transactions."""
     if schema.engine.lower() != "innodb":
         raise LinkRefused(
-            f"{here}: its engine is {schema.engine}, which has no transactions; say ALTER TABLE … ENGINE=InnoDB"
+            f"{here}: the storage engine is {schema.engine}, but InnoDB is required for transactions; run ALTER "
+            "TABLE … ENGINE=InnoDB"
         )
 
 
@@ -139,29 +141,33 @@ def check_times(table: Table[Any], schema: MysqlSchema, here: str) -> None:
         what = f"{here}: column {name!r} ({role})"
         if column.type not in TIMES:
             declare = DUE if role == "retry_after" else "DATETIME(6) NULL"
-            raise LinkRefused(f"{what} is {column.declared}; a time is DATETIME(6), in UTC: declare it {declare}")
+            raise LinkRefused(
+                f"{what} is {column.declared}, but must be DATETIME (in UTC) or TIMESTAMP; declare it {declare}"
+            )
         if role == "locked_until" and column.precision != 6:  # noqa: PLR2004 -- decimals
             raise LinkRefused(
-                f"{what} is {column.declared}, without microseconds, so two leases could not be told from each other; "
-                "declare it DATETIME(6) NULL"
+                f"{what} is {column.declared}, but needs microsecond precision to distinguish one lease from the "
+                "next; declare it DATETIME(6) NULL"
             )
         if column.on_update:
             raise LinkRefused(
-                f"{what} has ON UPDATE CURRENT_TIMESTAMP, so every claim would write the time into it; declare it "
+                f"{what} has ON UPDATE CURRENT_TIMESTAMP, so every claim would overwrite it; declare it "
                 f"{DUE if role == 'retry_after' else 'DATETIME(6) NULL'}"
             )
         if role != "retry_after" and not column.nullable:
-            free = "a free row" if role == "locked_until" else "an unfinished row"
-            raise LinkRefused(f"{what} is NOT NULL, but NULL is what {free} holds")
+            free = "a row that is not leased" if role == "locked_until" else "an unfinished row"
+            raise LinkRefused(f"{what} is NOT NULL, but must be NULL for {free}; remove the NOT NULL constraint")
         if role != "retry_after" and column.default is not None:
-            state = "is finished" if role == "processed_at" else "is leased"
-            raise LinkRefused(f"{what} has the default {column.default}, so every row {state} when it is inserted")
+            state = "finished" if role == "processed_at" else "leased"
+            raise LinkRefused(
+                f"{what} has the default {column.default}, so every new row would count as {state}; remove the default"
+            )
         if column.computed:
-            raise LinkRefused(f"{what} is GENERATED ALWAYS AS an expression, so no claim can write it")
+            raise LinkRefused(f"{what} is a generated column, so the library cannot write it; use an ordinary column")
         if role == "retry_after" and column.local:
             raise LinkRefused(
-                f"{what} is {column.declared} with the default {column.default}, which is the time of the session's "
-                f"own zone, and a DATETIME has none: it holds UTC here; declare it {DUE}, or TIMESTAMP(6)"
+                f"{what} is {column.declared} with the default {column.default}, which uses the session's time zone, "
+                f"but the library reads DATETIME values as UTC; declare it {DUE}, or TIMESTAMP(6)"
             )
 
 
@@ -179,14 +185,14 @@ def check_message(table: Table[Any], schema: MysqlSchema, here: str) -> None:
     column = schema[table.group]
     if not column.textual:
         raise LinkRefused(
-            f"{here}: column {table.group!r} (group) is {column.declared}; a group's name is a text: declare it "
+            f"{here}: column {table.group!r} (group) is {column.declared}, but must have a text type; declare it "
             "VARCHAR(190) NOT NULL"
         )
     if table.fifo and column.folds:
         raise LinkRefused(
-            f"{here}: the collation of column {table.group!r} (group) takes several spellings for one, and a FIFO "
-            "group has one name for everybody; declare it VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin "
-            "NOT NULL"
+            f"{here}: the collation of column {table.group!r} (group) can treat different names as equal, but FIFO "
+            "groups need exact comparison; declare it VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT "
+            "NULL"
         )
 
 
@@ -197,7 +203,9 @@ def _check_attempt(session: MysqlSession, table: Table[Any], schema: MysqlSchema
     column = schema[table.attempt]
     what = f"{here}: column {table.attempt!r} (attempt)"
     if column.type not in COUNTING:
-        raise LinkRefused(f"{what} is {column.declared}; it counts, so declare it INT NOT NULL DEFAULT 1")
+        raise LinkRefused(
+            f"{what} is {column.declared}, but must have an integer type; declare it INT NOT NULL DEFAULT 1"
+        )
     if column.default is None:
         return
     try:
@@ -208,8 +216,8 @@ def _check_attempt(session: MysqlSession, table: Table[Any], schema: MysqlSchema
         return  # such as one that asks another column: an insert will tell
     if found != 1:
         raise LinkRefused(
-            f"{what} has the default {column.default}, but the first delivery is attempt 1, so a cap would come late; "
-            "declare it INT NOT NULL DEFAULT 1"
+            f"{what} has the default {column.default}, but the first delivery is attempt 1, so max_attempts would be "
+            "miscounted; declare it INT NOT NULL DEFAULT 1"
         )
 
 
@@ -218,18 +226,21 @@ def check_key(table: Table[Any], schema: MysqlSchema, here: str) -> None:
     column = schema[table.id]
     what = f"{here}: column {table.id!r} (id)"
     if column.type not in _KEYS:
-        raise LinkRefused(f"{what} is {column.declared}; an id is one plain value, such as BIGINT or VARCHAR(190)")
+        raise LinkRefused(
+            f"{what} is {column.declared}, which is not supported for ids; use a type such as BIGINT or VARCHAR(190)"
+        )
     alone = (table.id.lower(),)
     if not any(index.unique and index.whole and index.columns == alone for index in schema.indexes):
         raise LinkRefused(
-            f"{what} is no key of its own, so a settlement could touch a second row; declare it PRIMARY KEY or UNIQUE"
+            f"{what} has no single-column unique constraint, so a settlement could affect more than one row; declare "
+            "it PRIMARY KEY or UNIQUE"
         )
     if column.nullable:
-        raise LinkRefused(f"{what} may be NULL, and such a row could never be settled; declare it NOT NULL")
+        raise LinkRefused(f"{what} is nullable, and a row with a NULL id could never be settled; declare it NOT NULL")
     if table.id in table.generated and not schema.fills(table.id):
         raise LinkRefused(
-            f"{what} is filled by nothing, so a row that is inserted without it is refused; declare it BIGINT "
-            "AUTO_INCREMENT, or leave it out of generated=(…)"
+            f"{what} is not generated by the database, so a row inserted without an id is rejected; declare it "
+            "BIGINT AUTO_INCREMENT, or remove it from generated=(…)"
         )
 
 
@@ -238,20 +249,20 @@ def _check_walk(table: Table[Any], schema: MysqlSchema, texts: Rows, here: str) 
     create = index(split(table.name), table.roles, texts.order)
     if texts.walk is None:
         raise LinkRefused(
-            f"{here}: no index has the queue's order ({', '.join(texts.order)}), so every claim would sort and lock "
-            f"all rows that are due; create it: {create}"
+            f"{here}: no index matches the claim order ({', '.join(texts.order)}), so every claim would sort and "
+            f"lock all rows that are due; create it: {create}"
         )
     same = [column for column in (table.group, table.processed_at) if column]
     found: list[str] = []
     if texts.walk.among < len(same):
-        why = "the rows of other groups" if table.group else "the rows that are finished"
-        found.append(f"a claim passes over {why}, so it grows slow with the table; create the index: {create}")
+        why = "the rows of other groups" if table.group else "finished rows"
+        found.append(f"each claim scans {why}, so claims slow down as the table grows; create the index: {create}")
     if table.fifo and table.locked_until is not None and table.group is not None:
         wanted = (table.group.lower(), table.locked_until.lower())
         if not any(each.columns[:2] == wanted for each in schema.indexes):
             found.append(
-                "a claim reads every row of its FIFO group to see whether one is in work, so it grows slow with the "
-                "group; create the index: " + in_work_index(split(table.name), table.roles)
+                "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow "
+                "down as the group grows; create the index: " + in_work_index(split(table.name), table.roles)
             )
     return found
 
@@ -266,7 +277,7 @@ def _try(session: MysqlSession, texts: Rows, here: str) -> None:
     """Have every statement carried out once, for no row: what is missing, and what this user may not, is told now."""
     for event in texts.events:
         if text := getattr(texts, event):
-            _dry(session, bound(text, _NOTHING), here, f"the statement {event!r}")
+            _dry(session, bound(text, _NOTHING), here, f"the built-in {event!r} statement")
 
 
 def _dry(session: MysqlSession, text: str, here: str, what: str) -> None:
@@ -298,8 +309,8 @@ def _refuse(session: MysqlSession, error: pymysql.MySQLError, here: str, what: s
     if code_of(error) in DENIED:
         way_out = f"; {GRANT}"
     elif read_only:
-        way_out = "; the server takes no writes: name the one that does"
-    raise LinkRefused(f"{here}: {what} cannot be carried out: {first_line(error)}{way_out}") from error
+        way_out = "; the server is read-only; connect to the primary"
+    raise LinkRefused(f"{here}: {what} cannot be prepared: {first_line(error)}{way_out}") from error
 
 
 def _check_dead_letter(
@@ -315,25 +326,28 @@ def _check_dead_letter(
     for column in schema.stored:
         if column not in dead or dead[column].computed:
             raise LinkRefused(
-                f"{here}: there is no column {column!r} to write to, and a row moves there whole; add it, as in "
-                f"{table.name!r}"
+                f"{here}: there is no writable column {column!r}, but dead letters are moved with all their columns; "
+                f"declare it as in {table.name!r}"
             )
     for column in dead.stored:
         if column not in schema and dead[column].required:
             raise LinkRefused(
                 f"{here}: column {column!r} is NOT NULL without a default, and {table.name!r} has no such column, so "
-                "no row could move there; give it a default"
+                "moving a dead letter would fail; give the column a default"
             )
     lock = table.locked_until
     if lock is not None and not dead[lock].nullable:
         raise LinkRefused(
-            f"{here}: column {lock!r} (locked_until) is NOT NULL, but a row moves there with an empty lease"
+            f"{here}: column {lock!r} (locked_until) is NOT NULL, but is set to NULL when a dead letter is moved; "
+            "remove the NOT NULL constraint"
         )
-    _dry(session, bound(texts.copy(dead_letter, schema.stored), _NOTHING), here, "the move")
+    _dry(
+        session, bound(texts.copy(dead_letter, schema.stored), _NOTHING), here, "the statement that moves dead letters"
+    )
     return [
-        f"dead-letter table {dead_letter!r}: column {name!r} is another type than in {table.name!r} "
-        f"({dead[name].declared}, {schema[name].declared}), so a row that moves there may change or be refused; "
-        "declare both alike"
+        f"dead-letter table {dead_letter!r}: column {name!r} has a different type than in {table.name!r} "
+        f"({dead[name].declared}, {schema[name].declared}), so a dead letter may be altered or rejected when it is "
+        "moved; use the same type in both tables"
         for name in schema.stored
         if name.lower() != (lock or "").lower() and dead[name].declared != schema[name].declared
     ]
@@ -343,16 +357,17 @@ def _warnings(table: Table[Any], schema: MysqlSchema) -> list[str]:
     found: list[str] = []
     if table.priority is not None and schema[table.priority].nullable:
         found.append(
-            f"column {table.priority!r} (priority) may be NULL, so it does not order the queue; declare it INT NOT "
-            "NULL DEFAULT 0"
+            f"column {table.priority!r} (priority) is nullable, so it is ignored when ordering the queue; declare it "
+            "INT NOT NULL DEFAULT 0"
         )
     if table.retry_after is not None and schema[table.retry_after].nullable:
         found.append(
-            f"column {table.retry_after!r} (retry_after) may be NULL, so it does not order the queue; declare it {DUE}"
+            f"column {table.retry_after!r} (retry_after) is nullable, so it is ignored when ordering the queue; "
+            f"declare it {DUE}"
         )
     if table.group is not None and schema[table.group].folds:
         found.append(
-            f"the collation of column {table.group!r} (group) takes several spellings for one, such as 'a' and 'A', so "
-            "their queues are one; declare it VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL"
+            f"the collation of column {table.group!r} (group) treats names such as 'a' and 'A' as equal, so those "
+            "groups share one queue; declare it VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL"
         )
     return found

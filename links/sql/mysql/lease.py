@@ -126,7 +126,7 @@ class MysqlLease(Looked[LeaseStatements]):
                 _, token, attempt, lasts = state.get(row[0], (row[0], None, row[2], False))
                 row = (row[0], token if lasts else None, attempt, *row[3:])
             if row[1] is None:
-                passing.failed[row[0]] = Ignored("a trigger has changed the lease, or taken it back")
+                passing.failed[row[0]] = Ignored("a trigger suppressed or changed the update of locked_until")
             rows.append(row)
         return rows
 
@@ -235,17 +235,17 @@ class MysqlLease(Looked[LeaseStatements]):
             case _:
                 pass
         if not statement:
-            raise ValueError(f"table {self.table.name!r} has no column for it")
+            raise ValueError(f"table {self.table.name!r} lacks the column that this settlement action needs")
         return [self.text(statement, ids=ids, **values)] if ids else []
 
     def _delays(self, verbs: Sequence[Verb], tokens: Sequence[Token], ours: set[int]) -> list[str]:
         column = self.table.retry_after
         if column is None:
-            raise ValueError(f"table {self.table.name!r} has no column for it")
+            raise ValueError(f"table {self.table.name!r} lacks the column that this settlement action needs")
         alike: dict[float, list[Any]] = {}
         for number in sorted(ours):
             verb = verbs[number]
-            assert isinstance(verb, Delay), "they are of one kind"  # noqa: S101 -- an invariant of ours
+            assert isinstance(verb, Delay), "the settlement actions differ in type"  # noqa: S101 -- an invariant of ours
             alike.setdefault(verb.seconds, []).append(tokens[number][0])
         return [
             self.text(self.texts.delay, ids=ids, micros=micros(seconds, self.schema[column]))

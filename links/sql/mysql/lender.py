@@ -38,7 +38,9 @@ __all__ = ["MysqlLender", "MysqlLoan", "Says"]
 
 _PATIENCE: Final = 10.0
 """Seconds for which a connection is waited for."""
-_LOCKED: Final = "it touched no row, although the lease is ours: another transaction has locked the row"
+_LOCKED: Final = (
+    "the settlement affected no rows although the lease is still held: another transaction has locked the row"
+)
 
 
 class Says(Protocol):
@@ -70,7 +72,7 @@ class MysqlLender:
 
     async def begun(self) -> TrioSession:
         """A connection in a transaction of its own. Raises `OperationFailed`. Cancellation: there is none."""
-        why = f"no answer within {_PATIENCE:g} s"
+        why = f"timed out after {_PATIENCE:g} s"
         with trio.move_on_after(_PATIENCE):
             try:
                 while self._free:
@@ -80,10 +82,10 @@ class MysqlLender:
                 await connection.open()
                 if await self._begins(connection):
                     return connection
-                why = "the connection was ended"
+                why = "the connection was closed"
             except (ConnectionBroken, LinkRefused) as error:
                 why = str(error)
-        raise OperationFailed(f"there is no connection for a handler's transaction: {why}")
+        raise OperationFailed(f"cannot begin the handler transaction: {why}")
 
     @staticmethod
     async def _begins(connection: TrioSession) -> bool:
@@ -149,10 +151,10 @@ class MysqlLoan:
     async def finish(self, token: Token, verb: Verb) -> Verdict:
         """As `Loan.finish`."""
         connection = self._connection
-        assert connection is not None, "it is open"  # noqa: S101 -- an invariant of ours
+        assert connection is not None, "the handler transaction is not open"  # noqa: S101 -- an invariant of ours
         if connection.was_ended():
             self._close()
-            return LeaseLost("the connection of the handler's transaction has ended, and that was rolled back")
+            return LeaseLost("the handler transaction lost its connection; the handler's writes were rolled back")
         verdict: Verdict
         try:
             verdict = await connection.run(partial(self._finish, token, verb))
@@ -178,8 +180,8 @@ class MysqlLoan:
                 done = form.within(session, token, verb)
                 if not done and not form.holds(session, [token]):
                     return LeaseLost(
-                        "the lease was lost: the row is gone, or was claimed or changed by somebody else; what the "
-                        "handler wrote is rolled back"
+                        "the lease was lost: the row was deleted, claimed or changed by another connection; the "
+                        "handler's writes were rolled back"
                     )
                 if done or pause is None:
                     break
@@ -195,7 +197,7 @@ class MysqlLoan:
                 lost_it.__cause__ = cause
                 return lost_it
             session.say("ROLLBACK TO SAVEPOINT settling", f"SAVEPOINT {HANDLING}")
-            refused = NotApplied(f"{why}; what the handler wrote waits with it")
+            refused = NotApplied(f"{why}; the handler's writes stay uncommitted while the settlement is retried")
             refused.__cause__ = cause
             return refused
         self._committing = True
@@ -205,7 +207,7 @@ class MysqlLoan:
     def _unfit(self, session: MysqlSession) -> Verdict:
         """Why this transaction cannot be committed; None: the savepoint `settling` is set for the verb."""
         if self._lent is not None and self._lent.undone:
-            return LeaseLost("the server has rolled back what the handler wrote: a deadlock")
+            return LeaseLost("a deadlock rolled back the handler's writes; the message will be redelivered")
         try:
             session.say(f"RELEASE SAVEPOINT {HANDLING}", *session.back, "SAVEPOINT settling")
         except pymysql.MySQLError as error:
@@ -216,10 +218,13 @@ class MysqlLoan:
 
     def _broken(self, connection: TrioSession, error: pymysql.MySQLError) -> LeaseLost | SettlementUnknown:
         if not self._committing:
-            return LeaseLost(f"what the handler wrote is rolled back: {first_line(error)}")
+            return LeaseLost(f"the handler's writes were rolled back: {first_line(error)}")
         if not connection.closed:
-            return LeaseLost(f"the transaction was rolled back at its COMMIT: {first_line(error)}")
-        return SettlementUnknown(f"the connection broke amid COMMIT: {first_line(error)}")
+            return LeaseLost(f"COMMIT failed and the handler's writes were rolled back: {first_line(error)}")
+        return SettlementUnknown(
+            "connection lost during COMMIT; the result is unknown and the message may be redelivered: "
+            f"{first_line(error)}"
+        )
 
     async def undo(self) -> Verdict:
         """As `Loan.undo`."""
@@ -239,7 +244,11 @@ class MysqlLoan:
     def give_up(self) -> Verdict:
         """As `Loan.give_up`."""
         self._close()
-        return SettlementUnknown("COMMIT was not answered in time") if self._committing else None
+        return (
+            SettlementUnknown("COMMIT timed out; the result is unknown and the message may be redelivered")
+            if self._committing
+            else None
+        )
 
     def _close(self) -> None:
         self.take_back()
@@ -253,4 +262,7 @@ def _undo(session: MysqlSession) -> None:
 
 
 def _ended() -> TransactionEnded:
-    return TransactionEnded("the handler has ended the transaction that was lent to it")
+    return TransactionEnded(
+        "the handler ended its transaction itself, so its writes may be committed and the message may be "
+        "redelivered; do not run statements that commit or roll back inside transaction(delivery)"
+    )

@@ -69,11 +69,18 @@ class LentConnection:
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._over:
-            raise TransactionUsageError("this connection was lent for the time of a handler, and that is over")
+            raise TransactionUsageError(
+                "connection used outside its `async with transaction(delivery)` block, or after the delivery ended"
+            )
         if _ENDS.match(statement):
-            raise TransactionUsageError("this connection is lent: the handler's outcome ends its transaction")
+            raise TransactionUsageError(
+                "a handler connection cannot begin or end a transaction; return Ack() to commit, or another outcome "
+                "to roll back"
+            )
         if self.undone:
-            raise pymysql.OperationalError(1213, "the server has rolled the transaction back; there is none any more")
+            raise pymysql.OperationalError(
+                1213, "a deadlock rolled back the handler transaction; no further statements can run in it"
+            )
         async with self._lock:
             try:
                 return await self._connection.run(lambda session: session.execute(statement, parameters))

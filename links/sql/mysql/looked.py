@@ -44,7 +44,7 @@ length, each row that it looks at."""
 PATIENCE: Final = 5.0
 """Seconds for which a refused verb is said again beside what its handler wrote. What a refused statement has locked,
 and what its triggers read, stays locked until the transaction ends, so that nobody could mend the cause."""
-UNDONE: Final = "it was refused for too long, and what the handler wrote is rolled back"
+UNDONE: Final = "the settlement kept failing, so the handler's writes were rolled back"
 _TRIES: Final = 8
 """So often is a transaction begun anew that others only got into the way of."""
 
@@ -183,14 +183,17 @@ class Looked(Generic[T]):
         new = self._copied(session, key, to)
         (deleted,) = session.say(self.text(self.texts.delete, ids=[key]))
         if not deleted.touched:
-            raise Ignored("the row was copied, and could not be deleted")
+            raise Ignored(
+                "the row could not be deleted from the queue table, so its move to the dead-letter table was rolled "
+                "back"
+            )
         # Read after the DELETE, so that a key added just before it is seen. The rollback undoes any cascade.
         if refusal := destructive_move(read_foreign_keys(session, self.table.name)):
             raise Ignored(refusal)
         if new is not None:
             _log.warning(
-                "subscription %r, table %r: row %s is row %s of the dead-letter table %r, where its own id was taken; "
-                "an AUTO_INCREMENT gives no id twice",
+                "subscription %r, table %r: row %s was given the new id %s in the dead-letter table %r, because its "
+                "id was already in use there; use AUTO_INCREMENT in the queue table to avoid reusing ids",
                 self._subscription,
                 self.table.name,
                 key,
@@ -203,7 +206,10 @@ class Looked(Generic[T]):
         lock = f"SELECT 1 FROM {quote_table(to)} LIMIT 0"  # noqa: S608 -- from here on nobody alters it
         session.say(bound(lock, {}))
         if self._fingerprint(session) != self._known:  # a look would end the transaction, and what it holds
-            raise Altered(f"table {self.table.name!r} or {to!r} was altered meanwhile, and a row moves whole")
+            raise Altered(
+                f"table {self.table.name!r} or {to!r} was altered during the move, so the dead letter stays in the "
+                "queue table for now"
+            )
         columns = self.schema.stored
         try:
             session.say(self.text(self.texts.copy(to, columns), ids=[key]))
@@ -236,7 +242,7 @@ class Looked(Generic[T]):
         }
         answers = session.say(values_of(verb.text, values))
         if not any(map(_did, answers)):
-            raise Ignored(f"the statement for {verb.event!r} touched no row")
+            raise Ignored(f"the custom {verb.event!r} statement affected no rows")
 
 
 def _did(answer: Answer) -> bool:

@@ -42,7 +42,7 @@ from settlement.sql import Custom, Delay, Finish, MoveToGroup, MoveToTable, PutB
 
 __all__ = ["GONE", "MysqlPin", "PinnedForm", "lost", "not_applied"]
 
-GONE: Final = "it touched no row: the row is gone"
+GONE: Final = "the settlement affected no rows: the row was deleted"
 """Why a verb was not applied."""
 _TRIES: Final = 8
 """So often is a claim made that others only got into the way of."""
@@ -125,7 +125,7 @@ class MysqlPin(Generic[T]):
             self._end(session)
             if not is_again(failure):
                 break
-        assert failure is not None, "else it has returned"  # noqa: S101 -- an invariant of ours
+        assert failure is not None, "the claim failed without an error"  # noqa: S101 -- an invariant of ours
         try:
             if is_reshaped(failure):
                 self._form.look_again(session, now=True)
@@ -149,7 +149,9 @@ class MysqlPin(Generic[T]):
         """As `Pin.lend`. Raises `pymysql.MySQLError`, and `TransactionUsageError` where there is no connection."""
         connection = self._connection
         if connection is None:  # it was closed, and nobody has heard of it yet
-            raise TransactionUsageError("its connection has ended, and the claim with it")
+            raise TransactionUsageError(
+                "the connection that held the row's lock was closed; the message will be redelivered"
+            )
         if not self._written:
             await connection.run(self._lend)
         self._lent = LentConnection(connection, self._lent)
@@ -212,7 +214,10 @@ class MysqlPin(Generic[T]):
         if connection is None or connection.was_ended():  # and nobody has heard of it yet
             self.close()
             return Settled(
-                [LeaseLost("its connection has ended, and the claim with it")] * len(said), rest, crossed=True
+                [LeaseLost("the connection that held the row's lock was closed; the message will be redelivered")]
+                * len(said),
+                rest,
+                crossed=True,
             )
         undone = self._lent is not None and self._lent.undone
         call: Callable[[MysqlSession], Settled] = partial(
@@ -225,7 +230,10 @@ class MysqlPin(Generic[T]):
             self.close()
             verdict: Verdict = None
             if not self.committed:
-                verdict = SettlementUnknown(f"the connection broke while it was said: {first_line(error)}")
+                verdict = SettlementUnknown(
+                    "connection lost during settlement; the result is unknown and the message may be redelivered: "
+                    f"{first_line(error)}"
+                )
                 verdict.__cause__ = error
             return Settled([verdict] * len(said), rest)
 
@@ -269,8 +277,11 @@ class MysqlPin(Generic[T]):
             return None
         self._end(session)
         if lost_it:
-            return LeaseLost("the server has rolled back what the handler wrote, and its claim: a deadlock")
-        return TransactionEnded("the handler has ended the transaction that was lent to it")
+            return LeaseLost("a deadlock rolled back the handler's writes; the message will be redelivered")
+        return TransactionEnded(
+            "the handler ended its transaction itself, so its writes may be committed and the message may be "
+            "redelivered; do not run statements that commit or roll back inside transaction(delivery)"
+        )
 
     def _say(self, session: MysqlSession, row: Row, verb: Verb) -> NotApplied | None:
         """Carry out one verb. Raises `pymysql.MySQLError` where the connection broke, or the claim is no more."""
@@ -311,7 +322,7 @@ class MysqlPin(Generic[T]):
             case MoveToGroup(group):
                 return [form.text(texts.regroup, ids=ids, to=group)]
             case _:
-                raise TypeError(f"{verb!r} is no verb of one statement")
+                raise TypeError(f"{verb!r} is not a single-statement settlement action")
 
 
 def _undo(session: MysqlSession) -> None:

@@ -25,14 +25,17 @@ def purge(session: MysqlSession, job: Purge) -> None:
         raise LinkRefused("there is no such table")
     for column in (*job.table.roles.values(), job.by):
         if column not in schema:
-            raise LinkRefused(f"there is no column {column!r}; it has {', '.join(schema.names)}")
+            raise LinkRefused(f"there is no column {column!r}; existing columns: {', '.join(schema.names)}")
     for column in {job.by, job.table.locked_until or job.by}:
         if schema[column].type not in TIMES:
-            raise LinkRefused(f"column {column!r} is {schema[column].declared}; a time is DATETIME or TIMESTAMP")
+            raise LinkRefused(
+                f"column {column!r} is {schema[column].declared}, but must be DATETIME (in UTC) or TIMESTAMP"
+            )
         if schema[column].local:
             raise LinkRefused(
-                f"column {column!r} is DATETIME with the default {schema[column].default}, which is the time of the "
-                "session's own zone; it holds UTC here: declare it with DEFAULT (UTC_TIMESTAMP(6)), or TIMESTAMP(6)"
+                f"column {column!r} is DATETIME with the default {schema[column].default}, which uses the session's "
+                "time zone, but the library reads DATETIME values as UTC; declare it with DEFAULT "
+                "(UTC_TIMESTAMP(6)), or TIMESTAMP(6)"
             )
     find, delete = _texts(job, schema)
     values = {"age": micros(job.age), "group": job.group, "room": job.room, "after": job.after}

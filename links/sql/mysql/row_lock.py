@@ -51,7 +51,7 @@ class MysqlRowLock(PinnedForm[RowLockStatements]):
     def begin(self) -> list[str]:
         """What begins a claim."""
         claim = self.claim_form
-        assert isinstance(claim, RowLock), "it was asked for"  # noqa: S101 -- an invariant of ours
+        assert isinstance(claim, RowLock), "the claim strategy is not RowLock"  # noqa: S101 -- an invariant of ours
         if claim.isolation == "read committed":
             return [BEGIN]
         return [f"SET TRANSACTION ISOLATION LEVEL {claim.isolation.upper()}", BEGIN]
@@ -111,7 +111,7 @@ class RowLockPin(MysqlPin[RowLockStatements]):
         try:
             names, found = asked(session, "claim", form.own["claim"], {"group": form.group, "room": most})
             if not names:
-                raise OperationFailed("the statement for 'claim' gives no rows, and must give ids")
+                raise OperationFailed("the custom 'claim' statement has no result set; it must return the claimed ids")
             ids = ids_of(found, most)
             passing.complete = len(ids) < most
             locked = session.say(form.text(form.texts.chosen, ids=ids))[0].rows if ids else ()
@@ -119,8 +119,8 @@ class RowLockPin(MysqlPin[RowLockStatements]):
             for key in ids:
                 if key not in there:
                     passing.failed[key] = ValueError(
-                        "the statement for 'claim' gave it, but it is not there, not due, finished, of another group, "
-                        "or locked by somebody else"
+                        "the custom 'claim' statement returned the row, but it is missing, not due, already "
+                        "finished, in another group or locked by another transaction"
                     )
             rows = [form.row(there[key], None) for key in ids if key in there and key not in passing.over][:room]
             if "fetch" in form.own:
@@ -200,12 +200,23 @@ class RowLockPin(MysqlPin[RowLockStatements]):
             return Settled([lost(refused, UNDONE)], crossed=True)
         self._roll_back(session)
         if session.closed:
-            return Settled([lost(refused, "it was not applied, and its connection has ended")], crossed=True)
+            return Settled(
+                [lost(refused, "the settlement failed and its connection was closed; the message will be redelivered")],
+                crossed=True,
+            )
         try:
             self._form.look_again(session, now=True)  # the tables may be others
         except (LinkError, pymysql.MySQLError):
             if session.closed:
-                return Settled([lost(refused, "it was not applied, and its connection has ended")], crossed=True)
+                return Settled(
+                    [
+                        lost(
+                            refused,
+                            "the settlement failed and its connection was closed; the message will be redelivered",
+                        )
+                    ],
+                    crossed=True,
+                )
         try:
             again = self._form.text(self._form.texts.again, ids=[said[0][0][0]])
             if _are_held([row for row, _ in said], session.say(*self._form.begin, again)[-1]):
@@ -213,7 +224,15 @@ class RowLockPin(MysqlPin[RowLockStatements]):
         except pymysql.MySQLError:  # nothing was done, whatever came between, such as a table that is altered for long
             pass
         self._end(session)
-        return Settled([lost(refused, "it was not applied, and somebody else has it now")], crossed=True)
+        return Settled(
+            [
+                lost(
+                    refused,
+                    "the settlement failed and the row could not be locked again; another consumer may have claimed it",
+                )
+            ],
+            crossed=True,
+        )
 
     def _said(
         self,
@@ -275,12 +294,16 @@ class RowLockPin(MysqlPin[RowLockStatements]):
         for number, (row, _) in enumerate(said):
             if verdicts[number] is not None and row[0] in gone:
                 why = verdicts[number] or Ignored("")
-                verdicts[number] = lost(why, "it was not applied, and its claim has ended with the others'")
+                verdicts[number] = lost(
+                    why,
+                    "the settlement failed and the row's lock was released with the rest of its batch; the message "
+                    "will be redelivered",
+                )
         return Settled(verdicts, [row for row in rest if row[0] in gone])
 
     @staticmethod
     def _not_committed(why: BaseException, said: Sequence[Any], rest: Sequence[Row]) -> Settled:
-        gone = lost(why, "the transaction was rolled back")
+        gone = lost(why, "the transaction was rolled back and the message will be redelivered")
         return Settled([gone] * len(said), rest, crossed=is_undone(why))
 
 

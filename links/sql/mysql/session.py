@@ -103,7 +103,7 @@ def text_of(value: Any) -> str:
         case float() | Decimal() | dt.date() | dt.time() | dt.timedelta():
             return str(escape_item(value, "utf8mb4", _ENCODERS))
         case _:
-            raise ValueError(f"no column can hold {type(value).__name__}")
+            raise ValueError(f"cannot convert a value of type {type(value).__name__} to SQL")
 
 
 @attrs.frozen
@@ -159,7 +159,7 @@ def _connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionB
             f"with: {install_command('mysql')}"
         )
     else:
-        reason = f"what answers there is no MySQL server: {error!r}"
+        reason = f"the peer does not appear to be a MySQL server; check the host and port: {error!r}"
     return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else reason}")
 
 
@@ -240,11 +240,14 @@ class MysqlSession:
         numbers = tuple(int(part) for part in version.removeprefix("5.5.5-").partition("-")[0].split(".")[:3])
         if numbers < _OLDEST[kind]:
             oldest = ".".join(map(str, _OLDEST[kind]))
-            raise LinkRefused(f"{self.name}: the server is {kind} {version}, and SKIP LOCKED came with {oldest}")
+            raise LinkRefused(
+                f"{self.name}: the server is {kind} {version}, but {oldest} or later is required for SKIP LOCKED; "
+                "upgrade the server"
+            )
         if binlog == "STATEMENT":
             raise LinkRefused(
-                f"{self.name}: binlog_format is STATEMENT, which takes no writes at READ COMMITTED; set it to ROW or "
-                "MIXED on the server"
+                f"{self.name}: binlog_format is STATEMENT, which does not allow writes at READ COMMITTED; set it to "
+                "ROW or MIXED on the server"
             )
         theirs = f"time_zone = {text_of(zone)}, innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {meta}, "
         theirs += f"wait_timeout = {idle}, sql_mode = {text_of(mode)}"
@@ -308,7 +311,11 @@ class MysqlSession:
             raise pymysql.InterfaceError(0, "the connection was closed")
         message = "; ".join(texts)
         if len(message) * 4 > self.packet and len(message.encode()) >= self.packet:
-            raise pymysql.DataError(TOO_LARGE, f"a message of {len(message)} characters is beyond max_allowed_packet")
+            raise pymysql.DataError(
+                TOO_LARGE,
+                f"a query of {len(message)} characters exceeds max_allowed_packet and was not sent; raise that "
+                "server setting or send less data",
+            )
         try:
             with connection.cursor() as cursor:
                 cursor.execute(message)
@@ -319,7 +326,7 @@ class MysqlSession:
         except (pymysql.MySQLError, OSError, AttributeError, ValueError, AssertionError) as error:
             if not isinstance(error, pymysql.MySQLError):  # it lost its socket amid a call, or reads nonsense
                 self.close()
-                raise pymysql.OperationalError(2013, f"the connection broke: {error}") from error
+                raise pymysql.OperationalError(2013, f"connection lost: {error}") from error
             if not connection.open:
                 self.close()
             raise

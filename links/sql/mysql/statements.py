@@ -265,7 +265,7 @@ class LeaseStatements(Rows):
 
     def __init__(self, table: Table[Any], schema: MysqlSchema) -> None:
         super().__init__(table, schema)
-        assert table.locked_until is not None, "the lease form has a lease"  # noqa: S101 -- an invariant of ours
+        assert table.locked_until is not None, "Lease needs a locked_until column"  # noqa: S101 -- an invariant of ours
         lock = quote(table.locked_until)
         free = f"{lock} = NULL"
         self.claim = f"SELECT {_EXPIRY}, {self.selected()} {self.due()} {LOCKED}"

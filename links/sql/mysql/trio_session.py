@@ -88,7 +88,7 @@ class TrioSession:
                 await trio.lowlevel.wait_readable(self.session.socket)
             except (trio.ClosedResourceError, OSError, LinkError):
                 return "the connection was closed"
-        return "the server has ended the connection"
+        return "the server closed the connection"
 
     def close(self) -> None:
         """Close it; a plain call. What was not committed is rolled back."""

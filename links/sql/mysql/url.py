@@ -54,7 +54,7 @@ def parse(url: str) -> MysqlUrl:
         raise ValueError(f"url must be {_URL_FORM}; {ESCAPING}")
     database = unquote(parts.path.lstrip("/"))
     if not database:
-        raise ValueError(f"url must be {_URL_FORM}: it names no database. If it should, {ESCAPING}")
+        raise ValueError(f"url must be {_URL_FORM}: the database name is missing. If the URL has one, {ESCAPING}")
     credentials, _, address = parts.netloc.rpartition("@")
     ambiguous = is_ambiguous(credentials, address + parts.path + parts.fragment)
     options = _options(parts.query, show_names=not ambiguous and "@" not in parts.query)
@@ -88,7 +88,7 @@ def _options(query: str, *, show_names: bool) -> dict[str, str]:
     for name, value in options.items():
         if name not in _OPTIONS:
             detail = f", not {name!r}" if show_names else f"; {ESCAPING}"
-            raise ValueError(f"url must be {_URL_FORM}, with {', '.join(_OPTIONS)} after a '?'{detail}")
+            raise ValueError(f"url must be {_URL_FORM}, with only {', '.join(_OPTIONS)} after a '?'{detail}")
         if name in _FLAGS and value not in ("0", "1"):
             raise ValueError(f"{name} in the url must be 1 or 0")
     return options

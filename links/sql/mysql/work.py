@@ -37,7 +37,7 @@ _log = logging.getLogger("trio_settlement")
 J = TypeVar("J", bound=Job)
 T = TypeVar("T")
 
-LOCKED = "it touched no row, although the lease is ours: another transaction has locked the row"
+LOCKED = "the settlement affected no rows although the lease is still held: another transaction has locked the row"
 
 
 class Forms(Protocol):
@@ -251,7 +251,9 @@ class _Settle(_Each[Saying]):
         items[:] = self._judged(session, items, touched)
         if items:
             _log.debug(
-                "table %r: %d verbs are said behind a claim: the rows were locked", self.form.table.name, len(items)
+                "table %r: retrying %d settlement(s) after the claim, because the rows were locked",
+                self.form.table.name,
+                len(items),
             )
 
     def some(self, session: MysqlSession, items: Sequence[Saying]) -> list[Saying]:
@@ -280,10 +282,13 @@ class _Settle(_Each[Saying]):
             elif item not in ours:
                 where = self._settling.where(item)
                 item.verdict = (
-                    SettlementUnknown(f"{where}: the connection broke while it was said")
+                    SettlementUnknown(
+                        f"{where}: connection lost during settlement; the result is unknown and the message may be "
+                        "redelivered"
+                    )
                     if self.again
                     else LeaseLost(
-                        f"{where}: the lease was lost: the row is gone, or somebody else claimed or changed it"
+                        f"{where}: the lease was lost: the row was deleted, claimed or changed by another connection"
                     )
                 )
         return ours
@@ -363,7 +368,7 @@ class _Purge(_Whole[Purge]):
 
 def _form(job: Claim | Each[Any]) -> MysqlLease:
     form = job.form
-    assert isinstance(form, MysqlLease), "made by a Look on this dialect"  # noqa: S101 -- an invariant of ours
+    assert isinstance(form, MysqlLease), "the queue was prepared by another dialect"  # noqa: S101 -- an invariant of ours
     return form
 
 

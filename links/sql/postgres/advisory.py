@@ -103,7 +103,7 @@ class AdvisoryPin(PostgresPin[AdvisoryStatements]):
                 continue
             in_vain.append(lock)
             if there:
-                passing.failed[row[0]] = Ignored("a trigger has ignored the attempt, so it would not be counted")
+                passing.failed[row[0]] = Ignored("a trigger suppressed the update of the attempt column")
         await self._unlock(connection, in_vain)
         return rows
 
@@ -182,7 +182,12 @@ class AdvisoryPin(PostgresPin[AdvisoryStatements]):
             if ids and uncount:
                 await results(connection, [bound(connection, uncount, {"ids": ids})])
         except psycopg.Error as error:
-            _log.warning("table %r: an attempt stays counted: %s", self._form.table.name, first_line(error))
+            _log.warning(
+                "table %r: could not restore the attempt count of rows released before their handler ran, so they "
+                "lose one attempt: %s",
+                self._form.table.name,
+                first_line(error),
+            )
         if whole:
             await self._end(connection)
             return
@@ -212,6 +217,8 @@ class AdvisoryPin(PostgresPin[AdvisoryStatements]):
 
 
 def _lost(why: Exception) -> LeaseLost:
-    lost = LeaseLost(f"it was not applied, and the lock was released, so the row is as it was: {first_line(why)}")
+    lost = LeaseLost(
+        f"the settlement failed and the lock was released; the message will be redelivered: {first_line(why)}"
+    )
     lost.__cause__ = why
     return lost

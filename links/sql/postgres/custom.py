@@ -35,7 +35,7 @@ def _named(connection: TrioConnection, event: str) -> Generator[None]:
     except psycopg.Error as error:
         if connection.closed or is_again(error) or is_reshaped(error):
             raise
-        raise OperationFailed(f"the statement for {event!r}: {str(error).partition(chr(10))[0]}") from error
+        raise OperationFailed(f"the custom {event!r} statement failed: {str(error).partition(chr(10))[0]}") from error
 
 
 async def asked(
@@ -64,16 +64,18 @@ async def claimed(
     values = {"group": form.group, "room": most, "until": until}
     names, found = await asked(connection, "claim", form.own["claim"], values)
     if not names:
-        raise OperationFailed("the statement for 'claim' gives no rows, and must give ids, such as by RETURNING")
+        raise OperationFailed(
+            "the custom 'claim' statement has no result set; it must return the claimed ids, for example with RETURNING"
+        )
     ids = ids_of(found, most)
     passing.complete = len(ids) < most
     if not ids:
         return []
     with _named(connection, "claim"):  # it is the ids that cannot be bound
         looked = await form.rows(connection, form.texts.chosen, {**values, "ids": array(ids)})
-    missing = "not there, or not leased until :until"
+    missing = "missing, or its locked_until was not set to :until"
     if until is None:
-        missing = "not there, not due, finished, of another group, or locked by somebody else"
+        missing = "missing, not due, already finished, in another group or locked by another transaction"
         passing = attrs.evolve(passing, held=())  # one that is in hand was let go for a moment, and is this claim's now
     ours = [row for row in ours_of(ids, looked, passing, missing) if row[0] not in over]
     rows = [form.row(row) for row in ours[:room]]

@@ -59,7 +59,9 @@ class CustomLockPin(AdvisoryPin):
             while len(rows) < room and not passing.complete and not passing.enough:
                 await self._walk(connection, passing, room, rows, tried)
                 if connection.closed:
-                    raise ConnectionBroken("a key was not unlocked, so the connection was closed")
+                    raise ConnectionBroken(
+                        "the custom 'unlock' statement did not release a key, so the connection was closed"
+                    )
         except OperationFailed as error:
             failure = error
         else:
@@ -105,21 +107,26 @@ class CustomLockPin(AdvisoryPin):
         taken = [self._form.row(row[1:]) for row in found if row[0]]
         if not taken:
             if found:
-                passing.failed[key] = Ignored("a trigger has ignored the attempt, so it would not be counted")
+                passing.failed[key] = Ignored("a trigger suppressed the update of the attempt column")
             await self._unlock(connection, [self._keys.pop(key)])
         return taken
 
     async def _unlock(self, connection: TrioConnection, keys: Sequence[str]) -> None:
         """Free these by the statement for unlock; where that does not answer true the connection is closed."""
         for name in keys:
-            why = "it has answered false"
+            why = "the custom 'unlock' statement returned false"
             try:
                 if await self._says(connection, "unlock", name):
                     continue
             except (OperationFailed, psycopg.Error) as error:
                 why = first_line(error)
             table = self._form.table.name
-            _log.warning("table %r: key %r was not unlocked, so its connection was closed: %s", table, name, why)
+            _log.warning(
+                "table %r: key %r could not be unlocked, so its connection was closed to release the lock: %s",
+                table,
+                name,
+                why,
+            )
             self.close()
             break
 

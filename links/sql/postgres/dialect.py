@@ -76,7 +76,7 @@ class PostgresDialect:
                 await self._check(connection)
         except (psycopg.Error, trio.TooSlowError) as error:
             connection.finish()
-            raise ConnectionBroken(f"{self.name}: {str(error) or 'no answer in time'}") from error
+            raise ConnectionBroken(f"{self.name}: {str(error) or 'timed out'}") from error
         except BaseException:
             connection.finish()
             raise
@@ -108,13 +108,13 @@ class PostgresDialect:
             raise
         connection.finish()
         raise LinkRefused(
-            f"{self.name}: there is a pooler in front of the server, so a session and its locks are not ours alone; "
-            "name the server itself by SqlBroker(…, direct_url=…), or claim by Lease(seconds) or RowLock()"
+            f"{self.name}: advisory locks need a dedicated session, but the URL points to a connection pooler; pass "
+            "the server's URL as SqlBroker(…, direct_url=…), or for a queue use Lease(seconds) or RowLock()"
         )
 
     async def _check(self, connection: TrioConnection) -> None:
         if connection.info.server_version < _OLDEST:
-            raise LinkRefused(f"{self.name}: the server is older than PostgreSQL 12")
+            raise LinkRefused(f"{self.name}: PostgreSQL 12 or later is required; upgrade the server")
         await begin(connection, self.name)
 
     def form(self, claim: ClaimForm | None, table: Table[Any]) -> ClaimForm:
@@ -128,18 +128,24 @@ class PostgresDialect:
         if claim is None:
             return Lease(30.0) if leases else RowLock()
         if isinstance(claim, Lease) and not leases:
-            raise ValueError(f"table must have a locked_until column for Lease(…), and {table.name!r} has none")
+            raise ValueError(
+                f"Lease(…) needs a locked_until column, but table {table.name!r} has none; add one and name it with "
+                "Table(…, locked_until=…)"
+            )
         if isinstance(claim, RowLock) and claim.isolation == "read uncommitted":
-            raise ValueError("RowLock(isolation) must be 'read committed' or more on PostgreSQL, which has no less")
+            raise ValueError(
+                "RowLock(isolation) must be 'read committed' or stricter: PostgreSQL does not implement 'read "
+                "uncommitted'"
+            )
         if isinstance(claim, RowLock) and table.fifo and claim.isolation != "read committed":
             raise ValueError(
-                f"RowLock(isolation) must be 'read committed' for {table.name!r}, which is FIFO: a claim looks at what "
-                "others have committed since its transaction began"
+                f"RowLock(isolation) must be 'read committed' for {table.name!r}, which is FIFO: a claim must see "
+                "changes committed after its transaction began"
             )
         if isinstance(claim, RowLock | AdvisoryLock) and leases:
             raise ValueError(
-                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: {table.name!r} "
-                "may be leased by others; leave the role out of Table(…) where it is not"
+                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: other "
+                f"consumers may hold leases on {table.name!r}; if none do, remove locked_until from Table(…)"
             )
         return claim
 
@@ -179,7 +185,7 @@ class PostgresDialect:
 def _direct(url: str) -> PostgresDialect:
     """Of `direct_url`. Raises `ValueError`."""
     if not isinstance(url, str) or url.partition("://")[0] not in {"postgresql", "postgres"}:
-        raise ValueError(f"direct_url must be {URL_FORM}, of the same database as url")
+        raise ValueError(f"direct_url must be {URL_FORM} and name the same database as url")
     try:
         return PostgresDialect(url)
     except ValueError as wrong:

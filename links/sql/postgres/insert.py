@@ -104,7 +104,9 @@ class PostgresInserter:
         if self._schema is None:
             self._schema = await read_schema(connection, self.table.name)
         if self._schema is None:
-            raise PublishNotAccepted(f"there is no table {self.table.name!r}")
+            raise PublishNotAccepted(
+                f"there is no table {self.table.name!r}; create it first, for example with the SQL from ddl()"
+            )
         return self._schema
 
     async def insert_all(self, connection: TrioConnection, job: Insert) -> None:
@@ -197,7 +199,9 @@ class PostgresInserter:
             written.append((column, expression))
         text = insert(self.table.name, written, arrays=arrays)
         if (await connection.execute(text.encode(), values)).rowcount != len(rows):
-            raise PublishNotAccepted(f"table {self.table.name!r}: not every row was written: a trigger has ignored one")
+            raise PublishNotAccepted(
+                f"table {self.table.name!r}: not every row was written: a trigger suppressed at least one INSERT"
+            )
 
     async def _write(
         self, connection: TrioConnection, schema: PostgresSchema, letter: OutgoingMessage, key: Any, *, once: bool
@@ -219,14 +223,17 @@ class PostgresInserter:
                 await stack.enter_async_context(connection.transaction())
             touched = (await connection.execute(text.encode(), values)).rowcount > 0
             if not touched and not (once and await self._is_there(connection, schema, key)):
-                raise PublishNotAccepted(f"table {self.table.name!r}: no row was written: a trigger has ignored it")
+                raise PublishNotAccepted(
+                    f"table {self.table.name!r}: no row was written: a trigger suppressed the INSERT"
+                )
         return touched
 
     def _check_text(self, schema: PostgresSchema, column: str, value: Any) -> None:
         """Raise `PublishNotAccepted` for bytes where a text is held: unasked they would be stored as their digits."""
         if isinstance(value, bytes) and column in schema and schema[column].textual:
             raise PublishNotAccepted(
-                f"table {self.table.name!r}: column {column!r} is {schema[column].type}, and the value is no UTF-8"
+                f"table {self.table.name!r}: column {column!r} is {schema[column].type}, but the value is not valid "
+                "UTF-8; use a binary column or encode the value as text"
             )
 
     async def _is_there(self, connection: TrioConnection, schema: PostgresSchema, key: Any) -> bool:

@@ -59,13 +59,16 @@ def _there(what: Written) -> tuple[bytes, dict[str, Any]]:
 
 
 def _ignored(what: Written) -> PublishNotAccepted:
-    return PublishNotAccepted(f"table {what.table.name!r}: no row was written: a trigger has ignored it")
+    return PublishNotAccepted(f"table {what.table.name!r}: no row was written: a trigger suppressed the INSERT")
 
 
 def insert(connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], what: Written) -> bool | Awaitable[bool]:
     """Insert by this connection, whatever cursors it makes; awaited where it is asynchronous."""
     if connection.pgconn.pipeline_status != PipelineStatus.OFF:
-        raise ValueError("connection must not be in pipeline mode: there is no answer there; use insert_statement(…)")
+        raise ValueError(
+            "connection must not be in pipeline mode, because the INSERT's result is needed immediately; use "
+            "insert_statement(…)"
+        )
     return (
         _awaited(connection, what) if isinstance(connection, psycopg.AsyncConnection) else _blocking(connection, what)
     )

@@ -30,7 +30,7 @@ _COUNTING = ("int2", "int4", "int8")
 _ONE_SPELLING = ("name", "text", "varchar")
 """Types that hold two texts as the same only where they are the same."""
 _DUE = f"{TIME} NOT NULL DEFAULT now()"
-_UNLOGGED = "it is UNLOGGED, so a crash of the server empties it; say ALTER TABLE … SET LOGGED"
+_UNLOGGED = "the table is UNLOGGED, so a server crash deletes all its rows; run ALTER TABLE … SET LOGGED"
 
 
 @attrs.frozen
@@ -65,23 +65,23 @@ async def inspect(
     here = f"subscription {subscription!r}, table {table.name!r}"
     for name in (*table.name.split("."), *table.roles.values(), *(dead_letter or "").split(".")):
         if len(name.encode()) > LONGEST:
-            raise LinkRefused(f"{here}: PostgreSQL cuts {name!r} off at {LONGEST} bytes; give it a shorter name")
+            raise LinkRefused(f"{here}: PostgreSQL truncates {name!r} to {LONGEST} bytes; use a shorter name")
     schema = await read_schema(connection, table.name)
     if schema is None:
         raise LinkRefused(
-            f"{here}: there is no such table{await instead(connection, table.name)}; create it, the library creates "
-            "none"
+            f"{here}: there is no such table{await instead(connection, table.name)}; create it first, for example "
+            "with the SQL from ddl()"
         )
     for role, column in table.roles.items():
         if column not in schema:
             raise LinkRefused(
-                f"{here}: there is no column {column!r} for the role {role}; it has {', '.join(schema.names)}; "
-                "add the column, or leave the role out of Table(…)"
+                f"{here}: there is no column {column!r} for the role {role}; existing columns: "
+                f"{', '.join(schema.names)}; add the column, or remove the role from Table(…)"
             )
     if table.row is not None and (fields := lacking(table.row, schema.names)):
         raise LinkRefused(
-            f"{here}: there is no column {fields[0]!r} for that field of {table.row.__name__}, which has no default; "
-            f"it has {', '.join(schema.names)}; add the column, or give the field a default"
+            f"{here}: there is no column {fields[0]!r} for the required field of that name in {table.row.__name__}; "
+            f"existing columns: {', '.join(schema.names)}; add the column, or give the field a default"
         )
     check_times(table, schema, here)
     check_message(table, schema, here)
@@ -92,7 +92,8 @@ async def inspect(
         for column in claim.columns:
             if column not in schema:
                 raise LinkRefused(
-                    f"{here}: there is no column {column!r} for the key {claim.key!r}; it has {', '.join(schema.names)}"
+                    f"{here}: there is no column {column!r} for the advisory lock key {claim.key!r}; existing "
+                    f"columns: {', '.join(schema.names)}"
                 )
     texts = _statements(table, schema, claim)
     await _prepare(connection, texts, here)
@@ -114,7 +115,7 @@ async def inspect(
 async def instead(connection: TrioConnection, name: str) -> str:
     """What has this name, where it is no table."""
     kind = await kind_of(connection, name)
-    return f" (the name is that of {kind})" if kind else ""
+    return f" (the name refers to {kind})" if kind else ""
 
 
 def _statements(table: Table[Any], schema: PostgresSchema, claim: ClaimForm) -> Rows:
@@ -138,23 +139,27 @@ def check_times(table: Table[Any], schema: PostgresSchema, here: str) -> None:
         if column.type != TIME:
             declare = _DUE if role == "retry_after" else TIME
             raise LinkRefused(
-                f"{what} is {column.type}; a time is {TIME}, so that it means the same in every session: "
-                f"declare it {declare}"
+                f"{what} is {column.type}, but must be {TIME} to be independent of the session's time zone; declare "
+                f"it {declare}"
             )
         if role == "locked_until" and column.modifier not in (-1, 6):
             raise LinkRefused(
-                f"{what} is {TIME}({column.modifier}), without microseconds, so two leases could not be told from each "
-                f"other; declare it {TIME}"
+                f"{what} is {TIME}({column.modifier}), but needs microsecond precision to distinguish one lease from "
+                f"the next; declare it {TIME}"
             )
         if role != "retry_after" and not column.nullable:
-            free = "a free row" if role == "locked_until" else "an unfinished row"
-            raise LinkRefused(f"{what} is NOT NULL, but NULL is what {free} holds")
+            free = "a row that is not leased" if role == "locked_until" else "an unfinished row"
+            raise LinkRefused(f"{what} is NOT NULL, but must be NULL for {free}; remove the NOT NULL constraint")
         if role == "processed_at" and column.default is not None:
-            raise LinkRefused(f"{what} has the default {column.default}, so every row is finished when it is inserted")
+            raise LinkRefused(
+                f"{what} has the default {column.default}, so every new row would count as finished; remove the default"
+            )
         if role == "locked_until" and column.default is not None:
-            raise LinkRefused(f"{what} has the default {column.default}, but NULL is what a free row holds")
+            raise LinkRefused(
+                f"{what} has the default {column.default}, so every new row would count as leased; remove the default"
+            )
         if column.computed:
-            raise LinkRefused(f"{what} is GENERATED ALWAYS AS an expression, so no claim can write it")
+            raise LinkRefused(f"{what} is a generated column, so the library cannot write it; use an ordinary column")
 
 
 def check_message(table: Table[Any], schema: PostgresSchema, here: str) -> None:
@@ -168,21 +173,21 @@ def check_message(table: Table[Any], schema: PostgresSchema, here: str) -> None:
             raise LinkRefused(f"{here}: column {name!r} ({role}) is {column.type}; declare it {kinds}")
     if table.group is not None and not schema[table.group].textual:
         raise LinkRefused(
-            f"{here}: column {table.group!r} (group) is {schema[table.group].type}; a group's name is a text: declare "
-            "it text NOT NULL"
+            f"{here}: column {table.group!r} (group) is {schema[table.group].type}, but must have a text type; "
+            "declare it text NOT NULL"
         )
     if table.fifo and schema[table.group or ""].type not in _ONE_SPELLING:
         raise LinkRefused(
-            f"{here}: column {table.group!r} (group) is {schema[table.group or ''].type}, which takes several "
-            "spellings for one, and a FIFO group has one name for everybody; declare it text NOT NULL"
+            f"{here}: column {table.group!r} (group) is {schema[table.group or ''].type}, which can treat different "
+            "names as equal, but FIFO groups need exact comparison; declare it text NOT NULL"
         )
 
 
 def _check_attempt(table: Table[Any], schema: PostgresSchema, here: str) -> None:
     if table.attempt is not None and schema[table.attempt].type not in _COUNTING:
         raise LinkRefused(
-            f"{here}: column {table.attempt!r} (attempt) is {schema[table.attempt].type}; it counts, so declare it "
-            "integer NOT NULL DEFAULT 1"
+            f"{here}: column {table.attempt!r} (attempt) is {schema[table.attempt].type}, but must have an integer "
+            "type; declare it integer NOT NULL DEFAULT 1"
         )
 
 
@@ -196,8 +201,8 @@ async def _check_defaults(connection: TrioConnection, table: Table[Any], schema:
         return  # such as a sequence without the right to it: an insert will tell
     if found is not None and found[0] != 1:
         raise LinkRefused(
-            f"{here}: column {table.attempt!r} (attempt) has the default {default}, but the first delivery is attempt "
-            "1, so a cap would come late; declare it integer NOT NULL DEFAULT 1"
+            f"{here}: column {table.attempt!r} (attempt) has the default {default}, but the first delivery is "
+            "attempt 1, so max_attempts would be miscounted; declare it integer NOT NULL DEFAULT 1"
         )
 
 
@@ -212,28 +217,31 @@ async def check_key(connection: TrioConnection, table: Table[Any], schema: Postg
     column = schema[table.id]
     what = f"{here}: column {table.id!r} (id)"
     if column.category in {"A", "C"} or column.type in {"json", "jsonb"}:
-        raise LinkRefused(f"{what} is {column.type}; an id is one plain value, such as bigint, uuid or text")
+        raise LinkRefused(
+            f"{what} is {column.type}, which is not supported for ids; use a type such as bigint, uuid or text"
+        )
     if schema.children:
         raise LinkRefused(
-            f"{what} is no key over the tables that INHERIT from this one, so a settlement could touch a second row; "
-            "use partitions, or a table without children"
+            f"{what} is not unique across the tables that INHERIT from this one, so a settlement could affect more "
+            "than one row; use partitions, or a table without children"
         )
     if column.textual and connection.info.parameter_status("server_encoding") == "SQL_ASCII":
         raise LinkRefused(
-            f"{what} is {column.type} in a database whose encoding is SQL_ASCII: one that is no UTF-8 could not be "
-            "read, and no row behind it; declare it bigint or uuid"
+            f"{what} is {column.type} in a database whose encoding is SQL_ASCII, so an id that is not valid UTF-8 "
+            "would block the queue; declare it bigint or uuid"
         )
     values = {"oid": schema.oid, "name": table.id}
     if await (await connection.execute(_KEYS, values)).fetchone() is None:
         raise LinkRefused(
-            f"{what} is no key of its own, so a settlement could touch a second row; declare it PRIMARY KEY or UNIQUE"
+            f"{what} has no single-column unique constraint, so a settlement could affect more than one row; declare "
+            "it PRIMARY KEY or UNIQUE"
         )
     if column.nullable:
-        raise LinkRefused(f"{what} may be NULL, and such a row could never be settled; declare it NOT NULL")
+        raise LinkRefused(f"{what} is nullable, and a row with a NULL id could never be settled; declare it NOT NULL")
     if table.id in table.generated and not schema.fills(table.id):
         raise LinkRefused(
-            f"{what} is filled by nothing, so a row that is inserted without it is refused; declare it bigint "
-            "GENERATED BY DEFAULT AS IDENTITY, or leave it out of generated=(…)"
+            f"{what} is not generated by the database, so a row inserted without an id is rejected; declare it "
+            "bigint GENERATED BY DEFAULT AS IDENTITY, or remove it from generated=(…)"
         )
 
 
@@ -247,7 +255,7 @@ async def _prepare(connection: TrioConnection, texts: Rows, here: str) -> None:
     """Have every statement planned once: what is missing, and what this user may not do, is told now."""
     for event in texts.events:
         if text := getattr(texts, event):
-            await _explain(connection, texts, text, here=here, what=f"the statement {event!r}")
+            await _explain(connection, texts, text, here=here, what=f"the built-in {event!r} statement")
 
 
 async def _explain(connection: TrioConnection, texts: Rows, text: str, *, here: str, what: str) -> None:
@@ -259,8 +267,8 @@ async def _explain(connection: TrioConnection, texts: Rows, text: str, *, here: 
             raise
         way_out = ""
         if isinstance(error, psycopg.errors.InsufficientPrivilege):
-            way_out = "; grant this user SELECT, INSERT, UPDATE and DELETE on its tables"
-        raise LinkRefused(f"{here}: {what} cannot be carried out: {_first_line(error)}{way_out}") from error
+            way_out = "; grant this user SELECT, INSERT, UPDATE and DELETE on the queue and dead-letter tables"
+        raise LinkRefused(f"{here}: {what} cannot be prepared: {_first_line(error)}{way_out}") from error
 
 
 def _first_line(error: BaseException) -> str:
@@ -286,26 +294,33 @@ async def _check_dead_letter(
     for column in schema.stored:
         if column not in dead or dead[column].computed:
             raise LinkRefused(
-                f"{here}: there is no column {column!r} to write to, and a row moves there whole; add it, as in "
-                f"{table.name!r}"
+                f"{here}: there is no writable column {column!r}, but dead letters are moved with all their columns; "
+                f"declare it as in {table.name!r}"
             )
     for column in dead.stored:
         if column not in schema.stored and dead[column].required:
             raise LinkRefused(
                 f"{here}: column {column!r} is NOT NULL without a default, and {table.name!r} has no such column, so "
-                "no row could move there; give it a default"
+                "moving a dead letter would fail; give the column a default"
             )
     lock = table.locked_until
     if lock is not None and not dead[lock].nullable:
         raise LinkRefused(
-            f"{here}: column {lock!r} (locked_until) is NOT NULL, but a row moves there with an empty lease"
+            f"{here}: column {lock!r} (locked_until) is NOT NULL, but is set to NULL when a dead letter is moved; "
+            "remove the NOT NULL constraint"
         )
-    await _explain(connection, texts, texts.move(dead_letter, schema.stored), here=here, what="the move")
+    await _explain(
+        connection,
+        texts,
+        texts.move(dead_letter, schema.stored),
+        here=here,
+        what="the statement that moves dead letters",
+    )
     unlogged = [f"dead-letter table {dead_letter!r}: {_UNLOGGED}"] if dead.unlogged else []
     return unlogged + [
-        f"dead-letter table {dead_letter!r}: column {name!r} is another type than in {table.name!r} "
-        f"({dead[name].type}, {schema[name].type}), so a row that moves there may change or be refused; declare both "
-        "alike"
+        f"dead-letter table {dead_letter!r}: column {name!r} has a different type than in {table.name!r} "
+        f"({dead[name].type}, {schema[name].type}), so a dead letter may be altered or rejected when it is moved; "
+        "use the same type in both tables"
         for name in schema.stored
         if name != table.locked_until
         and (dead[name].array, dead[name].modifier) != (schema[name].array, schema[name].modifier)
@@ -316,12 +331,12 @@ def _warnings(table: Table[Any], schema: PostgresSchema) -> list[str]:
     found: list[str] = [_UNLOGGED] if schema.unlogged else []
     if table.priority is not None and schema[table.priority].nullable:
         found.append(
-            f"column {table.priority!r} (priority) may be NULL, so it does not order the queue; declare it integer NOT "
-            "NULL DEFAULT 0"
+            f"column {table.priority!r} (priority) is nullable, so it is ignored when ordering the queue; declare it "
+            "integer NOT NULL DEFAULT 0"
         )
     if table.retry_after is not None and schema[table.retry_after].nullable:
         found.append(
-            f"column {table.retry_after!r} (retry_after) may be NULL, so it does not order the queue, and no index on "
-            f"it helps a claim; declare it {_DUE}"
+            f"column {table.retry_after!r} (retry_after) is nullable, so it is ignored when ordering the queue, and "
+            f"claims cannot use an index on it; declare it {_DUE}"
         )
     return found

@@ -148,7 +148,7 @@ class PostgresLease(Looked[LeaseStatements]):
         taken = {row[0] for row in leased}
         for row in found:
             if row[0] not in taken and row[0] not in passing.failed:
-                passing.failed[row[0]] = Ignored("a trigger has ignored the lease, changed it or taken it back")
+                passing.failed[row[0]] = Ignored("a trigger suppressed or changed the update of locked_until")
         return [self.row(row) for row in leased]
 
     # --- settle ------------------------------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ class PostgresLease(Looked[LeaseStatements]):
             case _:
                 pass
         if not statement:
-            raise ValueError(f"table {self.table.name!r} has no column for it")
+            raise ValueError(f"table {self.table.name!r} lacks the column that this settlement action needs")
         return statement, values
 
     async def move(self, connection: TrioConnection, token: Token, to: str) -> bool:

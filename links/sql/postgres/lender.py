@@ -80,7 +80,7 @@ class PostgresLender:
 
     async def begun(self) -> TrioConnection:
         """A connection in a transaction of its own. Raises `OperationFailed`. Cancellation: there is none."""
-        why = f"no answer within {_PATIENCE:g} s"
+        why = f"timed out after {_PATIENCE:g} s"
         with trio.move_on_after(_PATIENCE):
             try:
                 while self._free:
@@ -90,17 +90,17 @@ class PostgresLender:
                 connection.prepare_threshold = None  # a handler's DISCARD would take what was prepared with it
                 if await _says(connection, _BEGIN):
                     return connection
-                why = "the connection was ended"
+                why = "the connection was closed"
             except (ConnectionBroken, LinkRefused) as error:
                 why = str(error)
-        raise OperationFailed(f"there is no connection for a handler's transaction: {why}")
+        raise OperationFailed(f"cannot begin the handler transaction: {why}")
 
     async def _as_new(self, connection: TrioConnection) -> TrioConnection | None:
         """Without what the handler before has set, prepared, locked or made; None: it was ended meanwhile."""
         if connection.was_ended() or not await _says(connection, b"DISCARD ALL"):
             return None
         try:
-            await begin(connection, "a connection that another handler had")
+            await begin(connection, "resetting a handler connection")
         except psycopg.Error:
             connection.finish()
             return None
@@ -168,7 +168,7 @@ class PostgresLoan:
     async def finish(self, token: Token, verb: Verb) -> Verdict:
         """As `Loan.finish`."""
         connection = self._connection
-        assert connection is not None, "it is open"  # noqa: S101 -- an invariant of ours
+        assert connection is not None, "the handler transaction is not open"  # noqa: S101 -- an invariant of ours
         verdict = self._unfit(connection)
         if verdict is None:
             try:
@@ -186,7 +186,7 @@ class PostgresLoan:
     def _unfit(connection: TrioConnection) -> Verdict:
         """Why this transaction cannot be committed."""
         if connection.was_ended():
-            return LeaseLost("the connection of the handler's transaction has ended, and that was rolled back")
+            return LeaseLost("the handler transaction lost its connection; the handler's writes were rolled back")
         match connection.info.transaction_status:
             case TransactionStatus.INTRANS:
                 return None
@@ -194,10 +194,13 @@ class PostgresLoan:
                 return _ended()
             case TransactionStatus.INERROR:
                 return LeaseLost(
-                    "a statement of the handler's had failed, so nothing could be committed; it is rolled back"
+                    "a statement failed in the handler transaction, so the handler's writes were rolled back; wrap "
+                    "statements that may fail in connection.transaction()"
                 )
             case _:
-                return LeaseLost("a statement of the handler's was still under way; it is rolled back")
+                return LeaseLost(
+                    "a statement was still running when the handler returned, so the handler's writes were rolled back"
+                )
 
     async def _finish(self, connection: TrioConnection, token: Token, verb: Verb) -> Verdict:
         form = self._lender.form
@@ -215,8 +218,8 @@ class PostgresLoan:
                     done = bool(await form.say(connection, [verb], [token]))
                 if not done and not await form.holds(connection, [token]):
                     return LeaseLost(
-                        "the lease was lost: the row is gone, or was claimed or changed by somebody else; what the "
-                        "handler wrote is rolled back"
+                        "the lease was lost: the row was deleted, claimed or changed by another connection; the "
+                        "handler's writes were rolled back"
                     )
                 if done or pause is None:
                     break
@@ -227,7 +230,7 @@ class PostgresLoan:
             done, cause, why = False, error, _first_line(error)
         if not done:
             await connection.execute(_AGAIN)
-            refused = NotApplied(f"{why}; what the handler wrote waits with it")
+            refused = NotApplied(f"{why}; the handler's writes stay uncommitted while the settlement is retried")
             refused.__cause__ = cause
             return refused
         self._committing = True
@@ -236,10 +239,13 @@ class PostgresLoan:
 
     def _broken(self, connection: TrioConnection, error: psycopg.Error) -> LeaseLost | SettlementUnknown:
         if not self._committing:
-            return LeaseLost(f"what the handler wrote is rolled back: {_first_line(error)}")
+            return LeaseLost(f"the handler's writes were rolled back: {_first_line(error)}")
         if not connection.closed:
-            return LeaseLost(f"the transaction was rolled back at its COMMIT: {_first_line(error)}")
-        return SettlementUnknown(f"the connection broke amid COMMIT: {_first_line(error)}")
+            return LeaseLost(f"COMMIT failed and the handler's writes were rolled back: {_first_line(error)}")
+        return SettlementUnknown(
+            "connection lost during COMMIT; the result is unknown and the message may be redelivered: "
+            f"{_first_line(error)}"
+        )
 
     async def undo(self) -> Verdict:
         """As `Loan.undo`."""
@@ -274,7 +280,11 @@ class PostgresLoan:
     def give_up(self) -> Verdict:
         """As `Loan.give_up`."""
         self._close()
-        return SettlementUnknown("COMMIT was not answered in time") if self._committing else None
+        return (
+            SettlementUnknown("COMMIT timed out; the result is unknown and the message may be redelivered")
+            if self._committing
+            else None
+        )
 
     def _close(self) -> None:
         self.take_back()
@@ -284,7 +294,10 @@ class PostgresLoan:
 
 
 def _ended() -> TransactionEnded:
-    return TransactionEnded("the handler has ended the transaction that was lent to it")
+    return TransactionEnded(
+        "the handler ended its transaction itself, so its writes may be committed and the message may be "
+        "redelivered; do not run statements that commit or roll back inside transaction(delivery)"
+    )
 
 
 def _first_line(error: BaseException) -> str:

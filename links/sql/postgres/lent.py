@@ -36,20 +36,24 @@ class LentConnection(TrioConnection):
         """As `TrioConnection.wait`. Raises `TransactionUsageError` when it is lent no more."""
         if self._over:
             gen.close()
-            raise TransactionUsageError("this connection was lent for the time of a handler, and that is over")
+            raise TransactionUsageError(
+                "connection used outside its `async with transaction(delivery)` block, or after the delivery ended"
+            )
         return await super().wait(gen, interval, timeout)
 
     async def commit(self) -> None:
         """Raises `TransactionUsageError`: the handler's outcome commits."""
-        raise TransactionUsageError("this connection is lent: the handler's Ack commits, and nothing else")
+        raise TransactionUsageError("commit() is not allowed on a handler connection; return Ack() to commit")
 
     async def rollback(self) -> None:
         """Raises `TransactionUsageError`: the handler's outcome rolls back."""
-        raise TransactionUsageError("this connection is lent: any outcome but Ack rolls back, and nothing else")
+        raise TransactionUsageError(
+            "rollback() is not allowed on a handler connection; return an outcome other than Ack() to roll back"
+        )
 
     async def close(self) -> None:
         """Raises `TransactionUsageError`: it is the link's."""
-        raise TransactionUsageError("this connection is lent: it is closed by the link")
+        raise TransactionUsageError("close() is not allowed on a handler connection; the library closes it")
 
     def __del__(self, *_: Any) -> None:
         """Nothing: psycopg would warn of a connection that was not closed."""

@@ -42,8 +42,8 @@ ANSWER: Final = 10.0
 PAUSE: Final = (1.0, 30.0)
 """Seconds between two connections: the first, and the longest, which doubling comes to; ±20 %."""
 
-_LISTEN: Final = "hear of what other processes publish"
-_TELL: Final = "tell other processes of what is published here"
+_LISTEN: Final = "receive notifications (LISTEN)"
+_TELL: Final = "send notifications (NOTIFY)"
 
 
 class Listener:
@@ -71,8 +71,9 @@ class Listener:
         """Hear of this table, from now on. Raises `LinkRefused` where its name is too long for a channel."""
         if len(table.encode()) > LONGEST:
             raise LinkRefused(
-                f"subscription {subscription!r}, table {table!r}: listen_notify has a channel of the table's name, and "
-                f"PostgreSQL takes {LONGEST} bytes for one; leave the schema to the search_path, or listen_notify out"
+                f"subscription {subscription!r}, table {table!r}: listen_notify uses the table name as the channel "
+                f"name, which PostgreSQL limits to {LONGEST} bytes; omit the schema and set search_path, or turn "
+                "listen_notify off"
             )
         if table not in self._wanted:
             self._wanted.add(table)
@@ -97,7 +98,9 @@ class Listener:
         if error is not None and what not in self._troubles:
             self._troubles.add(what)
             why = str(error).partition("\n")[0]
-            _log.warning("%s: cannot %s; they find it by polling: %s", self._name, what, why)
+            _log.warning(
+                "%s: cannot %s; consumers find new rows by polling until this recovers: %s", self._name, what, why
+            )
         elif error is None and what in self._troubles:
             self._troubles.discard(what)
             _log.warning("%s: can %s again", self._name, what)
@@ -125,13 +128,13 @@ class Listener:
                     await self._try(connection)
                 elif await is_pooled(connection):
                     raise LinkRefused(
-                        f"{self._name}: listen_notify needs a session of its own, and there is a pooler in front of "
-                        "the server; give SqlBroker the server's own URL, or that of a pooler in session mode, as "
-                        "direct_url=…"
+                        f"{self._name}: listen_notify needs a dedicated session, but the URL points to a connection "
+                        "pooler; pass the URL of the server, or of a pooler in session mode, as SqlBroker(…, "
+                        "direct_url=…)"
                     )
         except (psycopg.Error, trio.TooSlowError) as error:
             connection.finish()
-            why = str(error).partition("\n")[0] or "no answer in time"
+            why = str(error).partition("\n")[0] or "timed out"
             raise ConnectionBroken(f"{self._name}: {why}") from error
         except BaseException:
             connection.finish()
@@ -154,8 +157,8 @@ class Listener:
         await self._ask(connection, f"UNLISTEN {quote(channel)}")
         if limit.cancelled_caught:
             raise LinkRefused(
-                f"{self._name}: nothing is heard at direct_url of what is notified here, within {HEARING:g} s; it must "
-                "name the same database, and the server itself or a pooler in session mode"
+                f"{self._name}: a test notification did not arrive at direct_url within {HEARING:g} s; direct_url "
+                "must point to the same database, directly or through a pooler in session mode"
             )
 
     async def run(self) -> None:
@@ -170,7 +173,7 @@ class Listener:
                             self._connection = await self._connect()
                     await self._hear()
                 except (psycopg.Error, ConnectionBroken, LinkRefused, trio.TooSlowError) as error:
-                    self._say(_LISTEN, error if str(error) else TimeoutError("no answer in time"))
+                    self._say(_LISTEN, error if str(error) else TimeoutError("timed out"))
                 self._close()
                 if trio.current_time() > since + PAUSE[1]:  # it was connected
                     pause = PAUSE[0]
@@ -182,7 +185,7 @@ class Listener:
     async def _hear(self) -> None:
         """Until the connection breaks. Raises `psycopg.Error`, `trio.TooSlowError`."""
         connection, heard = self._connection, set[str]()
-        assert connection is not None, "it was opened"  # noqa: S101 -- an invariant of ours
+        assert connection is not None, "the connection is not open"  # noqa: S101 -- an invariant of ours
         while True:
             while fresh := self._wanted - heard:
                 channel = fresh.pop()

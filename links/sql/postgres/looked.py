@@ -44,7 +44,8 @@ PAUSES: Final = (0.001, 0.004, 0.016)
 length, each row that was due when it began, also one that has been leased since."""
 
 LOCKED: Final = (
-    "it touched no row, although the lease is ours: another transaction has locked the row, or a trigger ignores it"
+    "the settlement affected no rows although the lease is still held: another transaction has locked the row, or a "
+    "trigger suppressed the statement"
 )
 
 
@@ -153,8 +154,8 @@ class Looked(Generic[T]):
         moved = await self._moved(connection, values, to, self.table.id)
         for new in moved:
             _log.warning(
-                "subscription %r, table %r: row %s is row %s of the dead-letter table %r, where its own id was taken; "
-                "an identity gives no id twice",
+                "subscription %r, table %r: row %s was given the new id %s in the dead-letter table %r, because its "
+                "id was already in use there; use an identity column in the queue table to avoid reusing ids",
                 self._subscription,
                 self.table.name,
                 key,
@@ -179,12 +180,18 @@ class Looked(Generic[T]):
                     if gone and (refusal := destructive_move(await self._current_foreign_keys(connection))):
                         raise Ignored(refusal)
                     if gone and not arrived:
-                        raise Ignored(f"a trigger of table {to!r} has ignored the row, so it stays where it is")
+                        raise Ignored(
+                            f"a trigger on table {to!r} suppressed the INSERT, so the dead letter stays in the queue "
+                            "table"
+                        )
             except _Altered:
                 await self.look_again(connection, now=True)
             else:
                 return [new] if arrived else []
-        raise Ignored(f"the tables are altered all the time, and a row of {self.table.name!r} moves whole")
+        raise Ignored(
+            f"table {self.table.name!r} or {to!r} was altered during the move, so the dead letter stays in the queue "
+            "table for now"
+        )
 
     async def _current_foreign_keys(self, connection: TrioConnection) -> Sequence[ForeignKey]:
         """Read the keys that refer to the table now, during a move on `connection`."""
@@ -210,7 +217,7 @@ class Looked(Generic[T]):
         }
         async with connection.transaction():
             if not (await connection.execute(for_psycopg(verb.text).encode(), values)).rowcount:
-                raise Ignored(f"the statement for {verb.event!r} touched no row")
+                raise Ignored(f"the custom {verb.event!r} statement affected no rows")
 
     @staticmethod
     async def rows(connection: TrioConnection, statement: str, values: dict[str, Any]) -> list[tuple[Any, ...]]:

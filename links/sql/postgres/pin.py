@@ -113,7 +113,7 @@ class PostgresPin(Generic[T]):
         except BaseException:
             self.close()  # nobody can tell whether it holds a row
             raise
-        assert failure is not None, "else it has returned"  # noqa: S101 -- an invariant of ours
+        assert failure is not None, "the claim failed without an error"  # noqa: S101 -- an invariant of ours
         if is_reshaped(failure):
             await self._look_again(connection)
         raise OperationFailed(first_line(failure)) from failure
@@ -137,7 +137,9 @@ class PostgresPin(Generic[T]):
         """As `Pin.lend`. Raises `psycopg.Error`, and `TransactionUsageError` where there is no connection."""
         connection = self._connection
         if connection is None:  # it was closed, and nobody has heard of it yet
-            raise TransactionUsageError("its connection has ended, and the claim with it")
+            raise TransactionUsageError(
+                "the connection that held the row's lock was closed; the message will be redelivered"
+            )
         if not self._written:
             await results(connection, [*self.opening, "SAVEPOINT handling"])
             self._written = True
@@ -191,7 +193,10 @@ class PostgresPin(Generic[T]):
         self._ended = self._partly = False
         if connection is None or connection.was_ended():  # and nobody has heard of it yet
             return Settled(
-                [LeaseLost("its connection has ended, and the claim with it")] * len(said), rest, crossed=True
+                [LeaseLost("the connection that held the row's lock was closed; the message will be redelivered")]
+                * len(said),
+                rest,
+                crossed=True,
             )
         try:
             if not self._written or (verdict := await self._after_handler(connection, keep=keep)) is None:
@@ -200,7 +205,10 @@ class PostgresPin(Generic[T]):
             self.close()
             verdict = None
             if not self.committed:
-                verdict = SettlementUnknown(f"the connection broke while it was said: {first_line(error)}")
+                verdict = SettlementUnknown(
+                    "connection lost during settlement; the result is unknown and the message may be redelivered: "
+                    f"{first_line(error)}"
+                )
                 verdict.__cause__ = error
         return Settled([verdict] * len(said), rest)
 
@@ -219,7 +227,8 @@ class PostgresPin(Generic[T]):
         if keep and status == TransactionStatus.INERROR:
             await self._end(connection)
             return LeaseLost(
-                "a statement of the handler's had failed, so nothing could be committed; it is rolled back"
+                "a statement failed in the handler transaction, so the handler's writes were rolled back; wrap "
+                "statements that may fail in connection.transaction()"
             )
         try:
             if status == TransactionStatus.IDLE:
@@ -236,7 +245,10 @@ class PostgresPin(Generic[T]):
         if not ended:
             return None
         await self._end(connection)
-        return TransactionEnded("the handler has ended the transaction that was lent to it")
+        return TransactionEnded(
+            "the handler ended its transaction itself, so its writes may be committed and the message may be "
+            "redelivered; do not run statements that commit or roll back inside transaction(delivery)"
+        )
 
     def _attempt(self, row: Row) -> Any:
         """As the table has it: where the settlement counts, nothing has counted yet."""
@@ -260,7 +272,11 @@ class PostgresPin(Generic[T]):
                 async with connection.transaction():  # a savepoint
                     cursor = await connection.execute(self._text(connection, verb, [row[0]]).encode())
                     touched = cursor.rowcount > 0
-            return None if touched else not_applied(Ignored("it touched no row: a trigger has ignored it"))
+            return (
+                None
+                if touched
+                else not_applied(Ignored("the settlement affected no rows: a trigger suppressed the statement"))
+            )
         except (LinkError, Ignored) as error:
             return not_applied(error)
         except psycopg.Error as error:
@@ -280,7 +296,7 @@ class PostgresPin(Generic[T]):
             case MoveToGroup(group):
                 return bound(connection, texts.regroup, values | {"to": group})
             case _:
-                raise TypeError(f"{verb!r} is no verb of a row lock")
+                raise TypeError(f"{verb!r} is not a single-statement settlement action")
 
 
 def not_applied(why: Exception) -> NotApplied:

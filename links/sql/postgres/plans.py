@@ -39,8 +39,8 @@ async def unserved(
         return None
     why = "reads and sorts every row that is due" if sorts else "reads every row"
     null = table.retry_after is not None and schema[table.retry_after].nullable
-    nullable = ", with retry_after NOT NULL" if null else ""
-    return f"a claim {why}, so it grows slow with the table; create the index{nullable}: " + index(
+    nullable = " (and declare retry_after NOT NULL)" if null else ""
+    return f"each claim {why}, so claims slow down as the table grows; create the index{nullable}: " + index(
         split(table.name), table.roles, texts.order
     )
 
@@ -64,6 +64,6 @@ async def unmarked(connection: TrioConnection, table: Table[Any], schema: Postgr
     if await (await connection.execute(_MARKED.encode(), values)).fetchone() is not None:
         return None
     return (
-        "a claim reads every row of its FIFO group to see whether one is in work, so it grows slow with the group; "
-        "create the index: " + in_work_index(split(table.name), table.roles)
+        "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow down as the "
+        "group grows; create the index: " + in_work_index(split(table.name), table.roles)
     )

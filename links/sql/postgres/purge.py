@@ -23,10 +23,10 @@ async def purge(connection: TrioConnection, job: Purge) -> None:
         raise LinkRefused("there is no such table")
     for column in (*job.table.roles.values(), job.by):
         if column not in schema:
-            raise LinkRefused(f"there is no column {column!r}; it has {', '.join(schema.names)}")
+            raise LinkRefused(f"there is no column {column!r}; existing columns: {', '.join(schema.names)}")
     for column in {job.by, job.table.locked_until or job.by}:
         if schema[column].type != TIME:
-            raise LinkRefused(f"column {column!r} is {schema[column].type}; a time is {TIME}")
+            raise LinkRefused(f"column {column!r} is {schema[column].type}, but must be {TIME}")
     values = {"age": job.age, "group": job.group, "room": job.room, "after": job.after}
     found = await (await connection.execute(_text(job, schema).encode(), values)).fetchone()
     if found is not None:

@@ -65,7 +65,7 @@ class PostgresRowLock(PinnedForm[RowLockStatements]):
     def begin(self) -> str:
         """What begins a claim."""
         claim = self.claim_form
-        assert isinstance(claim, RowLock), "it was asked for"  # noqa: S101 -- an invariant of ours
+        assert isinstance(claim, RowLock), "the claim strategy is not RowLock"  # noqa: S101 -- an invariant of ours
         return f"BEGIN ISOLATION LEVEL {claim.isolation.upper()}"
 
     def pin(self, writer: Writer, limit: int) -> RowLockPin:  # noqa: ARG002 -- it has a connection of its own
@@ -175,7 +175,7 @@ class RowLockPin(PostgresPin[RowLockStatements]):
         """All by one message, and what follows by the same."""
         if connection.info.transaction_status != TransactionStatus.INTRANS:  # such as by a cancel that came late
             await self._roll_back(connection)
-            return self._not_committed(OperationFailed("a statement of its transaction had failed"), said, rest)
+            return self._not_committed(OperationFailed("an earlier statement in the transaction failed"), said, rest)
         if any(isinstance(verb, MoveToTable | Custom) for _, verb in said):
             return await self._one_by_one(connection, said, rest)
         alike: dict[Verb, list[Any]] = {}
@@ -193,7 +193,7 @@ class RowLockPin(PostgresPin[RowLockStatements]):
             if self._form.schema.triggers and alike:
                 await results(connection, texts, self._heard)
                 if self._touched != sum(map(len, alike.values())):
-                    raise Ignored("it touched no row: a trigger has ignored it")
+                    raise Ignored("the settlement affected no rows: a trigger suppressed the statement")
                 texts.clear()
             texts.append("COMMIT")
             if rest:
@@ -255,7 +255,10 @@ class RowLockPin(PostgresPin[RowLockStatements]):
         except psycopg.Error:  # nothing was done, whatever came between
             lost = rows
         gone = {row[0] for row in lost}
-        why = LeaseLost(f"it was not applied, and somebody else has it now: {first_line(failure)}")
+        why = LeaseLost(
+            "the settlement failed and the row could not be locked again; another consumer may have claimed it: "
+            f"{first_line(failure)}"
+        )
         verdicts: dict[Any, Verdict] = dict.fromkeys(gone, why)
         left = [(row, verb) for row, verb in said if row[0] not in gone]
         if len(lost) == len(rows):
@@ -295,7 +298,10 @@ class RowLockPin(PostgresPin[RowLockStatements]):
         gone = {row[0] for row in lost}
         for number, (row, _) in enumerate(said):
             if row[0] in gone:
-                verdicts[number] = LeaseLost("it was not applied, and its claim has ended with the others'")
+                verdicts[number] = LeaseLost(
+                    "the settlement failed and the row's lock was released with the rest of its batch; the message "
+                    "will be redelivered"
+                )
         return Settled(verdicts, [row for row in rest if row[0] in gone])
 
     async def _committed(self, connection: TrioConnection, texts: Sequence[str], rest: Sequence[Row]) -> Sequence[Row]:
@@ -316,6 +322,6 @@ class RowLockPin(PostgresPin[RowLockStatements]):
 
     @staticmethod
     def _not_committed(why: Exception, said: Sequence[Any], rest: Sequence[Row]) -> Settled:
-        lost = LeaseLost(f"the transaction was rolled back: {first_line(why)}")
+        lost = LeaseLost(f"the transaction was rolled back and the message will be redelivered: {first_line(why)}")
         lost.__cause__ = why
         return Settled([lost] * len(said), rest, crossed=is_again(why))

@@ -198,7 +198,7 @@ async def fingerprint(connection: TrioConnection, *tables: str) -> list[tuple[An
 async def kind_of(connection: TrioConnection, table: str) -> str | None:
     """What this name is, where it is no table; None: nothing. Raises `psycopg.Error`."""
     found = await (await connection.execute(_KIND, {"name": _named(table)})).fetchone()
-    return None if found is None else _KINDS.get(found[0], "something else")
+    return None if found is None else _KINDS.get(found[0], "another kind of object")
 
 
 async def read_foreign_keys(connection: TrioConnection, schema: PostgresSchema) -> list[ForeignKey]:

@@ -53,8 +53,8 @@ async def begin(connection: TrioConnection, where: str) -> None:
     read_only, *found = await _row(connection, f"SELECT current_setting('transaction_read_only'), {', '.join(said)}")
     if read_only != "off":
         raise LinkRefused(
-            f"{where}: the server takes no writes (a standby, or default_transaction_read_only is on); name the "
-            "primary, such as by target_session_attrs=read-write in the URL"
+            f"{where}: the server is read-only (a standby, or default_transaction_read_only is on); connect to the "
+            "primary, for example with target_session_attrs=read-write in the URL"
         )
     if not pooled:
         return
@@ -62,9 +62,9 @@ async def begin(connection: TrioConnection, where: str) -> None:
     for (name, value), given in zip(_SETTINGS.items(), found, strict=True):
         if not _serves(given, value):
             raise LinkRefused(
-                f"{where}: a pooler in front of the server keeps no settings of ours, and {name} is {given!r} behind "
-                f"it; say ALTER ROLE … SET {name} = '{value}' and have the pooler connect anew, or name the server "
-                "itself in the URL"
+                f"{where}: {name} is {given!r}, and the connection pooler does not preserve session settings; run "
+                f"ALTER ROLE … SET {name} = '{value}' and make the pooler reconnect, or connect to the server "
+                "directly"
             )
 
 
@@ -89,9 +89,9 @@ async def check_room(connection: TrioConnection, places: int, where: str) -> Non
     (room,) = await _row(connection, _ROOM)
     if places + 1 > room:
         raise LinkRefused(
-            f"{where}: each of {places} places holds a connection of its own, one more looks at the table, and the "
-            f"server allows this user {room} (max_connections less those that are reserved, or a limit of the role or "
-            "the database); lower the concurrency, raise that limit, or use a lease, which needs one connection for all"
+            f"{where}: needs {places} connections for concurrent claims and 1 for inspection, but the server allows "
+            f"this user {room} (max_connections minus reserved connections, or the CONNECTION LIMIT of the role or "
+            "database); lower the concurrency, raise that limit, or use Lease(seconds), which shares one connection"
         )
 
 

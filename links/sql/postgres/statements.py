@@ -211,7 +211,7 @@ class LeaseStatements(Rows):
 
     def __init__(self, table: Table[Any], schema: PostgresSchema) -> None:
         super().__init__(table, schema)
-        assert table.locked_until is not None, "the lease form has a lease"  # noqa: S101 -- an invariant of ours
+        assert table.locked_until is not None, "Lease needs a locked_until column"  # noqa: S101 -- an invariant of ours
         self._lock = quote(table.locked_until)
         self._count = quote(table.attempt) if table.attempt else None
         given = f"unnest(%(ids)s::{self.ids}, %(tokens)s::timestamptz[], %(attempts)s::bigint[], %(seconds)s::float8[])"

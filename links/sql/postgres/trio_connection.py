@@ -70,7 +70,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
                     except errors.OperationalError as failed:
                         error = failed
             except (OSError, UnicodeError) as unknown:
-                error = errors.OperationalError(f"host {host['host']!r} cannot be found: {unknown}")
+                error = errors.OperationalError(f"cannot resolve host {host['host']!r}: {unknown}")
         raise error
 
     @classmethod
@@ -79,7 +79,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             connection = cls(await protocol.connect(conninfo))
             force_autocommit(connection)
             return connection
-        raise errors.ConnectionTimeout(f"no connection within {seconds:g} s")
+        raise errors.ConnectionTimeout(f"connection timed out after {seconds:g} s")
 
     # --- psycopg's hooks -----------------------------------------------------------------------------------------
 
@@ -119,12 +119,12 @@ class TrioConnection(AsyncConnection[TupleRow]):
             except errors.QueryCanceled:
                 pass
             except errors.Error as error:
-                _log.debug("a statement that was cancelled ended otherwise: %s", error)
+                _log.debug("a cancelled statement failed with another error: %s", error)
         if landing.cancelled_caught:
-            self._give_up(f"a statement did not end after its cancellation, within {LANDING:g} s")
+            self._give_up(f"a cancelled statement did not stop within {LANDING:g} s")
 
     def _give_up(self, why: str) -> None:
-        _log.warning("a connection to PostgreSQL is closed: %s", why)
+        _log.warning("closing an unusable PostgreSQL connection, which rolls back any open transaction: %s", why)
         self._finish()
 
     def was_ended(self) -> bool:
@@ -193,7 +193,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
                 while (status := asking.poll()) not in (PollingStatus.OK, PollingStatus.FAILED):
                     await ready(asking.socket, Wait.R if status == PollingStatus.READING else Wait.W)
                 if status == PollingStatus.FAILED:
-                    raise errors.OperationalError(f"the server was not asked to cancel: {asking.get_error_message()}")
+                    raise errors.OperationalError(f"could not send the cancel request: {asking.get_error_message()}")
             finally:
                 asking.finish()  # nobody waits for its socket any more
 
@@ -229,7 +229,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             if not self.closed and self.pgconn.pipeline_status != PipelineStatus.OFF:
                 self._leave_pipeline()
             if isinstance(error, IndexError) and all_were_sent:  # psycopg's own: more answers than statements
-                raise errors.OperationalError("a pipeline has failed at its end") from error
+                raise errors.OperationalError("could not exit pipeline mode") from error
             raise
 
     def _leave_pipeline(self) -> None:
@@ -241,7 +241,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             if left is not None and left.status == ExecStatus.PIPELINE_SYNC:
                 self.pgconn.exit_pipeline_mode()
                 return
-        self._give_up("a pipeline has failed at its end")
+        self._give_up("could not exit pipeline mode")
 
     def unprepare(self) -> None:
         """Forget what was prepared, and tell the server so behind the next statement.
@@ -267,16 +267,14 @@ class _Transaction(AsyncTransaction):
         with trio.move_on_after(LANDING, shield=True):  # amid BEGIN nobody could tell whether there is a transaction
             return await super().__aenter__()
         self._close()
-        raise errors.OperationalError(f"BEGIN was not answered within {LANDING:g} s")
+        raise errors.OperationalError(f"BEGIN timed out after {LANDING:g} s")
 
     async def __aexit__(self, *raised: object) -> bool:
         with trio.move_on_after(LANDING, shield=True):
             return await super().__aexit__(*cast("Any", raised))
         self._close()
         if raised[0] is None:
-            raise errors.OperationalError(
-                f"COMMIT was not answered within {LANDING:g} s: whether it took effect is not known"
-            )
+            raise errors.OperationalError(f"COMMIT timed out after {LANDING:g} s; the result is unknown")
         return False
 
     def _close(self) -> None:
@@ -308,7 +306,7 @@ def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:
         one = dict(given)
         for name, values in lists.items():
             if len(values) not in (1, count) or (name != "port" and len(values) != count):
-                raise errors.ProgrammingError(f"{name} names {len(values)}, and there are {count} hosts")
+                raise errors.ProgrammingError(f"{name} has {len(values)} value(s), but there are {count} hosts")
             one[name] = values[number] if len(values) > 1 else values[0]
         found.append(one)
     return found

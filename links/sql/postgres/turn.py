@@ -49,7 +49,7 @@ class PostgresTurn:
                 found = await cursor.fetchone()
         except (psycopg.Error, trio.TooSlowError) as error:
             self.leave()
-            raise ConnectionBroken(str(error).partition("\n")[0] or "no answer in time") from error
+            raise ConnectionBroken(str(error).partition("\n")[0] or "timed out") from error
         return found is not None and bool(found[0])
 
     async def holds(self) -> bool:

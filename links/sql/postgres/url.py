@@ -44,11 +44,11 @@ def parse(url: str) -> PostgresUrl:
     rest = url.partition("://")[2]
     parameters = _parameters(rest)
     if parameters is None:
-        raise ValueError(f"url must be {URL_FORM}, with the parameters of libpq after a '?'; {ESCAPING}")
+        raise ValueError(f"url must be {URL_FORM}, with only libpq parameters after a '?'; {ESCAPING}")
     if not _has_valid_address(parameters):
         raise ValueError(f"url must be {URL_FORM}: its host or port is not valid; {ESCAPING}")
     if not parameters.get("dbname"):
-        raise ValueError(f"url must be {URL_FORM}: it names no database")
+        raise ValueError(f"url must be {URL_FORM}: the database name is missing")
     remainder = _CREDENTIALS.sub("", rest)
     location = remainder.partition("?")[0]
     ambiguous = is_ambiguous(rest.removesuffix(remainder), location)

@@ -227,7 +227,9 @@ class _Settle(_Each[Saying]):
         items[:] = await self._judged(connection, items, touched)
         if items:
             _log.debug(
-                "table %r: %d verbs are said behind a claim: the rows were locked", self.form.table.name, len(items)
+                "table %r: retrying %d settlement(s) after the claim, because the rows were locked",
+                self.form.table.name,
+                len(items),
             )
 
     async def some(self, connection: TrioConnection, items: Sequence[Saying]) -> list[Saying]:
@@ -256,10 +258,13 @@ class _Settle(_Each[Saying]):
             elif item not in ours:
                 where = self._settling.where(item)
                 item.verdict = (
-                    SettlementUnknown(f"{where}: the connection broke while it was said")
+                    SettlementUnknown(
+                        f"{where}: connection lost during settlement; the result is unknown and the message may be "
+                        "redelivered"
+                    )
                     if self.again
                     else LeaseLost(
-                        f"{where}: the lease was lost: the row is gone, or somebody else claimed or changed it"
+                        f"{where}: the lease was lost: the row was deleted, claimed or changed by another connection"
                     )
                 )
         return ours
@@ -326,7 +331,7 @@ class _Purge(Whole[Purge]):
 
 def _form(job: Claim | Each[Any]) -> PostgresLease:
     form = job.form
-    assert isinstance(form, PostgresLease), "made by a Look on this dialect"  # noqa: S101 -- an invariant of ours
+    assert isinstance(form, PostgresLease), "the queue was prepared by another dialect"  # noqa: S101 -- an invariant of ours
     return form
 
 

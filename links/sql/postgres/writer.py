@@ -104,7 +104,7 @@ class PostgresWriter(JobQueue):
             with trio.move_on_after(STATEMENT) as limit:
                 await work.run(connection)
             if limit.cancelled_caught:  # it took effect or not
-                late = ConnectionBroken(f"{self._name}: the server has not answered within {STATEMENT:g} s")
+                late = ConnectionBroken(f"{self._name}: the database did not respond within {STATEMENT:g} s")
                 if work.lost(late):
                     work.fail(TimeoutError(str(late)))
         except psycopg.Error as error:
@@ -112,7 +112,7 @@ class PostgresWriter(JobQueue):
             broken.__cause__ = error
             if self.error is not None:  # closed by us
                 raise broken from error
-            _log.warning("%s: a connection broke: %s", self._name, broken.__cause__)
+            _log.warning("%s: connection lost, reconnecting: %s", self._name, broken.__cause__)
             return not work.lost(broken)
         return True
 
@@ -128,9 +128,9 @@ class PostgresWriter(JobQueue):
                 return
             except (ConnectionBroken, LinkRefused, trio.TooSlowError) as error:
                 if trio.current_time() + pause >= end or self.error is not None:
-                    why = str(error) or "no answer in time"
+                    why = str(error) or "timed out"
                     raise ConnectionBroken(
-                        f"{self._name}: the connection broke, and there is no other: {why}"
+                        f"{self._name}: the connection was lost and reconnecting failed: {why}"
                     ) from error
             await trio.sleep(pause)
             pause = min(pause * 2, 1.0)

@@ -128,7 +128,7 @@ class SqliteAdvisory(SqliteLooked):
         texts = self._odd_texts if type(key) is BadText else self.texts
         row = connection.execute(texts.read, {"id": key}).fetchone()
         if row is None:
-            raise Ignored("a trigger has deleted it meanwhile")
+            raise Ignored("a trigger deleted the row during the claim")
         count = row[1]
         if texts.take:
             with self._whole(connection):
@@ -136,7 +136,7 @@ class SqliteAdvisory(SqliteLooked):
             if self.schema.triggers:
                 stored = connection.execute(texts.taken, {"id": key}).fetchone()
                 if not touched or stored is None:
-                    raise Ignored("a trigger has ignored the attempt, so it would not be counted")
+                    raise Ignored("a trigger suppressed the update of the attempt column")
                 (count,) = stored
         head = (row[0], None, count, *row[2:5])
         if self.table.payload is not None:
@@ -159,14 +159,14 @@ class SqliteAdvisory(SqliteLooked):
                 if self.say(connection, now, token, verb):
                     return None
             if self.holds(connection, token):
-                raise Ignored("it touched no row: a trigger has ignored it")
+                raise Ignored("the settlement affected no rows: a trigger suppressed the statement")
         except (LinkError, Ignored) as error:
             return lost(error)
         except BINDING as error:
             if not connection.in_transaction or is_busy(error) or is_fatal(error):
                 raise
             return lost(error)
-        return LeaseLost("the row is gone, or was changed by somebody else")
+        return LeaseLost("the row was deleted or changed by another connection")
 
     def uncount(self, connection: sqlite3.Connection, now: int, rows: Sequence[Row]) -> None:  # noqa: ARG002
         """Their attempts are what they were before the claim. Raises `LinkRefused`, and what a statement raises."""

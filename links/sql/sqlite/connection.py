@@ -67,7 +67,7 @@ class SqliteConnection:
 
     @property
     def _open(self) -> SqliteSession:
-        assert self._connection is not None, "opened before it is used"  # noqa: S101 -- an invariant of ours
+        assert self._connection is not None, "the connection is not open"  # noqa: S101 -- an invariant of ours
         return self._connection
 
     def _enter(self) -> None:
@@ -100,15 +100,16 @@ class SqliteConnection:
             found = self.path.stat()
         except OSError as error:
             raise LinkRefused(
-                f"{self._name}: {error.strerror}; create the database and its tables first, where this user may read it"
+                f"{self._name}: {error.strerror}; create the database and its tables first, and check that this user "
+                "can access the path"
             ) from error
         if stat.S_ISDIR(found.st_mode):
-            raise LinkRefused(f"{self._name}: this is a folder; name the database file")
+            raise LinkRefused(f"{self._name}: the path is a directory; the URL must name the database file")
         if found.st_nlink > 1:
             raise LinkRefused(
-                f"{self._name}: the file has {found.st_nlink} names (hard links), and SQLite keeps its log beside the "
-                "one that it was opened by, so whoever opens another one damages it; remove the other names, or give "
-                "them a copy"
+                f"{self._name}: the file has {found.st_nlink} hard links; SQLite keeps a separate write-ahead log "
+                "for each path, so opening it through another link would corrupt it; remove the other links or "
+                "replace them with copies"
             )
         try:
             connection = sqlite3.connect(
@@ -128,7 +129,10 @@ class SqliteConnection:
             if connection.execute("PRAGMA journal_mode").fetchone()[0] != "wal":
                 stays = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
                 if stays != "wal":
-                    raise LinkRefused(f"{self._name}: the file cannot be put into WAL mode, it stays in {stays}")
+                    raise LinkRefused(
+                        f"{self._name}: cannot enable WAL mode (journal_mode is still {stays}); keep the database on "
+                        "a local file system"
+                    )
             connection.execute(f"PRAGMA synchronous = {self._synchronous}")
             connection.execute("BEGIN IMMEDIATE")
             # on a file that cannot be written BEGIN IMMEDIATE is a read transaction, silently: only a write tells
@@ -145,7 +149,9 @@ class SqliteConnection:
             raise self._refused(error) from error
         except OSError as error:
             connection.close()
-            raise ConnectionBroken(f"{self._name}: taken away while it was opened: {error.strerror}") from error
+            raise ConnectionBroken(
+                f"{self._name}: the database file became inaccessible while it was being opened: {error.strerror}"
+            ) from error
         except BaseException:
             connection.close()
             raise
@@ -154,11 +160,11 @@ class SqliteConnection:
     def _refused(self, error: sqlite3.Error) -> LinkRefused:
         match primary_code(error):
             case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
-                way_out = "it is no SQLite database, or a damaged one; restore it from a backup"
+                way_out = "the file is corrupt or not a SQLite database; check the path, or restore it from a backup"
             case sqlite3.SQLITE_READONLY:
-                way_out = "it cannot be written; give this user the right to write file and folder"
+                way_out = "the database is read-only; give this user write permission on the file and its directory"
             case _:
-                way_out = "give this user the right to read and write file and folder"
+                way_out = "give this user read and write permission on the file and its directory"
         return LinkRefused(f"{self._name}: {error}; {way_out}")
 
     def use(self, call: Callable[[SqliteSession], T]) -> T:
@@ -202,7 +208,7 @@ class SqliteConnection:
             try:
                 self._together([part])
             except Busy:
-                part.fail(TimeoutError("another process holds the lock of the file"))
+                part.fail(TimeoutError("another connection has locked the database"))
             except Fatal:
                 raise
             except Exception as error:  # noqa: BLE001 -- as above

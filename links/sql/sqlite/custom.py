@@ -25,5 +25,5 @@ def asked(
     except BINDING as error:
         if not connection.in_transaction or is_busy(error) or is_fatal(error):
             raise
-        raise OperationFailed(f"the statement for {event!r}: {error}") from error
+        raise OperationFailed(f"the custom {event!r} statement failed: {error}") from error
     return [column[0] for column in cursor.description or ()], rows

@@ -21,19 +21,22 @@ RESTRICT RETURNING RIGHT ROLLBACK ROW ROWS SAVEPOINT SELECT SET TABLE TEMP TEMPO
 TRUE UNBOUNDED UNION UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT"""
 
 _COLUMNS: Mapping[str, tuple[str, str]] = {
-    "id": ("INTEGER PRIMARY KEY AUTOINCREMENT", "no id is given twice, so a row that moves finds its own free"),
-    "group": ("TEXT NOT NULL", "the queue's name, for several queues in one table"),
-    "priority": ("INTEGER NOT NULL DEFAULT 0", "smaller first; a column that may be NULL does not order"),
+    "id": (
+        "INTEGER PRIMARY KEY AUTOINCREMENT",
+        "ids are never reused, so a row can keep its id in the dead-letter table",
+    ),
+    "group": ("TEXT NOT NULL", "queue name, so that several queues can share the table"),
+    "priority": ("INTEGER NOT NULL DEFAULT 0", "lower values are claimed first (must be NOT NULL to affect the order)"),
     "retry_after": (
         f"REAL NOT NULL DEFAULT {DEFAULTS['REAL']}",
-        "due from then on, Unix seconds; the default is now; a column that may be NULL does not order",
+        "earliest delivery time in Unix seconds, now by default (must be NOT NULL to affect the order)",
     ),
-    "attempt": ("INTEGER NOT NULL DEFAULT 1", "the number of the next delivery: the first is 1"),
-    "locked_until": ("REAL", "NULL or past: free; else leased until then, Unix seconds"),
-    "processed_at": ("REAL", "NULL: not finished; finished rows stay, with the time in Unix seconds"),
-    "partition_key": ("TEXT", "the delivery's key"),
-    "headers": ("TEXT", "a JSON object"),
-    "payload": ("BLOB NOT NULL", "the message's bytes; last, so that the rest is read without it"),
+    "attempt": ("INTEGER NOT NULL DEFAULT 1", "number of the next delivery attempt, starting at 1"),
+    "locked_until": ("REAL", "lease expiry in Unix seconds (NULL or in the past if the row is not leased)"),
+    "processed_at": ("REAL", "when the row was finished, in Unix seconds (NULL until then)"),
+    "partition_key": ("TEXT", "message key"),
+    "headers": ("TEXT", "message headers, as a JSON object"),
+    "payload": ("BLOB NOT NULL", "the message body (last, so that the other columns can be read without it)"),
 }
 """Each role's declaration and its reason, in the order of the columns."""
 
@@ -73,32 +76,32 @@ def ddl(parts: Sequence[str], roles: Mapping[str, str], *, fifo: bool = False) -
     *schema, table = parts
     ordering = [roles[role] for role in ("priority", "retry_after", "id") if role in roles]
     queue = _create((*schema, table), roles)
-    texts = [f"-- the queue{_ROWS if 'payload' not in roles else ''}\n{queue}"]
+    texts = [f"-- queue table{_ROWS if 'payload' not in roles else ''}\n{queue}"]
     if ordering != [roles["id"]] or "group" in roles or "processed_at" in roles:
-        why = "-- a claim walks along it; it holds neither lease nor attempt, for every claim writes both"
+        why = "-- index in claim order (omits the lease and attempt columns, which every claim updates)"
         if "processed_at" in roles:
-            why += ";\n-- finished rows are not in it, so they cost a claim nothing"
+            why += "\n-- finished rows are excluded, so they do not slow down claims"
         texts.append(f"{why}\n{index(parts, roles, ordering, new=False)}")
     if fifo and "locked_until" in roles:
-        why = "-- first in, first out: a claim asks whether a row of its group is in work; it holds those rows alone"
+        why = "-- lets a FIFO claim check whether a row of its group is in flight"
         texts.append(f"{why}\n{in_work_index(parts, roles, new=False)}")
     if "group" not in roles:
-        why = "-- where dead letters move to: the same columns; it needs no index until it is a queue itself"
+        why = "-- dead-letter table with the same columns (needs an index only if it is consumed as a queue)"
         texts.append(f"{why}\n{_create((*schema, f'dead_{table}'), roles)}")
     return "\n\n".join(texts) + "\n"
 
 
-_ROWS = "; the message is the whole row: put its columns in here, and into the dead-letter table too"
+_ROWS = " (the whole row is the message: add your columns here and to any dead-letter table)"
 
 
 _OUTBOX: Mapping[str, tuple[str, str]] = {
-    "id": ("INTEGER PRIMARY KEY AUTOINCREMENT", "it travels with the message; no id is given twice"),
-    "name": ("TEXT NOT NULL", "what the record is for, as it is registered"),
+    "id": ("INTEGER PRIMARY KEY AUTOINCREMENT", "sent in a message header and never reused"),
+    "name": ("TEXT NOT NULL", "the name passed to Outbox.register"),
     "sent_at": (
         f"REAL NOT NULL DEFAULT {DEFAULTS['REAL']}",
-        "when it was recorded, or sent again, Unix seconds; the default is now",
+        "when the record was written or last republished, in Unix seconds (now by default)",
     ),
-    "processed_at": ("REAL", "NULL: not processed; else since when, Unix seconds"),
+    "processed_at": ("REAL", "when a consumer processed the message, in Unix seconds (NULL until then)"),
     "partition_key": _COLUMNS["partition_key"],
     "headers": _COLUMNS["headers"],
     "payload": _COLUMNS["payload"],
@@ -108,11 +111,11 @@ _OUTBOX: Mapping[str, tuple[str, str]] = {
 def outbox_ddl(parts: Sequence[str], roles: Mapping[str, str]) -> str:
     """The record table of an outbox, and an index of those that wait; what is there stays."""
     *schema, table = parts
-    texts = [f"-- the records of an outbox\n{_create(parts, roles, _OUTBOX)}"]
+    texts = [f"-- outbox table\n{_create(parts, roles, _OUTBOX)}"]
     if "processed_at" in roles:
         name, where = ".".join(map(plain, (*schema, f"{table}_waiting"))), plain(roles["processed_at"])
         texts.append(
-            f"-- those that are to be sent again are found by it\nCREATE INDEX IF NOT EXISTS {name} ON {plain(table)} "
+            f"-- index for finding the records to republish\nCREATE INDEX IF NOT EXISTS {name} ON {plain(table)} "
             f"({plain(roles['id'])}) WHERE {where} IS NULL;"
         )
     return "\n\n".join(texts) + "\n"

@@ -27,14 +27,18 @@ def _path(url: str) -> Path:
     """The file of a URL."""
     rest = url.removeprefix("sqlite://")
     if not rest.startswith("/"):
-        raise ValueError(f"url must be {_LEGAL}: there is no host in front of the path")
+        raise ValueError(f"url must be {_LEGAL}: a SQLite URL cannot have a host")
     path = rest[1:]
     if not path or path.endswith("/"):
-        raise ValueError(f"url must be {_LEGAL}: it names no file")
+        raise ValueError(f"url must be {_LEGAL}: the file name is missing")
     if path == ":memory:":
-        raise ValueError(f"url must be {_LEGAL}: a database in memory has one connection, and this takes two")
+        raise ValueError(
+            f"url must be {_LEGAL}: in-memory databases are not supported, because the broker needs two connections"
+        )
     if "?" in path or "\0" in path:
-        raise ValueError(f"url must be {_LEGAL}, without options: they are arguments")
+        raise ValueError(
+            f"url must be {_LEGAL}, without a query string or NUL characters; pass options as arguments to SqlBroker"
+        )
     return Path(path)
 
 
@@ -45,8 +49,7 @@ class SqliteDialect:
         if direct_url is not None or listen_notify:
             what = "direct_url must be None" if direct_url is not None else "listen_notify must be False"
             raise ValueError(
-                f"{what} for SQLite, which has no server that tells other processes: they look each poll_interval, so "
-                "make that shorter"
+                f"{what} for SQLite: only PostgreSQL supports this option; lower poll_interval to find new rows sooner"
             )
         self.path = Path(os.path.abspath(_path(url)))  # noqa: PTH100 -- Path.absolute leaves the ".." in
         """The file, as it was named; absolute, symbolic links in it are not followed."""
@@ -68,19 +71,22 @@ class SqliteDialect:
         leases = table.locked_until is not None
         if isinstance(claim, RowLock):
             raise ValueError(
-                f"claim must be Lease(seconds) or AdvisoryLock(key), not {claim!r}: SQLite locks the whole file"
+                f"claim must be Lease(seconds) or AdvisoryLock(key), not {claim!r}: SQLite has no row locks"
             )
         if claim is None and not leases:
             raise ValueError(
-                f"table must have a locked_until column, and {table.name!r} has none: so its form is RowLock(), and "
-                "SQLite locks the whole file; add the column for Lease(seconds), or say AdvisoryLock(key)"
+                f"table {table.name!r} has no locked_until column, and SQLite has no row locks; add the column to "
+                "use Lease(seconds), or pass claim=AdvisoryLock(key)"
             )
         if isinstance(claim, Lease) and not leases:
-            raise ValueError(f"table must have a locked_until column for Lease(…), and {table.name!r} has none")
+            raise ValueError(
+                f"Lease(…) needs a locked_until column, but table {table.name!r} has none; add one and name it with "
+                "Table(…, locked_until=…)"
+            )
         if isinstance(claim, AdvisoryLock) and leases:
             raise ValueError(
-                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: {table.name!r} "
-                "may be leased by others; leave the role out of Table(…) where it is not"
+                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: other "
+                f"consumers may hold leases on {table.name!r}; if none do, remove locked_until from Table(…)"
             )
         return claim or Lease(30.0)
 
@@ -88,14 +94,13 @@ class SqliteDialect:
         """Raise `ValueError` for a lock, which nothing would end, and for a claim without a fetch."""
         if "lock" in events:
             raise ValueError(
-                "custom['lock'] and custom['unlock'] cannot be on SQLite, where no lock ends with its connection or "
-                "process: one that a crash leaves would hold its rows for ever; leave them out, and the library holds "
-                "the keys itself"
+                "custom['lock'] and custom['unlock'] are not supported on SQLite, because a crash would leave the "
+                "rows locked forever; remove them to use the built-in locks"
             )
         if "claim" in events and "fetch" not in events:
             raise ValueError(
-                "custom['claim'] needs custom['fetch'] as well on SQLite, where a claim gives ids alone: such as "
-                "SELECT … WHERE id = :id"
+                "custom['claim'] needs custom['fetch'] as well on SQLite, because the claim returns only ids; for "
+                "example: SELECT … WHERE id = :id"
             )
 
     def records(self, table: OutboxTable) -> SqliteRecords:

@@ -45,11 +45,13 @@ class SqliteInserter:
         schema = self._schema if version == self._version else None
         schema = schema or read_schema(connection, self.table.name)
         if schema is None:
-            raise PublishNotAccepted(f"there is no table {self.table.name!r}")
+            raise PublishNotAccepted(
+                f"there is no table {self.table.name!r}; create it first, for example with the SQL from ddl()"
+            )
         if schema.replaces:
             raise PublishNotAccepted(
-                f"table {self.table.name!r} has triggers, and a constraint that says ON CONFLICT REPLACE, so that a "
-                "row may take the place of another without a word; declare the constraint without that"
+                f"table {self.table.name!r} has triggers and an ON CONFLICT REPLACE constraint, so a write could "
+                "silently delete another row; remove ON CONFLICT REPLACE from the constraint"
             )
         row = self._row(schema, now, letter, key)
         text = insert(self.table.name, [*row], once=self.table.id if once else None, abort=not schema.triggers)
@@ -62,7 +64,7 @@ class SqliteInserter:
                 raise
             raise PublishNotAccepted(f"table {self.table.name!r}: {error}") from error
         if not touched and not (once and self._is_there(connection, key)):
-            raise Ignored(f"table {self.table.name!r}: no row was written: a trigger has ignored it")
+            raise Ignored(f"table {self.table.name!r}: no row was written: a trigger suppressed the INSERT")
         self._schema, self._version = schema, version
         return touched
 

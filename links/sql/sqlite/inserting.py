@@ -60,7 +60,7 @@ def insert(connection: sqlite3.Connection, what: Written) -> bool:
             return False
     finally:
         cursor.close()
-    raise PublishNotAccepted(f"table {what.table.name!r}: no row was written: a trigger has ignored it")
+    raise PublishNotAccepted(f"table {what.table.name!r}: no row was written: a trigger suppressed the INSERT")
 
 
 def _check_time(cursor: sqlite3.Cursor, what: Written) -> None:
@@ -68,8 +68,8 @@ def _check_time(cursor: sqlite3.Cursor, what: Written) -> None:
     found = cursor.execute(f"SELECT {_kind(what, bind)} IN ({_KINDS})", bind.values).fetchone()
     if not found[0]:
         raise PublishNotAccepted(
-            f"table {what.table.name!r} cannot hold a delay: column {what.table.retry_after!r} (retry_after) must be "
-            "there and declared REAL, INTEGER or TEXT"
+            f"table {what.table.name!r} cannot store a delay: column {what.table.retry_after!r} (retry_after) must "
+            "exist and be declared REAL, INTEGER or TEXT"
         )
 
 

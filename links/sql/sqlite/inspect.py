@@ -59,18 +59,19 @@ def inspect(
     schema = read_schema(connection, table.name)
     if schema is None:
         raise LinkRefused(
-            f"{here}: there is no such table; create it, the library creates none{view(connection, table.name)}"
+            f"{here}: there is no such table{view(connection, table.name)}; create it first, for example with the "
+            "SQL from ddl()"
         )
     for role, column in table.roles.items():
         if column not in schema:
             raise LinkRefused(
-                f"{here}: there is no column {column!r} for the role {role}; it has {', '.join(schema.names)}; "
-                "add the column, or leave the role out of Table(…)"
+                f"{here}: there is no column {column!r} for the role {role}; existing columns: "
+                f"{', '.join(schema.names)}; add the column, or remove the role from Table(…)"
             )
     if table.row is not None and (fields := lacking(table.row, schema.names)):
         raise LinkRefused(
-            f"{here}: there is no column {fields[0]!r} for that field of {table.row.__name__}, which has no default; "
-            f"it has {', '.join(schema.names)}; add the column, or give the field a default"
+            f"{here}: there is no column {fields[0]!r} for the required field of that name in {table.row.__name__}; "
+            f"existing columns: {', '.join(schema.names)}; add the column, or give the field a default"
         )
     check_replaces(schema, here)
     check_times(table, schema, here)
@@ -78,7 +79,8 @@ def inspect(
     check_key(connection, table, schema, here)
     if key is not None and (unknown := [column for column in key.columns if column not in schema]):
         raise LinkRefused(
-            f"{here}: there is no column {unknown[0]!r} for the key {key.key!r}; it has {', '.join(schema.names)}"
+            f"{here}: there is no column {unknown[0]!r} for the advisory lock key {key.key!r}; existing columns: "
+            f"{', '.join(schema.names)}"
         )
     texts = schema.statements(table, key=key)
     _prepare(connection, texts, here)
@@ -97,15 +99,15 @@ def view(connection: sqlite3.Connection, table: str) -> str:
     schema, name = where(table)
     text = "SELECT 1 FROM sqlite_master WHERE type = 'view' AND lower(name) = lower(?)"
     found = schema.lower() == "main" and connection.execute(text, (name,)).fetchone()
-    return "; the name is a view's, and a queue must be a table" if found else ""
+    return " (the name refers to a view)" if found else ""
 
 
 def check_replaces(schema: SqliteSchema, here: str) -> None:
     """Raise `LinkRefused` where a write may delete another row without a word."""
     if schema.replaces:
         raise LinkRefused(
-            f"{here}: it has triggers, and a constraint that says ON CONFLICT REPLACE, so that a write may delete "
-            "another row without a word; declare the constraint without that"
+            f"{here} has triggers and an ON CONFLICT REPLACE constraint, so a write could silently delete "
+            "another row; remove ON CONFLICT REPLACE from the constraint"
         )
 
 
@@ -119,12 +121,12 @@ def check_times(table: Table[Any], schema: SqliteSchema, here: str) -> None:
         what = f"{here}: column {name!r} ({role})"
         if column.type not in ENCODERS:
             raise LinkRefused(
-                f"{what} is declared {column.type or 'without a type'}; a time is REAL (Unix seconds), INTEGER (Unix "
-                f"microseconds) or TEXT (ISO 8601 in UTC): declare it {_suggestion(role, 'REAL')}"
+                f"{what} is declared {column.type or 'without a type'}, but must be REAL (Unix seconds), INTEGER "
+                f"(Unix microseconds) or TEXT (ISO 8601 in UTC); declare it {_suggestion(role, 'REAL')}"
             )
         if role != "retry_after" and not column.nullable:
-            free = "a free row" if role == "locked_until" else "an unfinished row"
-            raise LinkRefused(f"{what} is NOT NULL, but NULL is what {free} holds")
+            free = "a row that is not leased" if role == "locked_until" else "an unfinished row"
+            raise LinkRefused(f"{what} is NOT NULL, but must be NULL for {free}; remove the NOT NULL constraint")
         if column.default is None or column.computed:
             continue
         moment = now()
@@ -132,7 +134,9 @@ def check_times(table: Table[Any], schema: SqliteSchema, here: str) -> None:
         if value is None:
             continue
         if role == "processed_at":
-            raise LinkRefused(f"{what} has the default {column.default}, so every row is finished when it is inserted")
+            raise LinkRefused(
+                f"{what} has the default {column.default}, so every new row would count as finished; remove the default"
+            )
         if not is_default(column.type, value, moment):
             raise LinkRefused(
                 f"{what} is {column.type}, which holds {FORMS[column.type]}, but its default {column.default} gives "
@@ -150,11 +154,13 @@ def _check_attempt(table: Table[Any], schema: SqliteSchema, here: str) -> None:
     column = schema[table.attempt]
     what = f"{here}: column {table.attempt!r} (attempt)"
     if "INT" not in column.type:
-        raise LinkRefused(f"{what} is declared {column.type or 'without a type'}; it counts, so declare it INTEGER")
+        raise LinkRefused(
+            f"{what} is declared {column.type or 'without a type'}, but must have an integer type; declare it INTEGER"
+        )
     if column.default is not None and (value := evaluate(column.type, column.default)) is not None and value != 1:
         raise LinkRefused(
-            f"{what} has the default {column.default}, but the first delivery is attempt 1, so a cap would come late; "
-            "declare it INTEGER NOT NULL DEFAULT 1"
+            f"{what} has the default {column.default}, but the first delivery is attempt 1, so max_attempts would be "
+            "miscounted; declare it INTEGER NOT NULL DEFAULT 1"
         )
 
 
@@ -175,11 +181,11 @@ def check_key(connection: sqlite3.Connection, table: Table[Any], schema: SqliteS
     if schema.fills(table.id):
         return
     if table.id in table.generated or (column.nullable and not column.textual):
-        lost = "has the id NULL and is never delivered" if column.nullable else "is refused"
+        lost = "gets a NULL id and is never delivered" if column.nullable else "is rejected"
         raise LinkRefused(
-            f"{what} is filled by nothing, so a row that is inserted without it {lost}; declare it INTEGER PRIMARY KEY "
-            "AUTOINCREMENT (neither DESC, nor INT, nor WITHOUT ROWID), or NOT NULL where whoever inserts gives it, and "
-            "leave it out of generated=(…) then"
+            f"{what} is not generated by the database, so a row inserted without an id {lost}; declare it INTEGER "
+            "PRIMARY KEY AUTOINCREMENT (not INT, DESC or WITHOUT ROWID), or, if producers supply the id, declare it "
+            "NOT NULL and remove it from generated=(…)"
         )
 
 
@@ -198,13 +204,13 @@ def _check_unique(connection: sqlite3.Connection, table: Table[Any], here: str) 
             others.append(columns[0][1])
     if others:
         raise LinkRefused(
-            f"{here}: column {table.id!r} (id) is compared by {collation}, but it is unique by {others[0]} alone, so "
-            f"a settlement could touch a second row; make its unique index COLLATE {collation}, or declare the column "
-            f"COLLATE {others[0]}"
+            f"{here}: column {table.id!r} (id) uses the collation {collation}, but is unique only under {others[0]}, "
+            f"so a settlement could affect more than one row; make its unique index COLLATE {collation}, or declare "
+            f"the column COLLATE {others[0]}"
         )
     raise LinkRefused(
-        f"{here}: column {table.id!r} (id) is no key of its own, so a settlement could touch a second row; "
-        "declare it PRIMARY KEY or UNIQUE"
+        f"{here}: column {table.id!r} (id) has no single-column unique constraint, so a settlement could affect more "
+        "than one row; declare it PRIMARY KEY or UNIQUE"
     )
 
 
@@ -217,7 +223,7 @@ def _prepare(connection: sqlite3.Connection, texts: SqliteStatements, here: str)
     values: dict[str, int] = dict.fromkeys(_BOUND, 0)
     for event in _EVENTS:
         if text := getattr(texts, event):
-            _plan(connection, text, values, f"{here}: the statement {event!r}")
+            _plan(connection, text, values, f"{here}: the built-in {event!r} statement")
 
 
 def _plan(connection: sqlite3.Connection, text: str, values: Mapping[str, int], what: str) -> None:
@@ -236,32 +242,33 @@ def _check_dead_letter(
     dead = read_schema(connection, dead_letter)
     if dead is None:
         raise LinkRefused(
-            f"{here}: there is no such table; create it with the columns of {table.name!r}"
-            f"{view(connection, dead_letter)}"
+            f"{here}: there is no such table{view(connection, dead_letter)}; create it with the columns of "
+            f"{table.name!r}"
         )
     check_replaces(dead, here)
     for column in schema.stored:
         if column not in dead or dead[column].computed:
             raise LinkRefused(
-                f"{here}: there is no column {column!r} to write to, and a row moves there whole; add it, as in "
-                f"{table.name!r}"
+                f"{here}: there is no writable column {column!r}, but dead letters are moved with all their columns; "
+                f"declare it as in {table.name!r}"
             )
     moved = {column.lower() for column in schema.stored}
     for column in dead.stored:
         if column.lower() not in moved and dead[column].required:
             raise LinkRefused(
                 f"{here}: column {column!r} is NOT NULL without a default, and {table.name!r} has no such column, so "
-                "no row could move there; give it a default"
+                "moving a dead letter would fail; give the column a default"
             )
     lock = table.locked_until
     if lock is not None and not dead[lock].nullable:
         raise LinkRefused(
-            f"{here}: column {lock!r} (locked_until) is NOT NULL, but a row moves there with an empty lease"
+            f"{here}: column {lock!r} (locked_until) is NOT NULL, but is set to NULL when a dead letter is moved; "
+            "remove the NOT NULL constraint"
         )
     try:
         explain(connection, texts.copy(dead_letter, schema.stored), dict.fromkeys(_BOUND, 0))
     except sqlite3.Error as error:
-        raise LinkRefused(f"{here}: the move cannot be prepared: {error}") from error
+        raise LinkRefused(f"{here}: the statement that moves dead letters cannot be prepared: {error}") from error
 
 
 def _warnings(connection: sqlite3.Connection, texts: SqliteStatements, schema: SqliteSchema) -> list[str]:
@@ -269,19 +276,21 @@ def _warnings(connection: sqlite3.Connection, texts: SqliteStatements, schema: S
     table = texts.table
     if table.priority is not None and schema[table.priority].nullable:
         found.append(
-            f"column {table.priority!r} (priority) may be NULL, so it does not order the queue; declare it INTEGER NOT "
-            "NULL DEFAULT 0"
+            f"column {table.priority!r} (priority) is nullable, so it is ignored when ordering the queue; declare it "
+            "INTEGER NOT NULL DEFAULT 0"
         )
     if table.retry_after is not None and schema[table.retry_after].nullable:
         due = schema[table.retry_after]
         found.append(
-            f"column {table.retry_after!r} (retry_after) may be NULL, so it does not order the queue, and no index on "
-            f"it helps a claim; declare it {_suggestion('retry_after', due.type)}"
+            f"column {table.retry_after!r} (retry_after) is nullable, so it is ignored when ordering the queue, and "
+            f"claims cannot use an index on it; declare it {_suggestion('retry_after', due.type)}"
         )
     if schema[table.id].nullable:
         text = f"SELECT 1 FROM {quote_table(table.name)} WHERE {quote(table.id)} IS NULL LIMIT 1"  # noqa: S608
         if connection.execute(text).fetchone():
-            found.append(f"there are rows whose {table.id!r} (id) is NULL; they are never delivered, give them an id")
+            found.append(
+                f"there are rows whose {table.id!r} (id) is NULL; they are not delivered until you give them an id"
+            )
     return found
 
 
@@ -304,8 +313,9 @@ def odd_times(connection: sqlite3.Connection, table: Table[Any], schema: SqliteS
                 continue
             if value:
                 found[column] = (
-                    f"column {column!r} ({role}) is {kind}, which holds {FORMS[kind]}, but a row has {value[0]!r}: it "
-                    "comes at another time than was meant, or never; whoever writes it must write the other form"
+                    f"column {column!r} ({role}) is {kind}, which holds {FORMS[kind]}, but a row has {value[0]!r}; "
+                    "such rows may be delivered at the wrong time or never; correct them and the program that "
+                    "writes them"
                 )
             break
     return found

@@ -66,7 +66,7 @@ class _File:
             import fcntl  # noqa: PLC0415 -- not on Windows
         except ImportError:
             raise LockedOut(
-                "advisory locks on SQLite need flock, and this system has none; use Lease(seconds)"
+                "advisory locks on SQLite need flock, which this platform does not provide; use Lease(seconds)"
             ) from None
         for _ in range(_TRIES):
             try:
@@ -79,8 +79,8 @@ class _File:
             except BlockingIOError:
                 os.close(descriptor)
                 raise LockedOut(
-                    f"another process has advisory locks in this file (its lock file is {self.name}), and on SQLite "
-                    "one process alone can; run one process, or use Lease(seconds)"
+                    f"another process is using advisory locks on this database (its lock file is {self.name}), but "
+                    "on SQLite only one process can use them; run one process, or use Lease(seconds)"
                 ) from None
             except OSError as error:
                 os.close(descriptor)
@@ -88,11 +88,11 @@ class _File:
             if self._stands(descriptor):
                 return descriptor
             os.close(descriptor)
-        raise LockedOut(f"the lock file {self.name} is deleted all the time; leave it where it is")
+        raise LockedOut(f"the lock file {self.name} keeps being deleted; stop the program that deletes it")
 
     def _refused(self, error: OSError) -> LockedOut:
         return LockedOut(
-            f"the lock file {self.name} cannot be locked: {error.strerror}; give this user the right to read and "
+            f"the lock file {self.name} cannot be locked: {error.strerror}; give this user permission to read and "
             "create it, or use Lease(seconds)"
         )
 
@@ -147,7 +147,7 @@ class Ring:
             raise LockedOut(f"{self._path}: {error.strerror}") from error
         with _FILES.guard:
             if self._left:
-                raise LockedOut("it was left meanwhile")
+                raise LockedOut("the link was closed while the lock file was being opened")
             file = self._file
             if file is None:
                 file = self._file = _FILES.setdefault(identity, _File(self._path))

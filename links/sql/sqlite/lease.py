@@ -92,7 +92,10 @@ class SqliteLease(SqliteLooked):
         values = {"now": self._lock(now), "group": self.group, "room": room, "until": until}
         names, found = asked(connection, "claim", self.own["claim"], values)
         if not names:
-            raise OperationFailed("the statement for 'claim' gives no rows, and must give ids, such as by RETURNING")
+            raise OperationFailed(
+                "the custom 'claim' statement has no result set; it must return the claimed ids, for example with "
+                "RETURNING"
+            )
         ids = ids_of(found, room)
         passing.complete = len(ids) < room
         looked: list[Row] = []
@@ -100,7 +103,7 @@ class SqliteLease(SqliteLooked):
             texts = self._odd_texts if type(key) is BadText else self.texts
             given = {"id": key, "expiry": until, "due": self._due(now), "group": self.group}
             looked += [(place, *row) for row in connection.execute(texts.chosen, given).fetchall()]
-        rows = ours_of(ids, looked, passing, "not there, or not leased until :until")
+        rows = ours_of(ids, looked, passing, "missing, or its locked_until was not set to :until")
         return [self._fetched(connection, row) for row in rows]
 
     def _fetched(self, connection: sqlite3.Connection, row: Row) -> Row:
@@ -156,7 +159,7 @@ class SqliteLease(SqliteLooked):
             texts = self._odd_texts if type(row[0]) is BadText else self.texts
             stored = connection.execute(texts.taken, {"id": row[0], "now": now}).fetchone()
             if stored is None:
-                passing.failed[row[0]] = Ignored("a trigger has ignored the lease, or taken it back")
+                passing.failed[row[0]] = Ignored("a trigger suppressed or changed the update of locked_until")
             else:
                 taken.append(self._row((row[0], stored[1], *row[2:]), stored[0]))
         return taken
@@ -239,7 +242,7 @@ class SqliteLease(SqliteLooked):
         with undone(connection, "extend"):
             connection.execute(self.own["extend"], values | {"until": expiry}).fetchall()
             if not self.holds(connection, new):
-                raise Ignored("the statement for 'extend' has not leased it until :until")
+                raise Ignored("the custom 'extend' statement did not set locked_until to :until")
         return new
 
     def let_go(self, connection: sqlite3.Connection, token: Token, *, counted: bool) -> bool:

@@ -45,7 +45,7 @@ __all__ = ["Beside", "Says", "SqliteLender", "SqliteLoan", "barred"]
 
 T = TypeVar("T")
 
-_NONE: Final = "there is no transaction for a handler"
+_NONE: Final = "cannot begin the handler transaction"
 LANDING: Final = 5.0
 """Seconds for which the end of a statement that was interrupted is waited for."""
 
@@ -96,8 +96,9 @@ class SqliteLender:
         """As `Lender.loan`. Raises `ValueError` where more than one delivery may be in hand."""
         if self._limit != 1:
             raise ValueError(
-                "a delivery on SQLite has a transaction only where no other is in hand, since it locks the whole file, "
-                f"and here {self._limit} may be; give its subscription concurrency=1, and its queue no limit"
+                "transaction(delivery) locks the whole SQLite database, so only one delivery may be in flight, but "
+                f"this subscription allows {self._limit}; use a Subscription with concurrency=1 and a queue without "
+                "limit="
             )
         return SqliteLoan(self._form, self._beside())
 
@@ -137,7 +138,9 @@ class SqliteLoan:
             for step in steps:
                 while not await self._tried(step):
                     if trio.current_time() >= end:
-                        raise OperationFailed(f"{_NONE}: others have kept the file locked for {PATIENCE:g} s")
+                        raise OperationFailed(
+                            f"{_NONE}: another connection has kept the database locked for {PATIENCE:g} s"
+                        )
                     await trio.sleep(random.uniform(0.005, 0.05))  # noqa: S311 -- spread, not secrecy
         except (LinkRefused, ConnectionBroken, Fatal) as error:
             self._close()
@@ -171,7 +174,7 @@ class SqliteLoan:
                 verdict = await self._thread(partial(self._connection.use, partial(self._finish, token, verb)))
             except Fatal as error:
                 kind = SettlementUnknown if self._committing else LeaseLost
-                verdict = kind(f"the file failed: {error}")
+                verdict = kind(f"database file error in the handler transaction: {error}")
                 verdict.__cause__ = error
             await self._thread(self._connection.close)
         self.open = False
@@ -180,9 +183,9 @@ class SqliteLoan:
     def _finish(self, token: Token, verb: Verb, session: SqliteSession) -> Verdict:
         """In the thread."""
         if not session.in_transaction:
-            return LeaseLost("an error has rolled back what the handler wrote, so nothing could be committed")
+            return LeaseLost("an earlier error rolled back the handler's writes, so nothing could be committed")
         session.version = None  # the handler may have altered a table
-        why = "the row is gone, or was claimed or changed by somebody else"
+        why = "the row was deleted, claimed or changed by another connection"
         cause: BaseException | None = None
         try:
             if self._form.say(session, times.now(), token, verb):
@@ -190,7 +193,10 @@ class SqliteLoan:
                 session.execute("COMMIT")
                 return None
             if self._form.holds(session, token):
-                why = "it touched no row, although it is ours: a trigger has ignored it"
+                why = (
+                    "the settlement affected no rows although the row is still claimed: a trigger suppressed the "
+                    "statement"
+                )
         except (LinkError, Ignored, *BINDING) as error:
             why, cause = str(error), error
             if self._committing and is_fatal(error):
@@ -198,7 +204,7 @@ class SqliteLoan:
         self._committing = False
         if session.in_transaction:
             session.execute("ROLLBACK")
-        lost = LeaseLost(f"{why}; what the handler wrote is rolled back")
+        lost = LeaseLost(f"{why}; the handler's writes were rolled back")
         lost.__cause__ = cause
         return lost
 
@@ -214,7 +220,11 @@ class SqliteLoan:
         self.take_back()
         self._connection.interrupt()
         self._close()
-        return SettlementUnknown("COMMIT was not answered in time") if self._committing else None
+        return (
+            SettlementUnknown("COMMIT timed out; the result is unknown and the message may be redelivered")
+            if self._committing
+            else None
+        )
 
     def _close(self) -> None:
         """Nobody waits for it."""
@@ -252,8 +262,9 @@ def barred(path: Path) -> str | None:
     if loan is None or not loan.open or loan.path != path:
         return None
     return (
-        "the transaction of this very handler locks the file, so this would wait for itself; write by the connection "
-        "that links.sql.transaction gives, or without one"
+        "this handler's transaction has locked the database, so the call would deadlock; write through the "
+        "connection from transaction(delivery), for example with insert_statement(…), or make the call before the "
+        "transaction begins"
     )
 
 
@@ -273,14 +284,17 @@ def _execute(
     statement: str, parameters: Sequence[Any] | Mapping[str, Any], session: SqliteSession
 ) -> list[tuple[Any, ...]]:
     if not session.in_transaction:
-        raise sqlite3.OperationalError("an error has rolled the transaction back; there is none any more")
+        raise sqlite3.OperationalError(
+            "an earlier error rolled back the handler transaction; no further statements can run in it"
+        )
     session.set_authorizer(_all_but_its_end)
     try:
         return session.execute(statement, parameters).fetchall()
     except sqlite3.DatabaseError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_AUTH:
             raise TransactionUsageError(
-                "this connection is lent: the handler's outcome ends its transaction"
+                "a handler connection cannot begin or end a transaction; return Ack() to commit, or another outcome "
+                "to roll back"
             ) from error
         raise
     finally:

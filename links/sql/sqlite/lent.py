@@ -38,5 +38,7 @@ class LentConnection:
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._over:
-            raise TransactionUsageError("this connection was lent for the time of a handler, and that is over")
+            raise TransactionUsageError(
+                "connection used outside its `async with transaction(delivery)` block, or after the delivery ended"
+            )
         return await self._execute(statement, parameters)

@@ -145,7 +145,7 @@ class SqliteLooked:
                 with undone(connection, "custom"):
                     return self._carry_out(connection, now, token, verb)
         if not statement:
-            raise ValueError(f"table {self.table.name!r} has no column for it")
+            raise ValueError(f"table {self.table.name!r} lacks the column that this settlement action needs")
         with self._whole(connection):
             return connection.execute(statement, values).rowcount > 0
 
@@ -158,7 +158,7 @@ class SqliteLooked:
         values = {"id": key, "token": until, "attempt": attempt, "delay": verb.delay, "group": group}
         cursor = connection.execute(verb.text, values | {"now": self._moment(now)})
         if not (len(cursor.fetchall()) if cursor.description else cursor.rowcount):
-            raise Ignored(f"the statement for {verb.event!r} touched no row")
+            raise Ignored(f"the custom {verb.event!r} statement affected no rows")
         return True
 
     def _whole(self, connection: sqlite3.Connection) -> AbstractContextManager[None]:
@@ -185,11 +185,13 @@ class SqliteLooked:
                 raise Ignored(blocked_move(restricting))
             touched = connection.execute(texts.delete, values).rowcount > 0
             if not touched:
-                raise Ignored("the row was copied, and a trigger has ignored its DELETE")
+                raise Ignored(
+                    "a trigger suppressed the row's DELETE, so its move to the dead-letter table was rolled back"
+                )
         if touched and new is not None:
             _log.warning(
-                "subscription %r, table %r: row %s is row %s of the dead-letter table %r, where its own id was taken; "
-                "a key that is AUTOINCREMENT gives no id twice",
+                "subscription %r, table %r: row %s was given the new id %s in the dead-letter table %r, because its "
+                "id was already in use there; use AUTOINCREMENT in the queue table to avoid reusing ids",
                 self._subscription,
                 self.table.name,
                 values["id"],
@@ -217,4 +219,4 @@ class SqliteLooked:
         with contextlib.suppress(sqlite3.Error):  # a table WITHOUT ROWID
             if found := connection.execute(query, (rowid,)).fetchone():
                 return found[0]
-        return "of another id"
+        return "(unknown)"

@@ -75,7 +75,7 @@ class SqlitePin:
         job: Run[list[Row]] = Run(call, PATIENCE, passing=passing)
         try:
             await self._writer.carry_out(job)
-            job.check(f"claim from table {self._form.table.name!r}")
+            job.check(f"claiming rows from table {self._form.table.name!r}")
         except trio.Cancelled:
             with trio.move_on_after(LANDING, shield=True):
                 await job.done.wait()
@@ -135,11 +135,14 @@ class SqlitePin:
         if isinstance(job.error, ConnectionBroken):
             if not job.sent:
                 return [lost(job.error)] * len(said)
-            unknown = SettlementUnknown(f"the file failed while it was said: {job.error}")
+            unknown = SettlementUnknown(
+                "database file error during settlement; the result is unknown and the message may be redelivered: "
+                f"{job.error}"
+            )
             unknown.__cause__ = job.error
             return [unknown] * len(said)
         if len(said) == 1:
-            return [lost(job.error or RuntimeError("it came to nothing"))]
+            return [lost(job.error or RuntimeError("the settlement returned no result"))]
         return [verdict for each in said for verdict in await self._said([each])]
 
     async def lend(self) -> LentConnection:
@@ -151,7 +154,10 @@ class SqlitePin:
         try:
             lent = await loan.lend()
             if self._loan is not loan:
-                raise TransactionUsageError(f"table {self._form.table.name!r}: the claim has ended")
+                raise TransactionUsageError(
+                    f"table {self._form.table.name!r}: the delivery is no longer in flight; use "
+                    "transaction(delivery) only while its handler is running"
+                )
         except BaseException:
             if self._loan is not loan:  # it was ended while it began
                 loan.give_up()
@@ -188,7 +194,12 @@ class SqlitePin:
         job: Run[None] = Run(partial(self._form.uncount, rows=rows), PATIENCE)
         await self._carry_out(job)
         if job.error is not None:
-            _log.warning("table %r: an attempt stays counted: %s", self._form.table.name, job.error)
+            _log.warning(
+                "table %r: could not restore the attempt count of rows released before their handler ran, so they "
+                "lose one attempt: %s",
+                self._form.table.name,
+                job.error,
+            )
 
     async def until_lost(self) -> str:
         """As `Pin.until_lost`: only the end of the life ends it, and the link hears of that."""
@@ -206,6 +217,6 @@ class SqlitePin:
 
 def lost(why: BaseException) -> LeaseLost:
     """A verb was not carried out, and the key is released all the same."""
-    verdict = LeaseLost(f"it was not applied, and the lock was released, so the row is as it was: {why}")
+    verdict = LeaseLost(f"the settlement failed and the lock was released; the message will be redelivered: {why}")
     verdict.__cause__ = why
     return verdict

@@ -22,17 +22,17 @@ def unserved(connection: sqlite3.Connection, table: Table[Any], texts: SqliteSta
     if any("TEMP B-TREE" in step for step in plan):
         why = "reads and sorts every row that is due"
     elif table.group and table.group.lower() not in asked:
-        why = "passes over the rows of other groups"
+        why = "scans the rows of other groups"
     elif (
         table.processed_at
         and table.processed_at.lower() not in asked
         and not _is_partial(connection, table, table.processed_at, plan)
     ):
-        why = "passes over the rows that are finished"
+        why = "scans finished rows"
     else:
         return None
-    nullable = "" if table.retry_after not in texts.nullable else ", with retry_after NOT NULL"
-    return f"a claim {why}, so it grows slow with the table; create the index{nullable}: " + index(
+    nullable = "" if table.retry_after not in texts.nullable else " (and declare retry_after NOT NULL)"
+    return f"each claim {why}, so claims slow down as the table grows; create the index{nullable}: " + index(
         split(table.name), table.roles, texts.order
     )
 
@@ -52,8 +52,8 @@ def unmarked(connection: sqlite3.Connection, table: Table[Any], texts: SqliteSta
     if _is_partial(connection, table, table.locked_until, [str(row[3]) for row in plan]):
         return None
     return (
-        "a claim reads every row of its FIFO group to see whether one is in work, so it grows slow with the group; "
-        "create the index: " + in_work_index(split(table.name), table.roles)
+        "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow down as the "
+        "group grows; create the index: " + in_work_index(split(table.name), table.roles)
     )
 
 

@@ -31,11 +31,11 @@ def purge(connection: sqlite3.Connection, now: int, job: Purge) -> None:
         raise LinkRefused("there is no such table")
     for column in (*job.table.roles.values(), job.by):
         if column not in schema:
-            raise LinkRefused(f"there is no column {column!r}; it has {', '.join(schema.names)}")
+            raise LinkRefused(f"there is no column {column!r}; existing columns: {', '.join(schema.names)}")
     for column in {job.by, job.table.locked_until or job.by}:
         if schema[column].type not in ENCODERS:
             raise LinkRefused(
-                f"column {column!r} is declared {schema[column].type or 'without a type'}; a time is "
+                f"column {column!r} is declared {schema[column].type or 'without a type'}, but must be one of "
                 f"{', '.join(ENCODERS)}"
             )
     name, key = quote_table(job.table.name), quote(job.table.id)

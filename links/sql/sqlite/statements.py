@@ -127,7 +127,7 @@ class SqliteStatements:
                 self.extend += f" AND {self._lock} > :now"
             return
         if key is None:
-            raise ValueError(f"{table.name!r} has no locked_until column, so it can be locked by keys alone")
+            raise ValueError(f"{table.name!r} has no locked_until column, so it needs claim=AdvisoryLock(key)")
         self.claim = self._claim([self._id, _key(key)])
         self.read = f"SELECT {', '.join(self._selected())} FROM {self._name} {self._row}"
         self.chosen = self.leased = self.extend = ""

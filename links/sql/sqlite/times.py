@@ -80,7 +80,7 @@ ENCODERS: Mapping[str, Encoder] = {"REAL": _real, "INTEGER": _integer, "TEXT": _
 FORMS: Mapping[str, str] = {
     "REAL": "Unix seconds",
     "INTEGER": "Unix microseconds",
-    "TEXT": "ISO 8601 in UTC with six decimals, as 2026-11-29T12:00:00.000000Z",
+    "TEXT": "ISO 8601 in UTC with six decimals, such as 2026-11-29T12:00:00.000000Z",
 }
 """What such a column holds, in words."""
 

@@ -36,8 +36,8 @@ class SqliteTurn:
             import fcntl  # noqa: PLC0415 -- not on Windows
         except ImportError:
             raise LinkRefused(
-                "an outbox on SQLite needs flock, so that one process at a time sends records again, and this system "
-                "has none"
+                "an outbox on SQLite needs flock so that only one process republishes at a time, but this platform "
+                "does not provide it"
             ) from None
         try:
             mode = os.stat(self._path).st_mode & 0o666  # noqa: PTH116 -- a text
@@ -60,7 +60,7 @@ class SqliteTurn:
 
     def _refused(self, error: OSError) -> LinkRefused:
         return LinkRefused(
-            f"the lock file {self.name} cannot be locked: {error.strerror}; give this user the right to read and "
+            f"the lock file {self.name} cannot be locked: {error.strerror}; give this user permission to read and "
             "create it"
         )
 

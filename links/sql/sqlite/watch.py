@@ -54,10 +54,10 @@ class SqliteWatch:
                 return None
             for name, identity in self._files.items():
                 if _identity(name) != identity:
-                    return f"the file was replaced by another: {Path(name).name}"
+                    return f"a database file was replaced while in use: {Path(name).name}"
         except OSError as error:
             gone = Path(error.filename or self._folder).name
-            return f"the file is gone: {gone}: {error.strerror}"
+            return f"a database file is no longer accessible: {gone}: {error.strerror}"
         if self._direct and time.time_ns() - found.st_mtime_ns > _QUIET:
             self._believed, self._until = mark, time.monotonic() + _OFTEN
         return None

@@ -229,9 +229,13 @@ class _Settle(_Each[Saying]):
         item.verdict = None
         if not self.form.say(connection, now, item.received.token, item.verb):
             if self.form.holds(connection, item.received.token):
-                raise Ignored("it touched no row, although the lease is ours: a trigger has ignored it")
+                raise Ignored(
+                    "the settlement affected no rows although the lease is still held: a trigger suppressed the "
+                    "statement"
+                )
             item.verdict = LeaseLost(
-                f"{self._where(item)}: the lease was lost: the row is gone, or was claimed or changed by somebody else"
+                f"{self._where(item)}: the lease was lost: the row was deleted, claimed or changed by another "
+                "connection"
             )
 
     def parts(self) -> Sequence[Work]:
@@ -248,7 +252,7 @@ class _Extend(_Each[Received[Any]]):
         self._failed.pop(item, None)
         token = self.form.extend(connection, now, item.token)
         if token is None and self.form.holds(connection, item.token, now):
-            raise Ignored("the lease was not extended: a trigger has ignored it")
+            raise Ignored("the lease was not extended: a trigger suppressed the statement")
         self._tokens[item] = token
 
 
@@ -261,7 +265,7 @@ class _Release(_Each[Received[Any]]):
         self._failed.pop(item, None)
         gone = self.form.let_go(connection, item.token, counted=item.started)
         if not gone and self.form.holds(connection, item.token):
-            raise Ignored("the lease was not let go: a trigger has ignored it")
+            raise Ignored("the lease was not released: a trigger suppressed the statement")
 
 
 class _Insert(_Whole[Insert]):
@@ -298,7 +302,7 @@ class _Purge(_Whole[Purge]):
 
 def _form(job: Claim | Each[Any]) -> SqliteLease:
     form = job.form
-    assert isinstance(form, SqliteLease), "made by a Look on this dialect"  # noqa: S101 -- an invariant of ours
+    assert isinstance(form, SqliteLease), "the queue was prepared by another dialect"  # noqa: S101 -- an invariant of ours
     return form
 
 

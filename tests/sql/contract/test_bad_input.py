@@ -64,7 +64,7 @@ async def test_a_row_whose_claim_a_trigger_refuses(
             await until(lambda: books().acked == 3, 20)
             return
         await until(lambda: books().acked == 2, 20)
-        await until(lambda: "row 1 passed over" in str(runtime.statistics()), 20)
+        await until(lambda: "row 1 skipped" in str(runtime.statistics()), 20)
         assert place.rows() == [before]
         await place.alter("DELETE FROM refusing")
         await until(lambda: books().acked == 3, 30)
@@ -239,7 +239,7 @@ async def test_a_dead_letter_whose_id_is_taken(
         await until(lambda: books().acked == 1 and books().dead_lettered == 1, 20)
     assert sorted(place.payloads("dead")) == [b"bad", b"older"]
     assert place.rows() == []
-    assert "row 1 is row 2 of the dead-letter table 'dead'" in caplog.text
+    assert "row 1 was given the new id 2 in the dead-letter table 'dead'" in caplog.text
 
 
 @pytest.mark.parametrize("form", [each for each in FORMS if each.id != "sqlite advisory"])

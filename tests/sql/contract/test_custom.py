@@ -55,10 +55,16 @@ def test_names_and_what_is_none(text: str, said: str) -> None:
     [
         (
             {"nack": "SELECT 1"},
-            "custom must be statements for ack, drop, retry, .*, lock, unlock, not 'nack'",
+            "each key of custom must be one of ack, drop, retry, .*, lock, unlock, not 'nack'",
         ),
-        ({"ack": " ; "}, r"custom\['ack'\] must be a statement"),
-        ({"ack": "SELECT :key"}, r"custom\['ack'\] binds :key, which is none of id, token, attempt, now, delay, group"),
+        ({"ack": " ; "}, r"custom\['ack'\] must be a SQL statement"),
+        (
+            {"ack": "SELECT :key"},
+            (
+                r"custom\['ack'\] uses the unknown parameter :key; available parameters: id, token, attempt, now, delay, "
+                r"group"
+            ),
+        ),
     ],
 )
 def test_what_is_refused_at_once(custom: dict[str, str], why: str) -> None:
@@ -231,7 +237,7 @@ async def test_one_that_touches_nothing_is_not_applied(own: Own) -> None:
         (verdict,) = await link.settle([order(own.queue, received, Ack())])
         released = isinstance(own.form, AdvisoryLock)
         assert type(verdict) is (LeaseLost if released else NotApplied)
-        assert "the statement for 'ack' touched no row" in str(verdict)
+        assert "the custom 'ack' statement affected no rows" in str(verdict)
 
 
 @pytest.mark.parametrize("own", IN_VAIN, indirect=True)
@@ -245,7 +251,7 @@ async def test_one_that_touches_nothing_behind_a_handlers_writes(own: Own) -> No
             await connection.execute("INSERT INTO written VALUES ('a')")
         (verdict,) = await link.settle([order(own.queue, received, Ack())])
         assert isinstance(verdict, LeaseLost | NotApplied)
-        assert "the statement for 'ack' touched no row" in str(verdict)
+        assert "the custom 'ack' statement affected no rows" in str(verdict)
     assert own.run("SELECT * FROM written") == []
 
 

@@ -32,30 +32,49 @@ KEY = AdvisoryLock("{id}")
         (
             LOCK | UNLOCK,
             Lease(30.0),
-            "custom['lock'] and custom['unlock'] need claim=AdvisoryLock(key), not Lease(duration=30.0), under which",
+            (
+                "custom['lock'] and custom['unlock'] need claim=AdvisoryLock(key), not Lease(duration=30.0), which "
+                "locks no keys"
+            ),
         ),
         (LOCK | UNLOCK, RowLock(), "need claim=AdvisoryLock(key), not RowLock("),
-        (CLAIM, KEY, "custom['claim'] cannot be under AdvisoryLock(key='{id}')"),
+        (CLAIM, KEY, "custom['claim'] is not supported with AdvisoryLock(key='{id}')"),
         ({"extend": "SELECT :id, :until"}, RowLock(), "custom['extend'] needs claim=Lease(seconds), not RowLock("),
         ({"extend": "SELECT :id, :until"}, KEY, "custom['extend'] needs claim=Lease(seconds), not AdvisoryLock("),
         ({"fetch": "SELECT :id"}, RowLock(), "custom['fetch'] needs custom['claim'] as well"),
-        ({"claim": "SELECT :until"}, RowLock(), "custom['claim'] binds :until, which is none of now, group, room"),
-        ({"claim": "SELECT :id"}, RowLock(), "custom['claim'] binds :id, which is none of now, group, room"),
+        (
+            {"claim": "SELECT :until"},
+            RowLock(),
+            "custom['claim'] uses the unknown parameter :until; available parameters: now, group, room",
+        ),
+        (
+            {"claim": "SELECT :id"},
+            RowLock(),
+            "custom['claim'] uses the unknown parameter :id; available parameters: now, group, room",
+        ),
         (
             {"claim": "SELECT 1"},
             Lease(30.0),
-            "custom['claim'] must bind :until: it must write that, the lease's end, into locked_until",
+            "custom['claim'] must use the parameter :until (the lease expiry) and write it to the locked_until column",
         ),
-        ({"extend": "SELECT :id"}, Lease(30.0), "custom['extend'] must bind :until: it must write that"),
-        ({"extend": "SELECT :until"}, Lease(30.0), "custom['extend'] must bind :id"),
-        (CLAIM | {"fetch": "SELECT 1"}, RowLock(), "custom['fetch'] must bind :id"),
-        (CLAIM | {"fetch": "SELECT :id, :token"}, RowLock(), "binds :token, which is none of id, group"),
-        ({"lock": "SELECT 1"} | UNLOCK, KEY, "custom['lock'] must bind :key"),
-        (LOCK | {"unlock": "SELECT true"}, KEY, "custom['unlock'] must bind :key"),
+        (
+            {"extend": "SELECT :id"},
+            Lease(30.0),
+            "custom['extend'] must use the parameter :until (the lease expiry) and write it",
+        ),
+        ({"extend": "SELECT :until"}, Lease(30.0), "custom['extend'] must use the parameter :id"),
+        (CLAIM | {"fetch": "SELECT 1"}, RowLock(), "custom['fetch'] must use the parameter :id"),
+        (
+            CLAIM | {"fetch": "SELECT :id, :token"},
+            RowLock(),
+            "uses the unknown parameter :token; available parameters: id, group",
+        ),
+        ({"lock": "SELECT 1"} | UNLOCK, KEY, "custom['lock'] must use the parameter :key"),
+        (LOCK | {"unlock": "SELECT true"}, KEY, "custom['unlock'] must use the parameter :key"),
         (
             {"ack": "SELECT :until"},
             Lease(30.0),
-            "custom['ack'] binds :until, which is none of id, token, attempt, now, ",
+            "custom['ack'] uses the unknown parameter :until; available parameters: id, token, attempt, now, ",
         ),
     ],
 )
@@ -68,14 +87,16 @@ def test_what_does_not_go_together(custom: dict[str, str], claim: ClaimForm, why
 @pytest.mark.parametrize("custom", [LEASING, {"extend": "SELECT :id, :until"}])
 def test_not_for_a_fifo_table(custom: dict[str, str]) -> None:
     """S-7: the order is kept by our own claim and extend."""
-    with pytest.raises(ValueError, match=r"cannot be for the FIFO table 'jobs', .* leave fifo out"):
+    with pytest.raises(ValueError, match=r"is not supported for the FIFO table 'jobs', .* remove fifo=True"):
         check_custom(custom, Lease(30.0), FIFO)
 
 
 def test_what_sqlite_has_not() -> None:
     """S-10.3: on construction of the queue."""
     broker = SqlBroker("sqlite:///nowhere.db")
-    with pytest.raises(ValueError, match=r"custom\['lock'\] and custom\['unlock'\] cannot be on SQLite, where no lock"):
+    with pytest.raises(
+        ValueError, match=r"custom\['lock'\] and custom\['unlock'\] are not supported on SQLite, because a crash"
+    ):
         broker.queue(JOBS, claim=KEY, custom=LOCK | UNLOCK)
     leased: Table[Any] = Table("jobs", id="id", payload="body", locked_until="until")
     with pytest.raises(ValueError, match=r"custom\['claim'\] needs custom\['fetch'\] as well on SQLite"):
@@ -97,22 +118,22 @@ def test_ids() -> None:
     """Each once, in order; NULL is none."""
     assert ids_of([(3,), (None,), (1, "more"), (3,)], 2) == [3, 1]
     assert ids_of([(None,)], 1) == []
-    with pytest.raises(OperationFailed, match="gave 2 rows, and there is room for 1: let it end with LIMIT :room"):
+    with pytest.raises(OperationFailed, match="returned 2 rows, but the limit is 1; add LIMIT :room"):
         ids_of([(1,), (2,)], 1)
-    with pytest.raises(OperationFailed, match=r"must give ids, not \[1\]"):
+    with pytest.raises(OperationFailed, match=r"must return ids, not \[1\]"):
         ids_of([([1],)], 1)
 
 
 def test_which_are_worked_on() -> None:
     passing = Passing(held={9}, over=frozenset())
     looked = [(0, True, 1, "until", 2), (1, None, 2, "until", 2), (3, True, 1, "until", 2)]
-    assert ours_of([1, 2, 3, 1.0], looked, passing, "not there") == [(1, "until", 2)]
+    assert ours_of([1, 2, 3, 1.0], looked, passing, "missing") == [(1, "until", 2)]
     assert {key: str(why) for key, why in passing.failed.items()} == {
-        3: "the statement for 'claim' gave it, but it is not there",
-        2: "the statement for 'claim' gave it, but it is not due, or finished, or of another group",
+        3: "the custom 'claim' statement returned the row, but it is missing",
+        2: "the custom 'claim' statement returned the row, but it is not due, already finished or in another group",
     }
-    with pytest.raises(OperationFailed, match="has leased row 9, which is in hand"):
-        ours_of([9], [(0, True, 9, "until", 2)], passing, "not there")
+    with pytest.raises(OperationFailed, match="leased row 9, which is already in flight"):
+        ours_of([9], [(0, True, 9, "until", 2)], passing, "missing")
 
 
 def test_what_was_fetched() -> None:
@@ -120,9 +141,9 @@ def test_what_was_fetched() -> None:
     assert fetched(JOBS, row, ["head", "body", "more"], [(None, b"a", 1)]) == (1, "until", 2, b"a", None, None)
     whole: Table[Any] = Table("jobs", id="id", headers="head")
     assert fetched(whole, row, ["head", "more"], [(None, 1)])[6] == {"head": None, "more": 1}
-    assert str(fetched(whole, row, ["head"], [])[6]) == "the statement for 'fetch' gave 0 rows for row 1, not 1"
+    assert str(fetched(whole, row, ["head"], [])[6]) == "the custom 'fetch' statement returned 0 rows for id 1, not 1"
     lacks = fetched(JOBS, row, ["body"], [(b"a",)])
-    assert str(lacks[3]) == "the statement for 'fetch' gave no column 'head' for row 1; it gave body"
+    assert str(lacks[3]) == "the custom 'fetch' statement returned no column 'head' for id 1; it returned body"
 
 
 @pytest.mark.parametrize(("answer", "said"), [(True, True), (False, False), (1, True), (0, False)])
@@ -135,5 +156,5 @@ def test_yes_and_no(answer: object, said: bool) -> None:
     [([], "0 rows"), ([(None,)], "None"), ([("t",)], "'t'"), ([(True,), (True,)], "2 rows"), ([()], "None")],
 )
 def test_neither(found: list[tuple[Any, ...]], what: str) -> None:
-    with pytest.raises(OperationFailed, match=f"'unlock' must give one row with true or false, not {what}"):
+    with pytest.raises(OperationFailed, match=f"'unlock' must return one row containing true or false, not {what}"):
         yes("unlock", found)

@@ -148,15 +148,15 @@ async def test_an_empty_claim_fetches_nothing(world: World) -> None:
     [
         (
             "SELECT payload FROM jobs WHERE id = :id AND id > 1",
-            "the statement for 'fetch' gave 0 rows for row 1, not 1",
+            "the custom 'fetch' statement returned 0 rows for id 1, not 1",
         ),
         (
             "SELECT payload FROM jobs WHERE id >= :id AND id < 3",
-            "the statement for 'fetch' gave 2 rows for row 1, not 1",
+            "the custom 'fetch' statement returned 2 rows for id 1, not 1",
         ),
         (
             "SELECT note, done FROM jobs WHERE id = :id",
-            "the statement for 'fetch' gave no column 'payload' for row 1; it gave note, done",
+            "the custom 'fetch' statement returned no column 'payload' for id 1; it returned note, done",
         ),
     ],
 )
@@ -205,7 +205,10 @@ async def test_one_that_forgets_the_lease(world: World) -> None:
     world.add()
     async with world.linked(world.queue({"claim": "SELECT id FROM jobs WHERE :until IS NOT NULL"})) as link:
         await until_told(
-            world, link, "row 1 passed over: the statement for 'claim' gave it, but it is not there, or not leased"
+            world,
+            link,
+            "row 1 skipped: the custom 'claim' statement returned the row, but it is missing, or its locked_until "
+            "was not set",
         )
     assert world.rows("attempt, locked_until") == [(1, None)]
 
@@ -216,7 +219,7 @@ async def test_one_that_leases_otherwise(world: World) -> None:
     world.add()
     claim = f"UPDATE jobs SET locked_until = {world.now(7)} WHERE :until IS NOT NULL RETURNING id"
     async with world.linked(world.queue({"claim": claim})) as link:
-        await until_told(world, link, "not leased until :until")
+        await until_told(world, link, "locked_until was not set to :until")
 
 
 @where_it_leases
@@ -226,7 +229,7 @@ async def test_a_row_that_somebody_else_has_leased(world: World) -> None:
     world.run(f"UPDATE jobs SET locked_until = {world.now(60)}, attempt = 2")
     before = world.rows("attempt, locked_until")
     async with world.linked(world.queue({"claim": "SELECT id FROM jobs WHERE :until IS NOT NULL"})) as link:
-        await until_told(world, link, "row 1 passed over")
+        await until_told(world, link, "row 1 skipped")
     assert world.rows("attempt, locked_until") == before
 
 
@@ -239,7 +242,9 @@ async def test_a_row_that_is_in_hand_is_not_leased_anew(world: World) -> None:
     async with world.linked(queue, limit=2) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(2)
-            with pytest.raises(OperationFailed, match="the statement for 'claim' has leased row 1, which is in hand"):
+            with pytest.raises(
+                OperationFailed, match="the custom 'claim' statement leased row 1, which is already in flight"
+            ):
                 await link.receive(1)
         link.stop()
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
@@ -253,7 +258,7 @@ async def test_one_that_waits_for_a_lock(world: World) -> None:
     async with world.linked(world.queue({"claim": world.claim.replace("SKIP LOCKED", "")})) as link:
         with psycopg.connect(world.url) as other:
             other.execute("SELECT FROM jobs FOR UPDATE")
-            why = "the statement for 'claim': canceling statement due to lock timeout"
+            why = "the custom 'claim' statement failed: canceling statement due to lock timeout"
             with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
                 await link.receive(1)
         assert (await one(link)).delivery.id == "1"
@@ -266,7 +271,9 @@ async def test_a_row_that_somebody_else_has_locked(world: World) -> None:
     async with world.linked(world.queue({"claim": "SELECT id FROM jobs"})) as link:
         with psycopg.connect(world.url) as other:
             other.execute("SELECT FROM jobs FOR UPDATE")
-            await until_told(world, link, "row 1 passed over: the statement for 'claim' gave it, but it is not there")
+            await until_told(
+                world, link, "row 1 skipped: the custom 'claim' statement returned the row, but it is missing"
+            )
         assert (await one(link)).delivery.id == "1"
 
 
@@ -345,14 +352,16 @@ async def test_a_row_that_is_not_to_be_had(world: World, what: str) -> None:
             (received,) = await link.receive(2)
     assert received.delivery.id == "2"
     assert len(world.told) == 1
-    assert "row 1 passed over: the statement for 'claim' gave it, but it is not " in world.told[0]
+    assert "row 1 skipped: the custom 'claim' statement returned the row, but it is " in world.told[0]
 
 
 @each_form
 async def test_an_id_that_is_not_there(world: World) -> None:
     claim = world.given("SELECT 999")
     async with world.linked(world.queue({"claim": claim})) as link:
-        await until_told(world, link, "row 999 passed over: the statement for 'claim' gave it, but it is not there")
+        await until_told(
+            world, link, "row 999 skipped: the custom 'claim' statement returned the row, but it is missing"
+        )
 
 
 @on_the_server
@@ -374,7 +383,7 @@ async def test_more_than_there_is_room_for(world: World) -> None:
     """The claim fails, and says how to end the statement; nothing of it stands."""
     world.add(3)
     claim = world.claim.replace("LIMIT :room", "")
-    why = "the statement for 'claim' gave 3 rows, and there is room for 1: let it end with LIMIT :room"
+    why = "the custom 'claim' statement returned 3 rows, but the limit is 1; add LIMIT :room"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
             with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
@@ -388,7 +397,7 @@ async def test_more_than_there_is_room_for(world: World) -> None:
 async def test_one_that_gives_no_rows(world: World) -> None:
     world.add()
     claim = "UPDATE jobs SET attempt = 9" + (" WHERE :until IS NOT NULL" if world.leased else "")
-    why = "the statement for 'claim' gives no rows, and must give ids"
+    why = "the custom 'claim' statement has no result set; it must return the claimed ids"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
             with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
@@ -413,12 +422,14 @@ async def test_one_that_fails(world: World, event: str) -> None:
         custom = {"claim": world.claim, "fetch": f"{world.fetch} AND {wrong}"}
     queue = world.queue(custom)
     async with world.linked(queue) as link:
-        why = f"the statement for '{event}': (malformed JSON|invalid input syntax for type integer)"
+        why = f"the custom '{event}' statement failed: (malformed JSON|invalid input syntax for type integer)"
         if world.leased:
             with trio.fail_after(30), pytest.raises(OperationFailed, match=why):
                 await link.receive(1)
         else:
-            await until_told(world, link, f"the statement for '{event}': invalid input syntax for type integer")
+            await until_told(
+                world, link, f"the custom '{event}' statement failed: invalid input syntax for type integer"
+            )
         assert world.rows("attempt") == [(1,)]
         world.run("UPDATE flag SET number = '1'")
         received = await one(link)

@@ -73,7 +73,7 @@ async def test_one_that_does_not_extend(world: World, extend: str) -> None:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
             before = world.rows("locked_until, attempt, note")
-            with pytest.raises(OperationFailed, match="extension of 'test': "):
+            with pytest.raises(OperationFailed, match="lease extension for 'test': "):
                 await link.extend([received])
         assert world.rows("locked_until, attempt, note") == before
         link.stop()
@@ -93,7 +93,10 @@ async def test_one_that_fails_for_one_row(world: World) -> None:
         assert held[0].token == before[0]
         assert held[1].token[1] > before[1][1]
         (told,) = world.told
-        assert "to extend each lease: 1 not extended, such as row 1: " in told
+        assert (
+            "extending leases: failed for 1 row(s), which may be redelivered when their leases expire; first was "
+            "row 1: "
+        ) in told
         assert "malformed JSON" in told or "division by zero" in told
 
 

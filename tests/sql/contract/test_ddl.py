@@ -84,7 +84,7 @@ async def test_in_row_mode_the_columns_are_yours(tmp_path: Path) -> None:
     """It says where to put them; what it makes serves as it stands."""
     table = Table("jobs", id="id", locked_until="lock")
     text = table.ddl("sqlite")
-    assert "the message is the whole row: put its columns in here" in text
+    assert "the whole row is the message: add your columns here" in text
     database = created(tmp_path, text)
     database.run("INSERT INTO jobs DEFAULT VALUES")
     async with open_link(database.broker().queue(table)) as link:
@@ -101,20 +101,20 @@ def test_it_says_what_it_does(tmp_path: Path) -> None:
     assert queue == (
         "-- the queue\n"
         "CREATE TABLE IF NOT EXISTS orders (\n"
-        "    -- no id is given twice, so a row that moves finds its own free\n"
+        "    -- ids are never reused, so a row can keep its id in the dead-letter table\n"
         "    id INTEGER PRIMARY KEY AUTOINCREMENT,\n"
-        "    -- due from then on, Unix seconds; the default is now; a column that may be NULL does not order\n"
+        "    -- earliest delivery time in Unix seconds, now by default (must be NOT NULL to affect the order)\n"
         "    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),\n"
-        "    -- NULL or past: free; else leased until then, Unix seconds\n"
+        "    -- lease expiry in Unix seconds (NULL or in the past if the row is not leased)\n"
         "    lock REAL,\n"
-        "    -- NULL: not finished; finished rows stay, with the time in Unix seconds\n"
+        "    -- when the row was finished, in Unix seconds (NULL until then)\n"
         '    "order" REAL,\n'
-        "    -- the message's bytes; last, so that the rest is read without it\n"
+        "    -- the message body (last, so that the other columns can be read without it)\n"
         "    body BLOB NOT NULL\n"
         ");"
     )
     assert index.endswith('CREATE INDEX IF NOT EXISTS orders_due ON orders (due, id) WHERE "order" IS NULL;')
-    assert dead.startswith("-- where dead letters move to")
+    assert dead.startswith("-- dead-letter table")
     assert "CREATE TABLE IF NOT EXISTS dead_orders (" in dead
     created(tmp_path, text)
 
@@ -184,19 +184,19 @@ INDEXES = [
     (["retry_after"], "(due, body)", "reads and sorts"),
     (["retry_after"], "(lock)", "reads and sorts"),
     (["retry_after"], "(due, id) WHERE lock IS NULL", "reads and sorts"),
-    (["retry_after", "processed_at"], "(due, id)", "passes over the rows that are finished"),
+    (["retry_after", "processed_at"], "(due, id)", "scans finished rows"),
     (["retry_after", "processed_at"], "(due, id) WHERE done IS NOT NULL", "reads and sorts"),
     (["retry_after", "processed_at"], "(due, id) WHERE done IS NULL", None),
     (["retry_after", "processed_at"], "(done, due)", None),
     (["processed_at"], "(id) WHERE done IS NULL", None),
-    (["processed_at"], "(due)", "passes over the rows that are finished"),
-    (["priority", "retry_after", "processed_at"], "(rank, due)", "passes over the rows that are finished"),
+    (["processed_at"], "(due)", "scans finished rows"),
+    (["priority", "retry_after", "processed_at"], "(rank, due)", "scans finished rows"),
     (["priority", "retry_after", "processed_at"], "(rank, due) WHERE done IS NULL", None),
     (["priority", "retry_after"], "(due, id)", "reads and sorts"),
     (["group", "retry_after"], '("group", due, id)', None),
-    (["group", "retry_after"], "(due, id)", "passes over the rows of other groups"),
+    (["group", "retry_after"], "(due, id)", "scans the rows of other groups"),
     (["group", "retry_after"], '("group")', "reads and sorts"),
-    (["group"], "(id)", "passes over the rows of other groups"),
+    (["group"], "(id)", "scans the rows of other groups"),
     (["group", "priority"], '("group", rank)', None),
     ([], "(due)", None),
 ]
@@ -227,7 +227,7 @@ async def test_a_claim_without_an_index_is_told(
             assert said == []
             return
         (line,) = said
-        assert line.startswith(f"subscription 'test', table 'jobs': a claim {why}")
+        assert line.startswith(f"subscription 'test', table 'jobs': each claim {why}")
         caplog.clear()
         database.run(line[line.index("CREATE INDEX") :])
         async with attached(queue):
@@ -246,8 +246,8 @@ async def test_a_nullable_column_of_the_order_is_told(
     async with open_link(database.broker().queue(described([role, "payload"]))):
         pass
     (record,) = caplog.records
-    assert f"column '{column}' ({role}) may be NULL, so it does not order the queue" in record.message
-    assert ("no index on it helps a claim" in record.message) == (role == "retry_after")
+    assert f"column '{column}' ({role}) is nullable, so it is ignored when ordering the queue" in record.message
+    assert ("claims cannot use an index on it" in record.message) == (role == "retry_after")
 
 
 @pytest.mark.parametrize("analyzed", [False, True])

@@ -266,7 +266,7 @@ async def test_the_index_by_which_a_row_in_work_is_found(fifo: FifoTable, caplog
     fifo.run("DROP INDEX jobs_in_work ON jobs" if fifo.mysql else "DROP INDEX jobs_in_work")
     async with linked(fifo.queue()):
         (line,) = caplog.messages
-    assert line.startswith("subscription 'test', table 'jobs': a claim reads every row of its FIFO group")
+    assert line.startswith("subscription 'test', table 'jobs': each claim reads every row of its FIFO group")
     caplog.clear()
     fifo.run(line.partition("create the index: ")[2])
     async with linked(fifo.queue()):
@@ -286,7 +286,7 @@ async def test_a_row_lock_needs_no_other_index(fifo: FifoTable, caplog: pytest.L
 
 def test_a_table_without_groups_is_not_fifo() -> None:
     """S-1.2: the role *group* may be marked FIFO; without it there is nothing to mark."""
-    with pytest.raises(ValueError, match="fifo must be False for 'jobs', which has no group column"):
+    with pytest.raises(ValueError, match="fifo=True needs a group column, but 'jobs' has none"):
         Table("jobs", id="id", payload="body", fifo=True)
     assert Table("jobs", id="id", group="grp", fifo=True).renamed("dead").fifo
 
@@ -318,7 +318,7 @@ def test_more_than_one_at_once_is_refused_when_it_is_made() -> None:
         lambda: broker.queue(table, group="g", limit=2),
     ):
         with pytest.raises(
-            ValueError, match=r"must be 1, not 2: table 'jobs' is FIFO, so its group 'g' has one row in"
+            ValueError, match=r"must be 1, not 2: table 'jobs' is FIFO, so its group 'g' is processed one row at a time"
         ):
             make()
 

@@ -65,17 +65,17 @@ ROWS: Table[dict[str, Any]] = Table("orders", id="id", retry_after="due", genera
 @pytest.mark.parametrize(
     ("table", "body", "given", "error"),
     [
-        (ORDERS, b"", {"delay": 1.0, "due": INSTANT}, "delay or due must be None"),
+        (ORDERS, b"", {"delay": 1.0, "due": INSTANT}, "either delay or due, not both"),
         (ORDERS, b"", {"due": datetime(2031, 1, 1)}, "due must be a datetime with a time zone"),  # noqa: DTZ001
         (ORDERS, b"", {"delay": -1}, "delay must be a finite number of seconds, 0 or more"),
         (ORDERS, b"", {"group": "g"}, "has no group column"),
-        (Table("t", id="id", payload="p", group="g"), b"", {}, "'t' has groups"),
+        (Table("t", id="id", payload="p", group="g"), b"", {}, "'t' has a group column"),
         (ORDERS, b"", {"once": True}, "once=True needs an id"),
         (ORDERS, {}, {}, "body must be bytes or str, not dict"),
         (ROWS, b"{}", {}, "body must be a mapping of columns, not bytes"),
-        (ROWS, {"id": 1}, {}, "column 'id' of 'orders' is in generated"),
+        (ROWS, {"id": 1}, {}, "column 'id' of 'orders' is listed in generated"),
         (ROWS, {"due": 1}, {"delay": 1.0}, "column 'due' of 'orders' is given twice"),
-        (ROWS, {"": 1}, {}, "a column is a name of 1 character or more"),
+        (ROWS, {"": 1}, {}, "a column name must be a non-empty string"),
         (ORDERS, b"", {"headers": {"a": "b"}}, "a header is a str and bytes"),
         (ORDERS, b"", {"key": 5}, "a key is a str or None"),
     ],
@@ -91,10 +91,10 @@ def test_what_contradicts_itself_is_a_mistake(
 @pytest.mark.parametrize("given", [{"headers": {"secret": b"token"}}, {"key": "secret"}, {"delay": 1.0}])
 def test_what_the_table_has_no_column_for_is_not_accepted(given: dict[str, Any]) -> None:
     """As of a publisher; what was given is not in the error."""
-    with pytest.raises(PublishNotAccepted, match="table 't' cannot hold what is given as") as caught:
+    with pytest.raises(PublishNotAccepted, match="table 't' has no [a-z_]+ column, which this message needs") as caught:
         insert_statement("postgresql", Table("t", id="id", payload="p"), b"", **given)
     assert "secret" not in str(caught.value)
-    with pytest.raises(PublishNotAccepted, match=r"column 'due' is in generated="):
+    with pytest.raises(PublishNotAccepted, match=r"column 'due' is listed in generated="):
         insert_statement("sqlite", Table("t", id="id", payload="p", retry_after="due", generated="due"), b"", delay=1)
 
 
@@ -105,7 +105,7 @@ def test_other_dialects_styles_and_connections_are_refused() -> None:
     with pytest.raises(ValueError, match="style must be 'text', 'named' or 'pyformat', not 'qmark'"):
         insert_statement("sqlite", ORDERS, b"", style="qmark")  # type: ignore[arg-type]
     with pytest.raises(
-        TypeError, match=r"must be psycopg's, pymysql's or sqlite3's, not trio\.Event: .*insert_statement"
+        TypeError, match=r"must be a psycopg, PyMySQL or sqlite3 connection, not trio\.Event: .*insert_statement"
     ):
         insert(trio.Event(), ORDERS, b"")  # type: ignore[call-overload]
 
@@ -189,18 +189,18 @@ def test_what_sqlite_refuses(lite: sqlite3.Connection) -> None:
         insert(lite, ORDERS, "bad")
     with pytest.raises(sqlite3.OperationalError, match="no column named heads"):
         insert(lite, ORDERS, "x", {"a": b"b"})
-    with pytest.raises(PublishNotAccepted, match=r"'due' .retry_after. must be there and declared REAL"):
+    with pytest.raises(PublishNotAccepted, match=r"'due' .retry_after. must exist and be declared REAL"):
         insert(lite, ORDERS, "x", delay=1.0)
     with pytest.raises(sqlite3.OperationalError, match="integer overflow"):
         lite.execute(*insert_statement("sqlite", ORDERS, "x", delay=1.0, style="named"))
-    with pytest.raises(PublishNotAccepted, match=r"'due' .retry_after. must be there"):
+    with pytest.raises(PublishNotAccepted, match=r"'due' .retry_after. must exist"):
         insert(lite, ORDERS.renamed("none"), "x", delay=1.0)
     assert insert(lite, ORDERS, "x", id=1)
     with pytest.raises(sqlite3.IntegrityError, match="UNIQUE"):
         insert(lite, ORDERS, "y", id=1)
     lite.execute("CREATE TRIGGER deaf BEFORE INSERT ON orders BEGIN SELECT RAISE(IGNORE); END")
     for once in (False, True):
-        with pytest.raises(PublishNotAccepted, match="a trigger has ignored it"):
+        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"):
             insert(lite, ORDERS, "y", id=2, once=once)
     assert lite.execute("SELECT 1 FROM orders").fetchall() != []
 
@@ -342,7 +342,10 @@ class TestUsersOwn:
             with pytest.raises(psycopg.errors.UndefinedTable), connection.transaction():
                 insert(connection, tables.table("nowhere"), b"x")
             for once in (True, False):
-                with pytest.raises(PublishNotAccepted, match="a trigger has ignored it"), connection.transaction():
+                with (
+                    pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"),
+                    connection.transaction(),
+                ):
                     insert(connection, tables.table(), b"deaf", id=5, once=once)
             tables.run("ALTER TABLE jobs ALTER shop SET DEFAULT 's'")
             assert insert(connection, tables.table(), b"x")

@@ -35,7 +35,7 @@ from settlement.sql import Delay, Finish, Verb
 pytestmark = pytest.mark.sqlite  # it belongs to links.sql, and needs no server
 
 POLL = 1000.0
-CONNECTIONS = "to claim on a connection for each delivery"
+CONNECTIONS = "claiming on a dedicated connection"
 
 
 @attrs.define
@@ -346,7 +346,7 @@ async def test_a_claim_that_hangs_is_given_up(autojump_clock: MockClock, monkeyp
         began = trio.current_time()
         await some(link, 1)
         assert 31 <= trio.current_time() - began <= 32
-    assert told == ["'test': no answer to a claim within 30 s", None]
+    assert told == ["'test': the claim timed out after 30 s and will be retried", None]
 
 
 @pytest.mark.parametrize("trouble", [ConnectionBroken("full"), OperationFailed("no")])
@@ -446,7 +446,7 @@ async def test_what_was_let_go_while_it_was_being_lent_is_not_lent(autojump_cloc
             nursery.start_soon(handler)
             await trio.sleep(0.5)
             link.forget(received)
-        assert [str(error) for error in lent] == ["'jobs': delivery 1 is in hand no more"]
+        assert [str(error) for error in lent] == ["'jobs': delivery 1 is no longer in flight"]
 
 
 async def test_what_is_lost_while_it_is_being_lent_is_not_lent(autojump_clock: MockClock) -> None:
@@ -456,7 +456,10 @@ async def test_what_is_lost_while_it_is_being_lent_is_not_lent(autojump_clock: M
         (received,) = await some(link, 1)
         await trio.sleep(1)  # a claim that lasts is watched
         server.pins[0].ended.set()
-        with pytest.raises(TransactionUsageError, match="'jobs': delivery 1 is in hand no more"):
+        with pytest.raises(
+            TransactionUsageError,
+            match="'jobs': delivery 1 is no longer in flight",
+        ):
             await handle_of(received).lend(received.delivery)
         assert lost == [(received, FinalStatus.UNSETTLED)]
 

@@ -54,7 +54,7 @@ async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) ->
     outbox, to = tables.outbox(), Sent()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
-        with pytest.raises(PublishNotAccepted, match=r"cannot hold .*retry_after|cannot hold a delay"):
+        with pytest.raises(PublishNotAccepted, match=r"has no retry_after column|cannot store a delay"):
             await orders.send(OutgoingMessage(b"a", deliver_after=1.0))
         with pytest.raises(PublishNotAccepted, match="a body is bytes"):
             await orders.publish("text")  # type: ignore[arg-type]
@@ -75,7 +75,9 @@ async def test_a_message_that_is_refused_keeps_its_record(tables: RecordTables) 
     async with outbox.broker.connect():
         with pytest.raises(PublishNotAccepted, match="the queue is full") as raised:
             await orders.publish(b"a")
-        assert raised.value.__notes__ == ["record 1 of the outbox stays, and is sent when it is republished"]
+        assert raised.value.__notes__ == [
+            "outbox record 1 was saved; Outbox.republish will send it, so do not publish the message again"
+        ]
         to.fail = lambda _: None
         assert await outbox.republish() == 1
     assert to.ids == [1]
@@ -115,7 +117,7 @@ async def test_recorded_in_the_users_own_transaction(tables: RecordTables) -> No
         tables.run("UPDATE outbox SET processed_at = sent_at")
         assert await outbox.send(key) is False
         for none in (True, "1", None, 1.0):
-            with pytest.raises(ValueError, match="key must be the id of a record"):
+            with pytest.raises(ValueError, match="key must be the integer id of an outbox record"):
                 await outbox.send(none)  # type: ignore[arg-type]
 
     (letter,) = to.letters
@@ -256,7 +258,10 @@ async def test_a_record_that_cannot_be_looked_up_is_retried(tables: RecordTables
         assert await outbox.tracked(handler)(make_delivery(1)) == Retry()
     assert handler.calls == []
     (line,) = [record.getMessage() for record in caplog.records]
-    assert line.startswith("record 1 of 'orders', table 'outbox': not looked up, so it is retried: ")
+    assert line.startswith(
+        "outbox record 1 for 'orders' in table 'outbox': lookup failed, so the handler was not called and the "
+        "outcome is Retry(): "
+    )
 
 
 async def test_a_record_that_cannot_be_marked_is_warned_of(tables: RecordTables, caplog: Any) -> None:
@@ -272,7 +277,9 @@ async def test_a_record_that_cannot_be_marked_is_warned_of(tables: RecordTables,
         await orders.publish(b"a")
         assert await outbox.tracked(handler)(make_delivery(1)) == Drop()
     (line,) = [record.getMessage() for record in caplog.records]
-    assert line.startswith("record 1 of 'orders', table 'outbox': not marked, so it may be sent again: ")
+    assert line.startswith(
+        "outbox record 1 for 'orders' in table 'outbox': not marked as processed, so it may be republished: "
+    )
 
 
 async def test_a_handler_that_swallows_its_cancellation_marks_nothing(tables: RecordTables) -> None:
@@ -346,7 +353,10 @@ async def test_what_is_observed_is_bounded_and_marked_once(tables: RecordTables,
         outbox.observe(Told(Ended(FinalStatus.RETRIED), (make_delivery(2),)))
         outbox.observe(Told(Ended(FinalStatus.DEAD_LETTERED, 3), tuple(map(make_delivery, (2, 3, 4)))))
         assert [record.getMessage() for record in caplog.records] == [
-            "record 4 of 'orders', table 'outbox': not marked, so it is sent again: too many wait for that"
+            (
+                "outbox record 4 for 'orders' in table 'outbox': not marked as processed (too many pending updates), so "
+                "it will be republished; check that Outbox.run is running"
+            )
         ]
         await outbox.mark_observed()
     assert [done for *_, done in tables.rows()] == [True, True, True, False]

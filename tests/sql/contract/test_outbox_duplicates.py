@@ -88,7 +88,7 @@ async def test_a_consumer_is_a_source_and_a_handler_unless_it_is_named(tables: R
         await outbox.tracked(partial(other, "other"), name="orders")(delivered(message))
     assert calls == ["other"]
     assert await handled(tables, delivered(message), delivered(message, "renamed"), consumer="billing") == 1
-    with pytest.raises(ValueError, match="consumer must be a text"):
+    with pytest.raises(ValueError, match="consumer must be a non-empty string"):
         outbox.tracked(answering(Ack()), consumer="")
 
 

@@ -114,12 +114,14 @@ async def test_one_that_refuses_does_not_hold_up_the_others(tables: RecordTables
         tables.run("UPDATE outbox SET headers = '[1]' WHERE id = 3")
         to.letters.clear()
         to.fail = lambda letter: PublishNotAccepted("too large") if letter.body == b"a" else None
-        with pytest.raises(PublishNotAccepted, match=r"1 were sent, and 2 not, first: too large"):
+        with pytest.raises(
+            PublishNotAccepted, match=r"1 sent, 2 not accepted and kept for the next republish; first error: too large"
+        ):
             await outbox.republish()
         assert to.bodies == [b"b"]
         to.fail = lambda _: None
         with pytest.raises(
-            PublishNotAccepted, match="record 3 of table 'outbox' cannot be read: headers must be a JSON"
+            PublishNotAccepted, match="outbox record 3 in table 'outbox' cannot be read: headers must be a JSON"
         ):
             await outbox.republish()
     assert to.bodies == [b"b", b"a", b"b"]
@@ -188,7 +190,7 @@ async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
                     )
 
         to.fail = taken
-        with pytest.raises(LinkBroken, match="after 100: the lock was lost"):
+        with pytest.raises(LinkBroken, match="after 100 record.s. because the outbox lock was lost"):
             await outbox.republish()
     assert len(to.letters) == 100
 

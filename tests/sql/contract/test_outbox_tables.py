@@ -34,25 +34,28 @@ def test_a_name_is_registered_once(names: list[str], known: str) -> None:
     outbox = Outbox(RECORDS, SqlBroker("sqlite:///never.db"))
     for name in names:
         outbox.register(name, Sent())
-        with pytest.raises(ValueError, match="registered once"):
+        with pytest.raises(ValueError, match="already registered"):
             outbox.register(name, Sent())
     if known not in names:
-        with pytest.raises(ValueError, match="name must be one that is registered"):
+        with pytest.raises(ValueError, match="is not registered with this outbox"):
             outbox.record_statement(known, b"")
 
 
 @pytest.mark.parametrize(
     ("given", "why"),
     [
-        ({"table": ""}, "a table must be"),
-        ({"table": "a.b.c"}, "a table must be"),
-        ({"id": ""}, "id must be a column name"),
-        ({"name": None}, "name must be a column name"),
-        ({"payload": None}, "payload must be a column name"),
-        ({"sent_at": None}, "sent_at must be a column name"),
-        ({"headers": 3}, "headers must be a column name"),
-        ({"processed_at": "sent_at"}, "column 'sent_at' of 'outbox' plays two roles, sent_at and processed_at"),
-        ({"partition_key": "a\0"}, "partition_key must be a column name"),
+        ({"table": ""}, "a table name must have the form"),
+        ({"table": "a.b.c"}, "a table name must have the form"),
+        ({"id": ""}, "id must be a non-empty column name"),
+        ({"name": None}, "name must be a non-empty column name"),
+        ({"payload": None}, "payload must be a non-empty column name"),
+        ({"sent_at": None}, "sent_at must be a non-empty column name"),
+        ({"headers": 3}, "headers must be a non-empty column name"),
+        (
+            {"processed_at": "sent_at"},
+            "column 'sent_at' of 'outbox' is used for both sent_at and processed_at; each role needs a separate column",
+        ),
+        ({"partition_key": "a\0"}, "partition_key must be a non-empty column name"),
     ],
     ids=str,
 )
@@ -68,7 +71,7 @@ def test_arguments_that_are_none() -> None:
         (TypeError, "table must be an OutboxTable", lambda: Outbox(Table("t", id="id"), broker)),  # type: ignore[arg-type]
         (TypeError, "broker must be a SqlBroker", lambda: Outbox(RECORDS, MemoryBroker())),  # type: ignore[arg-type]
         (ValueError, "min_age must be a finite number", lambda: Outbox(RECORDS, broker, min_age=-1)),
-        (ValueError, "header must be a name", lambda: Outbox(RECORDS, broker, header="")),
+        (ValueError, "header must be a non-empty string", lambda: Outbox(RECORDS, broker, header="")),
     ]
     outbox = Outbox(RECORDS, broker)
     outbox.register("orders", Sent())
@@ -78,11 +81,15 @@ def test_arguments_that_are_none() -> None:
     def plain(_: Delivery[bytes]) -> None: ...
 
     wrong += [
-        (ValueError, "name must be a text of 1", lambda: outbox.register("", Sent())),
-        (TypeError, "to must be a publisher", lambda: outbox.register("x", "orders")),  # type: ignore[arg-type]
+        (ValueError, "name must be a non-empty string", lambda: outbox.register("", Sent())),
+        (TypeError, "to must be a Publisher", lambda: outbox.register("x", "orders")),  # type: ignore[arg-type]
         (TypeError, "handler must be an async function", lambda: outbox.tracked(plain)),  # type: ignore[arg-type]
-        (ValueError, "name must be a text of 1", lambda: outbox.tracked(answering(Ack()), name="")),
-        (TypeError, "connection must be one of sqlite3, not builtins.object", lambda: outbox.record(no, "orders", b"")),
+        (ValueError, "name must be a non-empty string", lambda: outbox.tracked(answering(Ack()), name="")),
+        (
+            TypeError,
+            "connection must be a sqlite3 connection, not builtins.object",
+            lambda: outbox.record(no, "orders", b""),
+        ),
         (ValueError, "style must be", lambda: outbox.record_statement("orders", b"", style="qmark")),  # type: ignore[arg-type]
         (ValueError, "body must be bytes or str", lambda: outbox.record_statement("orders", 3)),  # type: ignore[arg-type]
     ]
@@ -101,17 +108,20 @@ WRONG: list[tuple[str | None, str, str]] = [
     (
         "ALTER TABLE outbox RENAME COLUMN lane TO l",
         "ALTER TABLE outbox RENAME COLUMN lane TO l",
-        "no column 'lane' for the role partition_key; it has id, name",
+        "no column 'lane' for the role partition_key; existing columns: id, name",
     ),
     (
         "{id} {name} {payload} sent_at REAL)",
         "ALTER TABLE outbox ALTER sent_at DROP DEFAULT",
-        r"column 'sent_at' \(sent_at\) has no default, so a record would have no age; declare it (REAL|timestamptz) N",
+        (
+            r"column 'sent_at' \(sent_at\) has no default, so the age of a record would be unknown; declare it "
+            r"(REAL|timestamptz) N"
+        ),
     ),
     (
         "{id} {name} {payload} sent_at REAL DEFAULT (julianday('now')))",
         "ALTER TABLE outbox ALTER sent_at SET DEFAULT '2001-01-01'",
-        "which is not now|but its default julianday",
+        "which is not the current time|but its default julianday",
     ),
     (
         "{id} {name} {payload} sent_at DATETIME DEFAULT CURRENT_TIMESTAMP)",
@@ -121,17 +131,17 @@ WRONG: list[tuple[str | None, str, str]] = [
     (
         "id TEXT PRIMARY KEY, {name} {payload} {sent_at})",
         "ALTER TABLE outbox ALTER id DROP IDENTITY; ALTER TABLE outbox ALTER id TYPE text",
-        r"column 'id' \(id\) must be a whole number that the database gives",
+        r"column 'id' \(id\) must be an integer generated by the database",
     ),
     (
         "{id} {name} {payload} {processed} NOT NULL, {sent_at})",
         "ALTER TABLE outbox ALTER processed_at SET NOT NULL",
-        r"column 'processed_at' \(processed_at\) is NOT NULL, but NULL",
+        r"column 'processed_at' \(processed_at\) is NOT NULL, but must be NULL",
     ),
     (
         "{id} {name} {payload} {processed} DEFAULT 1, {sent_at})",
         "ALTER TABLE outbox ALTER processed_at SET DEFAULT now()",
-        "so every row is finished when it is inserted",
+        "so every new row would count as finished; remove the default",
     ),
     (
         "{id} {name} {payload} processed_at DATE, {sent_at})",
@@ -141,8 +151,12 @@ WRONG: list[tuple[str | None, str, str]] = [
     (None, "ALTER TABLE outbox ALTER name TYPE integer USING 1", r"column 'name' \(name\) is int4"),
     (None, "ALTER TABLE outbox ALTER headers TYPE bytea USING NULL", r"column 'headers' \(headers\) is bytea"),
     (None, "ALTER TABLE outbox ALTER payload TYPE integer USING 1", r"column 'payload' \(payload\) is int4"),
-    (None, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", "is no key of its own"),
-    (None, "ALTER TABLE outbox SET UNLOGGED", "it is UNLOGGED, so a crash of the server empties it; say ALTER TABLE"),
+    (None, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", "has no single-column unique constraint"),
+    (
+        None,
+        "ALTER TABLE outbox SET UNLOGGED",
+        "the table is UNLOGGED, so a server crash deletes all its rows; run ALTER TABLE",
+    ),
 ]
 
 
@@ -217,7 +231,7 @@ async def test_a_payload_of_text_or_json_on_postgresql(database: str) -> None:
             outbox.record(connection, "orders", '"ä"')
         async with outbox.broker.connect():
             await orders.publish(b'"b"')
-            with pytest.raises(PublishNotAccepted, match="the body is no UTF-8"):
+            with pytest.raises(PublishNotAccepted, match="the value is not valid UTF-8"):
                 await orders.publish(b"\xff")
             assert await outbox.republish() == 2
         assert to.bodies == [b'"b"', '"ä"'.encode(), b'"b"']
@@ -252,9 +266,12 @@ async def test_a_trigger_that_ignores_a_record_is_told(
     outbox, to = tables.outbox(), Sent()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
-        with pytest.raises(PublishNotAccepted, match="a trigger has ignored it"):
+        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"):
             await orders.publish(b"a")
-    with tables.connection() as connection, pytest.raises(PublishNotAccepted, match="a trigger has ignored it"):
+    with (
+        tables.connection() as connection,
+        pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"),
+    ):
         outbox.record(connection, "orders", b"a")
     assert to.letters == []
 

@@ -122,4 +122,4 @@ async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
         async with open_runtime(Subscription(shop.queue, shop.outbox.tracked(ship)), close_timeout=10.0) as runtime:
             await trio.sleep_forever()
     assert (runtime.ledger("jobs").acked, shop.state()) == (1, (1, False))
-    assert "not marked, so it may be sent again: the database did not answer" in caplog.text
+    assert "not marked as processed, so it may be republished: the database did not respond" in caplog.text

@@ -219,7 +219,7 @@ async def test_dead_letters_of_a_group_are_no_other_ones(make: Make) -> None:
     for group in ("live", "dead"):
         world.add(payload=group.encode(), grp=group, died_at=world.ago(DAY))
     async with opened(world) as broker:
-        with pytest.raises(ValueError, match="group must be a name"):
+        with pytest.raises(ValueError, match="group must be a non-empty string"):
             await broker.purge(world.kit.table(), older_than=1.0, dead_since="died_at")
         assert await broker.purge(world.kit.table(), older_than=1.0, dead_since="died_at", group="dead") == 1
     assert payloads(world) == [b"live"]
@@ -231,9 +231,9 @@ async def test_what_cannot_be_purged_is_refused(make: Make) -> None:
     world.add(payload=b"x", processed_at=world.ago(DAY))
     table: Table[bytes] = world.kit.table()
     async with opened(world) as broker:
-        with pytest.raises(ValueError, match=r"must have a processed_at column: .*dead_since="):
+        with pytest.raises(ValueError, match=r"has no processed_at column, .*dead_since="):
             await broker.purge(world.kit.table(processed_at=None), older_than=1.0)
-        with pytest.raises(ValueError, match=r"not 'retry_after', which is retry_after and was written before"):
+        with pytest.raises(ValueError, match=r"not 'retry_after', which is the retry_after column"):
             await broker.purge(table, older_than=1.0, dead_since="retry_after")
         with pytest.raises(ValueError, match="older_than must be a finite number of seconds, 0 or more"):
             await broker.purge(table, older_than=-1.0)
@@ -242,7 +242,7 @@ async def test_what_cannot_be_purged_is_refused(make: Make) -> None:
         with pytest.raises(LinkRefused, match=r"table 'jobs', after 0 rows: .*there is no column 'died_at'"):
             await broker.purge(table, older_than=1.0, dead_since="died_at")
         world.kit.run("ALTER TABLE jobs ADD COLUMN died_at date")
-        with pytest.raises(LinkRefused, match=r"column 'died_at' is .*a time is"):
+        with pytest.raises(LinkRefused, match=r"column 'died_at' is .*but must be"):
             await broker.purge(table, older_than=1.0, dead_since="died_at")
         with pytest.raises(LinkRefused, match="there is no such table"):
             await broker.purge(world.kit.table("none"), older_than=1.0)
@@ -352,7 +352,7 @@ class TestPostgres:
         tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, done timestamp)")
         broker = tables.broker()
         async with broker.connect():
-            with pytest.raises(LinkRefused, match="column 'done' is timestamp; a time is timestamptz"):
+            with pytest.raises(LinkRefused, match="column 'done' is timestamp, but must be timestamptz"):
                 await broker.purge(Table("jobs", id="id", processed_at="done"), older_than=1.0)
 
 

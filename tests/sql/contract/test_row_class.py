@@ -112,9 +112,9 @@ class Unfinished(Abstract):
 def test_a_class_that_no_row_becomes_is_refused() -> None:
     """Else each row would be a decode failure, and dropped: an abstract class, and a Struct that is an array."""
     abstract: Any = Unfinished
-    with pytest.raises(ValueError, match=r"Unfinished.*: it is abstract"):
+    with pytest.raises(ValueError, match=r"Unfinished.* is abstract"):
         Table("orders", id="id", row=abstract)
-    with pytest.raises(ValueError, match=r"Array.*: it is array_like"):
+    with pytest.raises(ValueError, match=r"array_like Struct such as .*Array"):
         Table("orders", id="id", row=struct("Array", ("id", int), array_like=True))
 
 
@@ -172,7 +172,7 @@ def test_generics_aliases_and_what_is_inherited() -> None:
 def test_a_payload_is_no_row() -> None:
     """A table has one or the other."""
     both: dict[str, Any] = {"payload": "body", "row": Attrs}
-    with pytest.raises(ValueError, match="row must be None where there is a payload column"):
+    with pytest.raises(ValueError, match="cannot be combined with a payload column"):
         Table("orders", id="id", **both)
 
 
@@ -238,7 +238,10 @@ async def test_a_field_without_a_column_is_refused(place: Place) -> None:
     """S-12.3: at start-up, by name, with the way out; one that has a default is none."""
     place.run("ALTER TABLE orders RENAME amount TO total")
     queue = SqlBroker(place.url).queue(Table("orders", id="id", locked_until="lock", row=Data))
-    with pytest.raises(LinkRefused, match=r"'orders': there is no column 'amount' for that field of Data.*id, total"):
+    with pytest.raises(
+        LinkRefused,
+        match=r"'orders': there is no column 'amount' for the required field of that name in Data.*id, total",
+    ):
         async with open_link(queue):
             pass
 

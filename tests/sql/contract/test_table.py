@@ -38,7 +38,9 @@ def minimal(name: str = "jobs", group: str | None = None, attempt: str | None = 
 
 def test_a_column_plays_one_role() -> None:
     """S-1.1: each role has one column, and a column in two roles is refused, naming both."""
-    with pytest.raises(ValueError, match="'id' of 'jobs' plays two roles, id and payload"):
+    with pytest.raises(
+        ValueError, match="'id' of 'jobs' is used for both id and payload; each role needs a separate column"
+    ):
         Table("jobs", id="id", payload="id")
 
 
@@ -51,16 +53,18 @@ def test_a_table_has_one_or_two_parts(name: str) -> None:
 
 def test_an_empty_column_name_is_refused() -> None:
     """S-1.2: a role without a column is None, never an empty name."""
-    with pytest.raises(ValueError, match="headers must be a column name of 1 character or more"):
+    with pytest.raises(ValueError, match="headers must be a non-empty column name"):
         Table("jobs", id="id", headers="")
-    with pytest.raises(ValueError, match="id must be a column name"):
+    with pytest.raises(ValueError, match="id must be a non-empty column name"):
         Table("jobs", id=None)  # type: ignore[call-overload]
 
 
 def test_a_generated_column_plays_a_role() -> None:
     """S-1.3: what is left out of inserts is one of the table's columns."""
     assert Table("jobs", id="id", payload="body", generated=["id"]).generated == {"id"}
-    with pytest.raises(ValueError, match=r"generated must name columns that play a role in 'jobs', not \['other'\]"):
+    with pytest.raises(
+        ValueError, match=r"generated may only list columns that have a role in 'jobs', not \['other'\]"
+    ):
         Table("jobs", id="id", generated=["other"])
 
 
@@ -269,21 +273,23 @@ def test_construction_does_no_io() -> None:
 
 def test_sqlite_has_no_row_locks() -> None:
     """S-1.4: it locks the whole file."""
-    with pytest.raises(ValueError, match=r"Lease\(seconds\) or AdvisoryLock.*SQLite locks the whole file"):
+    with pytest.raises(ValueError, match=r"Lease\(seconds\) or AdvisoryLock.*SQLite has no row locks"):
         SqlBroker("sqlite:///jobs.db").queue(minimal(), claim=RowLock())
 
 
 def test_an_advisory_lock_is_for_a_table_without_leases() -> None:
     """S-1.4: as on PostgreSQL."""
     broker = SqlBroker("sqlite:///jobs.db")
-    with pytest.raises(ValueError, match=r"claim must be Lease\(seconds\), not AdvisoryLock.*may be leased by others"):
+    with pytest.raises(
+        ValueError, match=r"claim must be Lease\(seconds\), not AdvisoryLock.*other consumers may hold leases"
+    ):
         broker.queue(minimal(), claim=AdvisoryLock("job-{id}"))
     assert broker.queue(Table("jobs", id="id"), claim=AdvisoryLock("job-{id}")).lease is None
 
 
 def test_the_lease_form_needs_its_column() -> None:
     """S-1.2: locked_until is required in the lease form."""
-    with pytest.raises(ValueError, match=r"must have a locked_until column for Lease\(…\)"):
+    with pytest.raises(ValueError, match=r"Lease\(…\) needs a locked_until column"):
         SqlBroker("sqlite:///jobs.db").queue(Table("jobs", id="id"), claim=Lease(5.0))
 
 
@@ -291,7 +297,7 @@ def test_the_columns_say_the_form() -> None:
     """S-1.4: claim=None is the lease form where there is a locked_until, else the row lock, which SQLite has not."""
     broker = SqlBroker("sqlite:///jobs.db")
     assert broker.queue(minimal(), claim=None).lease == 30.0
-    with pytest.raises(ValueError, match=r"locked_until column, and 'jobs' has none: so its form is RowLock\(\)"):
+    with pytest.raises(ValueError, match=r"'jobs' has no locked_until column, and SQLite has no row locks"):
         broker.queue(Table("jobs", id="id"))
 
 
@@ -302,9 +308,9 @@ def test_a_group_is_given_where_the_table_has_groups() -> None:
     assert broker.queue(grouped, group="mail").name == "mail"
     with pytest.raises(ValueError, match="'jobs' has no group column"):
         broker.queue(minimal(), group="mail")
-    with pytest.raises(ValueError, match="'jobs' has groups"):
+    with pytest.raises(ValueError, match="'jobs' has a group column"):
         broker.queue(grouped)
-    with pytest.raises(ValueError, match="'jobs' has groups"):
+    with pytest.raises(ValueError, match="'jobs' has a group column"):
         broker.publisher(grouped)
 
 
@@ -326,11 +332,11 @@ def test_half_a_cap_is_refused() -> None:
     with pytest.raises(ValueError, match=r"'table' or 'schema\.table'"):
         queue.check(Policy(max_attempts=3, dead_letter="a.b.c"))
     for itself in ("jobs", "Jobs", "main.jobs"):  # one table in the file
-        with pytest.raises(ValueError, match="another queue than 'jobs'"):
+        with pytest.raises(ValueError, match="must not be the subscription's own queue 'jobs'"):
             queue.check(Policy(max_attempts=3, dead_letter=itself))
     groups = SqlBroker("sqlite:///jobs.db").queue(minimal(group="grp", attempt="tries"), group="mail")
     groups.check(Policy(max_attempts=3, dead_letter="Mail"))  # names of groups are values
-    with pytest.raises(ValueError, match="another queue than 'mail'"):
+    with pytest.raises(ValueError, match="must not be the subscription's own queue 'mail'"):
         groups.check(Policy(max_attempts=3, dead_letter="mail"))
     with pytest.raises(ValueError, match="no attempt column"):
         SqlBroker("sqlite:///jobs.db").queue(minimal()).check(Policy(max_attempts=3, dead_letter="dead"))
@@ -339,7 +345,7 @@ def test_half_a_cap_is_refused() -> None:
 def test_a_name_without_a_route_is_refused() -> None:
     """S-11.2: the error says what is known here; a table that is made known by `table` is."""
     broker = SqlBroker("sqlite:///jobs.db")
-    with pytest.raises(ValueError, match=r"to must be a name with one route here .none yet., not 'jobs' with 0"):
+    with pytest.raises(ValueError, match=r"'jobs' must match exactly one .* matches 0 .known names: none yet."):
         broker.publisher("jobs")
     broker.table(minimal())
     assert broker.publisher("jobs").name == "jobs"
@@ -348,7 +354,7 @@ def test_a_name_without_a_route_is_refused() -> None:
     assert broker.publisher("mail").name == "mail"
     with pytest.raises(ValueError, match=r"'jobs', 'mail'.*not 'other'"):
         broker.publisher("other")
-    with pytest.raises(ValueError, match="must have no groups"):
+    with pytest.raises(ValueError, match="has a group column, so it cannot be registered"):
         broker.table(grouped)
     broker.queue(grouped.renamed("letters"), group="mail")
     with pytest.raises(ValueError, match="not 'mail' with 2"):

@@ -68,7 +68,7 @@ async def test_the_row_stays_unchanged_and_the_queue_goes_on(
     )
     async with serving(place, ack, queue=queue) as (runtime, ledger):
         await until(lambda: ledger().acked == 3, 30)
-        assert "row 1 and 3 more passed over: its headers cannot be parsed" in repr(runtime.statistics())
+        assert "row 1 and 3 more skipped: its headers cannot be parsed" in repr(runtime.statistics())
     assert place.rows() == before
     assert reads.count(BAD) == 4
     assert ledger().dropped == 0
@@ -90,7 +90,7 @@ async def test_a_repaired_row_is_delivered(
         await until(lambda: len(reads) > 1, 30)
         await place.alter("UPDATE jobs SET headers = NULL")
         await until(lambda: ledger().acked == 1, 30)
-        assert "passed over" not in repr(runtime.statistics())
+        assert "skipped" not in repr(runtime.statistics())
     assert attempts == [1]
 
 

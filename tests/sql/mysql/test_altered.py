@@ -80,7 +80,9 @@ async def test_a_trigger_that_undoes_the_attempt(form: str, request: pytest.Fixt
     before = place.rows()
     handler = Handler(bad=Retry())
     async with serving(place, handler, Policy(max_attempts=3, dead_letter="dead")) as (runtime, books):
-        await until(lambda: "row 1 passed over: its attempt could not be counted" in str(runtime.statistics()), 20)
+        await until(
+            lambda: "row 1 skipped: the attempt column could not be incremented" in str(runtime.statistics()), 20
+        )
         assert (handler.calls, place.rows()) == ([], before)
         await place.alter("DROP TRIGGER changing")
         await until(lambda: books().dead_lettered == 1, 40)
@@ -183,7 +185,7 @@ async def test_the_index_is_dropped_while_it_runs(form: str, request: pytest.Fix
         await until(lambda: books().acked == 1, 20)
         await place.alter("DROP INDEX due ON jobs")
         place.add(b"after")
-        await until(lambda: "no index has the queue's order (retry_after, id)" in str(runtime.statistics()), 20)
+        await until(lambda: "no index matches the claim order (retry_after, id)" in str(runtime.statistics()), 20)
         ((said,),) = [statistics.degraded for statistics in runtime.statistics().values()]
         create = said.partition("create it: ")[2].partition(";")[0]
         assert books().received <= 2
@@ -196,7 +198,7 @@ async def test_the_index_is_dropped_while_it_runs(form: str, request: pytest.Fix
 
 CHANGES = {
     "added": ("ADD COLUMN region VARCHAR(9) NOT NULL DEFAULT 'north' FIRST", ""),
-    "another type": ("MODIFY attempt BIGINT UNSIGNED NOT NULL DEFAULT 1, MODIFY payload MEDIUMBLOB", ""),
+    "a different type": ("MODIFY attempt BIGINT UNSIGNED NOT NULL DEFAULT 1, MODIFY payload MEDIUMBLOB", ""),
     "renamed": ("RENAME COLUMN payload TO body", "RENAME COLUMN body TO payload"),
     "of no use": ("MODIFY retry_after DATE NOT NULL DEFAULT '2000-01-01'",
                   "MODIFY retry_after DATETIME(6) NOT NULL DEFAULT '2000-01-01'"),

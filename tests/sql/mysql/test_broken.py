@@ -294,7 +294,7 @@ async def test_somebody_else_had_the_row_before_it_was_locked_again(
         between.append("UPDATE jobs SET attempt = attempt + 1")
         (verdict,) = await link.settle([say(received, Finish())])
         assert type(verdict) is LeaseLost
-        assert "somebody else has it now" in str(verdict)
+        assert "the row could not be locked again" in str(verdict)
     assert tables.row()["attempt"] == 2
 
 

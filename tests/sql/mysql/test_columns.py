@@ -149,7 +149,7 @@ async def test_a_field_without_a_column_is_refused(form: str, request: pytest.Fi
     of_every_column(place)
     place.run("ALTER TABLE jobs DROP COLUMN doc")
     queue = place.queue(Table("jobs", id="id", locked_until=lock_of(place), row=Order))
-    with pytest.raises(LinkRefused, match="there is no column 'doc' for that field of Order"):
+    with pytest.raises(LinkRefused, match="there is no column 'doc' for the required field of that name in Order"):
         async with open_runtime(Subscription(queue, Judge(), name="billing")):
             pass
 

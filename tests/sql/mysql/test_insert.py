@@ -114,7 +114,7 @@ def test_times_at_the_ends(stamps: bool, mysql_database: str) -> None:
     with connect(mysql_database) as connection:
         insert(connection, tables.table(), b"a", due=dt.datetime(1960, 1, 1, tzinfo=dt.UTC))
         insert(connection, tables.table(), b"b", due=early)
-        with pytest.raises(PublishNotAccepted, match="which in UTC is behind the year 9999"):
+        with pytest.raises(PublishNotAccepted, match="in UTC it is after the year 9999"):
             insert(connection, tables.table(), b"c", due=far)
         with pytest.raises(pymysql.MySQLError):
             insert(connection, tables.table(), b"d", due=dt.datetime.max.replace(tzinfo=dt.UTC))
@@ -170,7 +170,7 @@ def test_an_id_of_zero(zero: Any, mysql_database: str) -> None:
     """To most sessions it means the next number, another one each time: refused there; else it is an id."""
     tables = MysqlTables(mysql_database).create()
     table = tables.table(generated=[])
-    why = pytest.raises(PublishNotAccepted, match="an id of 0 means the next number; add NO_AUTO_VALUE_ON_ZERO")
+    why = pytest.raises(PublishNotAccepted, match="id 0 with the next AUTO_INCREMENT value; add NO_AUTO_VALUE_ON_ZERO")
     with connect(mysql_database) as connection, why:
         insert(connection, table, b"a", id=zero, once=True)
     assert tables.rows() == []

@@ -117,7 +117,7 @@ async def test_a_server_that_is_stopped_or_crashes(
             stopped = trio.current_time()
             service.release.set()
             await until_each_reports("refused", runtime, caplog)
-            await until(lambda: "there is no other" in caplog.text, 60)
+            await until(lambda: "reconnecting failed" in caplog.text, 60)
             await trio.sleep(sized(fast=0, full=0, long=120))
             assert len(attempts) < 50 + 20 * (trio.current_time() - stopped)
             server.start()
@@ -140,7 +140,7 @@ async def test_a_server_that_takes_no_writes_for_a_while(server: Server, caplog:
                         run(server.url, f"KILL {number}")
             service.release.set()
             await until_each_reports("read-only", runtime, caplog)
-            with pytest.raises(LinkRefused, match="takes no writes: name the one that does"):
+            with pytest.raises(LinkRefused, match="is read-only; connect to the primary"):
                 async with open_link(plain.broker().queue(plain.table())):
                     pass
             assert service.began.isdisjoint({("lease", b"meanwhile"), ("advisory", b"meanwhile")})  # these claims write

@@ -60,10 +60,13 @@ async def test_an_instant_that_no_column_holds(stamps: bool, mysql_database: str
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=r"'retry_after' is (datetime|timestamp)\(6\), which ends before"):
+        with pytest.raises(
+            PublishNotAccepted,
+            match=r"'retry_after' is (datetime|timestamp)\(6\), which cannot store a time as late as",
+        ):
             await publisher.publish(b"x", due=far)
         if stamps:
-            with pytest.raises(PublishNotAccepted, match="which ends before 2039"):
+            with pytest.raises(PublishNotAccepted, match="which cannot store a time as late as 2039"):
                 await publisher.publish(b"x", due=dt.datetime(2039, 1, 1, tzinfo=dt.UTC))
     assert tables.rows() == []
 
@@ -104,7 +107,7 @@ async def test_once_by_many_at_the_same_time(mysql_database: str) -> None:
 BAD: dict[str, tuple[str, OutgoingMessage, str]] = {
     "a key that is too long": ("", OutgoingMessage(b"x", key="k" * 101), "too long for column 'lane'"),
     "a body that is too long": ("ALTER TABLE jobs MODIFY payload VARBINARY(3)", OutgoingMessage(b"abcd"), "too long"),
-    "no text": ("ALTER TABLE jobs MODIFY payload TEXT", OutgoingMessage(b"\xff"), "'payload' is text, and the value is no UTF"),
+    "no text": ("ALTER TABLE jobs MODIFY payload TEXT", OutgoingMessage(b"\xff"), "'payload' is text, but the value is not valid UTF"),
     "no JSON": ("ALTER TABLE jobs MODIFY payload JSON", OutgoingMessage(b"{"), "payload|JSON"),
     "a check": ("ALTER TABLE jobs ADD CONSTRAINT good CHECK (payload <> 'bad')", OutgoingMessage(b"bad"), "good"),
     "a column that nothing fills": ("ALTER TABLE jobs ADD shop INT NOT NULL", OutgoingMessage(b"x"), "shop"),
@@ -127,8 +130,8 @@ async def test_what_does_not_fit_is_not_accepted(what: str, mysql_database: str)
         publisher = broker.publisher(tables.table())
         with pytest.raises(PublishNotAccepted, match=why):
             await publisher.publish(letter.body, key=letter.key)
-        number = 1 if "nothing fills" in what else 3
-        with pytest.raises(PublishNotAccepted, match=f"letter {number} of 4: .*{why}"):
+        number = 1 if "the database does not generate" in what else 3
+        with pytest.raises(PublishNotAccepted, match=f"message {number} of 4: .*{why}"):
             await publisher.publish_many([b"1", b"2", letter, b"3"])
     assert tables.rows() == []
 

@@ -70,28 +70,40 @@ async def refusal(url: str, which: Table[bytes], claim: ClaimForm | None = None,
 
 
 WRONG = [
-    ({"lease": "DATETIME NULL"}, "'lease' (locked_until) is datetime, without microseconds", "declare it DATETIME(6)"),
-    ({"lease": "DATETIME(6) NOT NULL"}, "'lease' (locked_until) is NOT NULL", "NULL is what a free row holds"),
+    (
+        {"lease": "DATETIME NULL"},
+        "'lease' (locked_until) is datetime, but needs microsecond precision",
+        "declare it DATETIME(6)",
+    ),
+    (
+        {"lease": "DATETIME(6) NOT NULL"},
+        "'lease' (locked_until) is NOT NULL",
+        "must be NULL for a row that is not leased",
+    ),
     ({"lease": "BIGINT NULL"}, "'lease' (locked_until) is bigint", "declare it DATETIME(6) NULL"),
-    ({"lease": "DATETIME(6) NULL DEFAULT '2030-01-01'"}, "every row is leased when it is inserted", ""),
-    ({"done": "DATETIME(6) NULL DEFAULT '2030-01-01'"}, "every row is finished when it is inserted", ""),
-    ({"due": "DATETIME(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6)"}, "the session's own zone", "UTC_TIMESTAMP(6)"),
+    ({"lease": "DATETIME(6) NULL DEFAULT '2030-01-01'"}, "every new row would count as leased", ""),
+    ({"done": "DATETIME(6) NULL DEFAULT '2030-01-01'"}, "every new row would count as finished", ""),
+    ({"due": "DATETIME(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6)"}, "the session's time zone", "UTC_TIMESTAMP(6)"),
     (
         {"due": "TIMESTAMP(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6) ON UPDATE CURRENT_TIMESTAMP(6)"},
         "ON UPDATE CURRENT_TIMESTAMP",
         "declare it DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))",
     ),
     ({"due": "BIGINT NOT NULL DEFAULT 0"}, "'due' (retry_after) is bigint", "DATETIME(6)"),
-    ({"due": "DATETIME(6) AS (done) STORED"}, "'due' (retry_after) is GENERATED ALWAYS", "no claim can write it"),
+    (
+        {"due": "DATETIME(6) AS (done) STORED"},
+        "'due' (retry_after) is a generated column",
+        "the library cannot write it",
+    ),
     ({"attempt": "INT NOT NULL DEFAULT 0"}, "'attempt' (attempt) has the default 0", "INT NOT NULL DEFAULT 1"),
-    ({"attempt": "VARCHAR(5) NOT NULL DEFAULT '1'"}, "'attempt' (attempt) is varchar(5)", "it counts"),
+    ({"attempt": "VARCHAR(5) NOT NULL DEFAULT '1'"}, "'attempt' (attempt) is varchar(5)", "must have an integer type"),
     ({"payload": "INT"}, "'payload' (payload) is int", "LONGBLOB"),
     ({"headers": "LONGBLOB"}, "'headers' (headers) is longblob", "JSON or LONGTEXT"),
     ({"grp": "INT NOT NULL"}, "'grp' (group) is int", "VARCHAR(190)"),
-    ({"id": "DOUBLE PRIMARY KEY"}, "'id' (id) is double", "one plain value"),
-    ({"id": "BIGINT NOT NULL"}, "'id' (id) is no key of its own", "PRIMARY KEY or UNIQUE"),
-    ({"id": "BIGINT NULL UNIQUE"}, "'id' (id) may be NULL", "NOT NULL"),
-    ({"attempt": ""}, "no column 'attempt' for the role attempt; it has id, payload", "add the column"),
+    ({"id": "DOUBLE PRIMARY KEY"}, "'id' (id) is double", "not supported for ids"),
+    ({"id": "BIGINT NOT NULL"}, "'id' (id) has no single-column unique constraint", "PRIMARY KEY or UNIQUE"),
+    ({"id": "BIGINT NULL UNIQUE"}, "'id' (id) is nullable", "NOT NULL"),
+    ({"attempt": ""}, "no column 'attempt' for the role attempt; existing columns: id, payload", "add the column"),
 ]
 
 
@@ -112,13 +124,15 @@ async def test_other_tables_are_refused(mysql_database: str) -> None:
     assert "there is no such table" in await refusal(mysql_database, table())
     run(mysql_database, "DROP VIEW jobs")
     create(mysql_database, engine="MyISAM")
-    assert "its engine is MyISAM, which has no transactions; say ALTER" in await refusal(mysql_database, table())
+    assert "the storage engine is MyISAM, but InnoDB is required for transactions; run ALTER" in await refusal(
+        mysql_database, table()
+    )
     run(mysql_database, "DROP TABLE jobs")
     create(mysql_database, "jobs", "UNIQUE (id(5))", id="VARCHAR(100) NOT NULL")
-    assert "is no key of its own" in await refusal(mysql_database, table())
+    assert "has no single-column unique constraint" in await refusal(mysql_database, table())
     run(mysql_database, "DROP TABLE jobs")
     create(mysql_database, "jobs", "PRIMARY KEY (id, due)", id="BIGINT NOT NULL")
-    assert "is no key of its own" in await refusal(mysql_database, table())
+    assert "has no single-column unique constraint" in await refusal(mysql_database, table())
     long = Table("j" * 65, id="id", payload="p")
     queue = SqlBroker(mysql_database).queue(long)
     with pytest.raises(LinkRefused, match="longer than 64 characters"):
@@ -132,7 +146,7 @@ async def test_a_claim_without_its_index_is_refused(claim: ClaimForm, mysql_data
     create(mysql_database, index="")
     which = table() if isinstance(claim, Lease) else Table("jobs", id="id", payload="payload", retry_after="due")
     said = await refusal(mysql_database, which, claim)
-    assert "no index has the queue's order (due, id)" in said
+    assert "no index matches the claim order (due, id)" in said
     (_, made) = said.split("create it: ")
     run(mysql_database, made)
     queue = SqlBroker(mysql_database).queue(which, group="a" if which.group else None, claim=claim)
@@ -140,15 +154,15 @@ async def test_a_claim_without_its_index_is_refused(claim: ClaimForm, mysql_data
         pass
     kind = "IGNORED" if mysql_database.startswith("mariadb") else "INVISIBLE"
     run(mysql_database, f"ALTER TABLE jobs ALTER INDEX jobs_due {kind}")
-    assert "no index has the queue's order" in await refusal(mysql_database, which, claim)
+    assert "no index matches the claim order" in await refusal(mysql_database, which, claim)
 
 
 DEAD: list[tuple[dict[str, str], str, str]] = [
     ({}, "DROP TABLE dead", "there is no such table"),
-    ({}, "ALTER TABLE dead DROP COLUMN headers", "no column 'headers' to write to"),
+    ({}, "ALTER TABLE dead DROP COLUMN headers", "no writable column 'headers'"),
     ({}, "ALTER TABLE dead ADD COLUMN why INT NOT NULL", "'why' is NOT NULL without a default"),
-    ({}, "ALTER TABLE dead ENGINE=MyISAM", "its engine is MyISAM"),
-    ({}, "ALTER TABLE dead MODIFY lease DATETIME(6) NOT NULL", "a row moves there with an empty lease"),
+    ({}, "ALTER TABLE dead ENGINE=MyISAM", "the storage engine is MyISAM"),
+    ({}, "ALTER TABLE dead MODIFY lease DATETIME(6) NOT NULL", "set to NULL when a dead letter is moved"),
 ]
 
 
@@ -179,7 +193,7 @@ async def test_rights_that_are_missing(mysql_database: str) -> None:
         assert "grant this user SELECT" in await refusal(url, MysqlTables(mysql_database).table())
         run(mysql_database, f"GRANT SELECT ON {name}.* TO {user}@'%'")
         said = await refusal(url, MysqlTables(mysql_database).table())
-        assert "cannot be carried out" in said
+        assert "cannot be prepared" in said
         assert "grant this user SELECT, INSERT, UPDATE and DELETE" in said
         assert "hush" not in said
     finally:
@@ -213,7 +227,7 @@ async def test_more_places_than_the_server_has_connections(mysql_database: str) 
     tables = MysqlTables(mysql_database, leased=False).create()
     queue = tables.broker().queue(tables.table())
     ((most,),) = tables.run("SELECT @@max_connections")
-    with pytest.raises(LinkRefused, match=f"each of {most} places holds a connection of its own.* allows {most}"):
+    with pytest.raises(LinkRefused, match=f"needs {most} connections for concurrent claims.* allows {most}"):
         async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=most):
             pass
 
@@ -297,7 +311,9 @@ async def test_a_server_that_is_too_old(
         return say(self, *(text.replace("VERSION()", f"'{version}'") for text in texts))
 
     monkeypatch.setattr(MysqlSession, "say", older)
-    with pytest.raises(LinkRefused, match=f"{version}, and SKIP LOCKED came with {oldest}"):
+    with pytest.raises(
+        LinkRefused, match=f"{version}, but {oldest} or later is required for SKIP LOCKED; upgrade the server"
+    ):
         async with SqlBroker(mariadb_database).connect():
             pass
 

@@ -140,7 +140,7 @@ async def test_ddl_ends_it(claim: ClaimForm, mysql_database: str) -> None:
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('written', %s)", [len(calls)])
             for ends in ("COMMIT", " rollback", "BEGIN", "/* x */ START TRANSACTION", "SET autocommit = 1"):
-                with pytest.raises(TransactionUsageError, match="outcome ends its transaction"):
+                with pytest.raises(TransactionUsageError, match="cannot begin or end a transaction"):
                     await connection.execute(ends)
             await connection.execute("SAVEPOINT own")
             await connection.execute("ROLLBACK TO SAVEPOINT own")
@@ -183,7 +183,7 @@ async def test_a_deadlock_takes_everything_back(claim: ClaimForm, mysql_database
                     nursery.start_soon(cross)
                     await trio.to_thread.run_sync(cursor.execute, "UPDATE notes SET n = n + 10 WHERE what = 'x'")
                 other.rollback()
-            with pytest.raises(pymysql.OperationalError, match="rolled the transaction back"):
+            with pytest.raises(pymysql.OperationalError, match="rolled back the handler transaction"):
                 await connection.execute("INSERT INTO notes VALUES ('behind', 1)")
 
     async with serving(tables, claim, handler) as runtime:
@@ -269,10 +269,10 @@ async def test_it_is_of_no_use_behind_the_block(claim: ClaimForm, mariadb_databa
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         async with transaction(delivery) as connection:
             kept.append(connection)
-            with pytest.raises(TransactionUsageError, match="lent already"):
+            with pytest.raises(TransactionUsageError, match="already has an open transaction"):
                 async with transaction(delivery):
                     pass
-        with pytest.raises(TransactionUsageError, match="that is over"):
+        with pytest.raises(TransactionUsageError, match="connection used outside"):
             await connection.execute("SELECT 1")
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('n', 1)")

@@ -76,7 +76,7 @@ FIFO = Table("jobs", id="id", payload="body", group="grp", fifo=True)
     [
         (RowLock(), LEASED, "must be Lease"),
         (AdvisoryLock("k"), LEASED, "must be Lease"),
-        (Lease(5.0), PLAIN, "must have a locked_until column"),
+        (Lease(5.0), PLAIN, "needs a locked_until column"),
         (RowLock("serializable"), FIFO, "must be 'read committed'"),
         (AdvisoryLock("k"), FIFO, "FIFO"),
     ],
@@ -171,10 +171,10 @@ def test_an_instant_is_never_early(due: datetime, precision: int) -> None:
 def test_an_instant_beyond_a_timestamp_is_refused() -> None:
     """It ends in 2038; what is long past is due all the same."""
     stamp = attrs.evolve(COLUMN, type="timestamp", declared="timestamp(6)")
-    with pytest.raises(PublishNotAccepted, match=r"timestamp\(6\), which ends before"):
+    with pytest.raises(PublishNotAccepted, match=r"timestamp\(6\), which cannot store a time as late as"):
         as_stored(datetime(2040, 1, 1, tzinfo=UTC), stamp)
     assert as_stored(datetime(1950, 1, 1, tzinfo=UTC), stamp) == datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- as a column holds it
-    with pytest.raises(PublishNotAccepted, match="ends before"):
+    with pytest.raises(PublishNotAccepted, match="cannot store a time as late as"):
         as_stored(datetime.max.replace(tzinfo=UTC), attrs.evolve(COLUMN, precision=0))
 
 
@@ -200,7 +200,7 @@ def test_how_a_value_stands_in_a_statement(value: object, text: str) -> None:
 @pytest.mark.parametrize("value", ["\ud800", {"a": 1}, object(), {1}])
 def test_a_value_without_a_form_is_refused(value: object) -> None:
     """And never written as something else."""
-    with pytest.raises(ValueError, match=r"surrogates|no column can hold"):
+    with pytest.raises(ValueError, match=r"surrogates|cannot convert a value of type"):
         text_of(value)
 
 

@@ -286,10 +286,10 @@ async def test_a_verb_that_fails_releases_the_lock(database: str) -> None:
         began = trio.current_time()
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, LeaseLost)
-        assert "not applied, and the lock was released" in str(verdict)
+        assert "settlement failed and the lock was released" in str(verdict)
         assert (tables.run(HELD), tables.row()) == ([], before | {"attempt": 2})
         (received,) = await some(link, 1)
-        assert trio.current_time() - began >= 1.0, "it was passed over"
+        assert trio.current_time() - began >= 1.0, "it was skipped"
         tables.run("DELETE FROM refers")
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
     assert tables.rows() == []
@@ -327,11 +327,11 @@ async def test_a_row_that_cannot_be_taken(database: str, how: str) -> None:
         )
     told: list[str | None] = []
     async with linked(queue_of(tables), limit=1) as link:
-        link.degraded = lambda what, why: told.append(why) if what == "to claim each row" else None
+        link.degraded = lambda what, why: told.append(why) if what == "claiming rows" else None
         (received,) = await some(link, 1)
         assert received.delivery.body == b"2"
         assert len(tables.run(HELD)) == 1
-    assert any(why is not None and "row 1 passed over" in why for why in told)
+    assert any(why is not None and "row 1 skipped" in why for why in told)
 
 
 async def test_without_an_attempt_column(database: str) -> None:
@@ -464,7 +464,7 @@ async def test_a_handler_that_unlocks_is_found_out(database: str) -> None:
 @pytest.mark.parametrize(
     ("key", "why"),
     [
-        ("order-{customer}", "there is no column 'customer' for the key 'order-{customer}'"),
+        ("order-{customer}", "there is no column 'customer' for the advisory lock key 'order-{customer}'"),
         ("order-{Lane}", "there is no column 'Lane'"),
     ],
 )

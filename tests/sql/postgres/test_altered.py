@@ -152,7 +152,7 @@ async def test_an_added_column_without_a_place_stays(database: str) -> None:
         tables.run("ALTER TABLE jobs ADD COLUMN customer text DEFAULT 'ACME'")
         (verdict,) = await link.settle([order(queue, received, Retry(), POLICY)])
         assert isinstance(verdict, NotApplied)
-        assert "dead-letter table 'dead': there is no column 'customer' to write to" in str(verdict)
+        assert "dead-letter table 'dead': there is no writable column 'customer'" in str(verdict)
         assert (len(tables.rows()), tables.rows("dead")) == (1, [])
         tables.run("ALTER TABLE dead ADD COLUMN customer text")
         assert await link.settle([order(queue, received, Retry(), POLICY)]) == [None]
@@ -167,10 +167,10 @@ async def test_an_added_column_without_a_place_stays(database: str) -> None:
         ("ALTER TABLE dead RENAME COLUMN body TO what", "dead-letter table 'dead': there is no column 'body'"),
         ("ALTER TABLE dead ADD COLUMN why text NOT NULL", "column 'why' is NOT NULL without a default"),
         ("ALTER TABLE dead ALTER COLUMN lease SET NOT NULL", r"column 'lease' \(locked_until\) is NOT NULL"),
-        ("ALTER TABLE jobs DROP CONSTRAINT jobs_pkey", "no key of its own"),
+        ("ALTER TABLE jobs DROP CONSTRAINT jobs_pkey", "no single-column unique constraint"),
         ("ALTER TABLE jobs ALTER COLUMN tries SET DEFAULT 0", r"column 'tries' \(attempt\) has the default 0"),
-        ("ALTER TABLE jobs ALTER COLUMN lease TYPE timestamp", "lease.*is timestamp; a time is timestamptz"),
-        ("ALTER TABLE jobs ALTER COLUMN lease TYPE timestamptz(0)", "without microseconds"),
+        ("ALTER TABLE jobs ALTER COLUMN lease TYPE timestamp", "lease.*is timestamp, but must be timestamptz"),
+        ("ALTER TABLE jobs ALTER COLUMN lease TYPE timestamptz(0)", "but needs microsecond precision"),
         ("ALTER TABLE jobs ALTER COLUMN done SET DEFAULT now()", r"column 'done' \(processed_at\) has the default"),
         ("ALTER TABLE jobs RENAME TO work", "table 'jobs': there is no such table"),
         ("ALTER TABLE dead ADD COLUMN why text NOT NULL DEFAULT ''", None),
@@ -210,7 +210,7 @@ async def test_an_index_that_is_dropped_is_told(database: str, caplog: pytest.Lo
         assert not [each for each in caplog.messages if "index" in each]
         tables.run("DROP INDEX jobs_due")
         with trio.fail_after(10):
-            while not [each for each in caplog.messages if "a claim reads and sorts every row that is due" in each]:
+            while not [each for each in caplog.messages if "each claim reads and sorts every row that is due" in each]:
                 tables.run("INSERT INTO jobs (body) VALUES ('x')")
                 await link.settle(finish(await link.receive(1)))
 

@@ -165,7 +165,7 @@ async def test_amid_a_publish(database: str, monkeypatch: pytest.MonkeyPatch, *,
     async with broker.connect():
         publisher = broker.publisher(tables.table())
         async with breaking(monkeypatch, "INSERT", before=before):
-            with pytest.raises(LinkBroken, match="may be there or not"):
+            with pytest.raises(LinkBroken, match="may or may not have been committed"):
                 await publisher.publish(b"a")
         await publisher.publish(b"b")
         assert [row["payload"] for row in tables.rows()] == ([b"b"] if before else [b"a", b"b"])
@@ -180,7 +180,7 @@ async def test_what_may_have_been_published_needs_no_poll(database: str, monkeyp
         await publisher.publish(b"first")
         assert bodies(await link.receive(2)) == [b"first"]
         async with breaking(monkeypatch, "INSERT", before=False):
-            with pytest.raises(LinkBroken, match="may be there or not"):
+            with pytest.raises(LinkBroken, match="may or may not have been committed"):
                 await publisher.publish(b"a")
         with trio.fail_after(10):
             assert bodies(await link.receive(1)) == [b"a"]
@@ -286,7 +286,7 @@ async def test_no_other_connection_comes(postgres: str, database: str, monkeypat
 
     with pytest.raises(BaseExceptionGroup) as caught:
         await out_of_reach()
-    assert caught.group_contains(ConnectionBroken, match="the connection broke, and there is no other")
+    assert caught.group_contains(ConnectionBroken, match="the connection was lost and reconnecting failed")
 
 
 @pytest.mark.parametrize(
@@ -313,7 +313,7 @@ async def test_a_server_that_takes_no_writes(database: str) -> None:
     tables = PostgresTables(database).create()
     name = conninfo_to_dict(database)["dbname"]
     tables.run(f'ALTER DATABASE "{name}" SET default_transaction_read_only = on')
-    with pytest.raises(LinkRefused, match="takes no writes"):
+    with pytest.raises(LinkRefused, match="the server is read-only"):
         async with tables.broker().connect():
             pass
 
@@ -359,7 +359,7 @@ async def test_a_server_that_is_mute_behind_the_login(
         return connection
 
     monkeypatch.setattr(TrioConnection, "open", opened)
-    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="elsewhere/db: no answer in time"):
+    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="elsewhere/db: timed out"):
         await PostgresDialect("postgresql://elsewhere/db").connect()
     assert connection.finished == 1
 
@@ -375,7 +375,7 @@ async def test_a_server_that_is_mute_when_it_is_an_outboxs_turn(autojump_clock: 
     turn = PostgresTurn(connect, "outbox")
     with trio.fail_after(60):
         if answers < 2:
-            with pytest.raises(ConnectionBroken, match="no answer in time"):
+            with pytest.raises(ConnectionBroken, match="timed out"):
                 await turn.tried()
         else:
             assert await turn.tried()
@@ -393,7 +393,7 @@ async def test_a_statement_that_hangs_ends_by_itself(database: str, monkeypatch:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as hasty:
                 hasty.setattr(writer, "STATEMENT", 0.5)
-                with pytest.raises(OperationFailed, match="has not answered within"):
+                with pytest.raises(OperationFailed, match="did not respond within"):
                     await link.receive(1)
         with trio.fail_after(10):
             assert bodies(await link.receive(1)) == [b"a"]
@@ -413,7 +413,7 @@ async def test_a_publish_that_gets_no_answer_may_be_there_or_not(
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as hasty:
                 hasty.setattr(writer, "STATEMENT", 0.5)
-                with pytest.raises(LinkBroken, match="may be there or not"):
+                with pytest.raises(LinkBroken, match="may or may not have been committed"):
                     await publisher.publish(b"b")
         await publisher.publish(b"c")
     assert [row["payload"] for row in tables.rows()] == [b"a", b"c"]

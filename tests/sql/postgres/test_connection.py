@@ -90,7 +90,7 @@ async def test_hosts_are_tried_in_turn(database: str) -> None:
     port = urlsplit(database).port
     async with opened(database, host="127.0.0.1,127.0.0.1", port=f"1,{port}") as connection:
         assert await one(connection, "SELECT 1") == 1
-    with pytest.raises(psycopg.ProgrammingError, match="port names 3, and there are 2 hosts"):
+    with pytest.raises(psycopg.ProgrammingError, match="port has 3 value(s), but there are 2 hosts"):
         await TrioConnection.open(database, host="127.0.0.1,127.0.0.1", port="1,2,3")
 
 
@@ -105,7 +105,7 @@ async def test_a_server_that_does_not_answer(autojump_clock: trio.abc.Clock) -> 
     """`connect_timeout` counts; a cancellation is heard at once."""
     with socket.create_server(("127.0.0.1", 0)) as mute:
         url = f"postgresql://postgres@127.0.0.1:{mute.getsockname()[1]}/x"
-        with pytest.raises(psycopg.OperationalError, match="no connection within 2 s"):
+        with pytest.raises(psycopg.OperationalError, match="connection timed out after 2 s"):
             await TrioConnection.open(url, connect_timeout=2)
         with trio.move_on_after(0.1) as scope:
             await TrioConnection.open(url)
@@ -252,7 +252,7 @@ async def test_a_statement_that_does_not_end_closes_the_connection(
         assert connection.closed
         with pytest.raises(psycopg.OperationalError):
             await connection.execute(b"SELECT 1")
-    assert "did not end after its cancellation, within 0.3 s" in caplog.text
+    assert "cancelled statement did not stop within 0.3 s" in caplog.text
 
 
 async def test_fifty_tasks_share_a_connection(database: str) -> None:

@@ -194,15 +194,18 @@ async def test_in_a_table_of_locks(shop: Shop) -> None:
     [
         (
             "SELECT NULL::boolean WHERE :key <> ''",
-            "the statement for 'lock' must give one row with true or false, not None",
+            "the custom 'lock' statement must return one row containing true or false, not None",
         ),
-        ("SELECT nullif(pg_try_advisory_lock(hashtext(:key)), true)", "one row with true or false, not None"),
-        ("SELECT true WHERE :key = ''", "the statement for 'lock' must give one row with true or false, not 0 rows"),
+        ("SELECT nullif(pg_try_advisory_lock(hashtext(:key)), true)", "one row containing true or false, not None"),
+        (
+            "SELECT true WHERE :key = ''",
+            "the custom 'lock' statement must return one row containing true or false, not 0 rows",
+        ),
         (
             "UPDATE jobs SET lane = lane WHERE lane = :key",
-            "the statement for 'lock' must give one row with true or false",
+            "the custom 'lock' statement must return one row containing true or false",
         ),
-        ("SELECT 1 / (length(:key) - 6) = 1", "the statement for 'lock': division by zero"),
+        ("SELECT 1 / (length(:key) - 6) = 1", "the custom 'lock' statement failed: division by zero"),
     ],
 )
 async def test_a_lock_that_does_not_answer(shop: Shop, lock: str, why: str) -> None:
@@ -219,16 +222,19 @@ async def test_what_was_locked_before_one_that_fails_is_free(shop: Shop) -> None
     shop.add("Ada", "Eve", "Grace")
     lock = "SELECT pg_try_advisory_lock(hashtext(:key)) AND 1 / (length(:key) - 8) < 9"
     async with shop.linked(shop.queue({"lock": lock}), limit=3, size=3) as link:
-        await until_told(shop, link, "the statement for 'lock': division by zero")
+        await until_told(shop, link, "the custom 'lock' statement failed: division by zero")
         await until(lambda: not shop.locked)
 
 
 @pytest.mark.parametrize(
     ("unlock", "why"),
     [
-        ("SELECT false AND :key <> ''", "it has answered false"),
-        ("SELECT NULL::boolean WHERE :key <> ''", "the statement for 'unlock' must give one row with true or false"),
-        ("SELECT 1 / (length(:key) - 6) = 1", "the statement for 'unlock': division by zero"),
+        ("SELECT false AND :key <> ''", "the custom 'unlock' statement returned false"),
+        (
+            "SELECT NULL::boolean WHERE :key <> ''",
+            "the custom 'unlock' statement must return one row containing true or false",
+        ),
+        ("SELECT 1 / (length(:key) - 6) = 1", "the custom 'unlock' statement failed: division by zero"),
     ],
 )
 async def test_an_unlock_that_fails(shop: Shop, caplog: pytest.LogCaptureFixture, unlock: str, why: str) -> None:
@@ -244,7 +250,8 @@ async def test_an_unlock_that_fails(shop: Shop, caplog: pytest.LogCaptureFixture
         await until(lambda: not shop.locked)
     assert shop.tables.rows() == []
     assert any(
-        f"key 'of-Ada' was not unlocked, so its connection was closed: {why}" in line for line in caplog.messages
+        f"key 'of-Ada' could not be unlocked, so its connection was closed to release the lock: {why}" in line
+        for line in caplog.messages
     )
 
 
@@ -276,7 +283,10 @@ async def test_nothing_is_worked_on_whose_lock_has_ended(shop: Shop) -> None:
         assert (received.delivery.key, received.delivery.attempt) == ("Ada", 2)
         ada = shop.tables.run("SELECT ARRAY[hashtext('of-Ada')::oid]")
         await until(lambda: shop.tables.run(KEYS) == ada)  # a session that ends frees one after the other
-    assert any("a key was not unlocked, so the connection was closed" in line for line in shop.told)
+    assert any(
+        "the custom 'unlock' statement did not release a key, so the connection was closed" in line
+        for line in shop.told
+    )
 
 
 async def test_a_row_that_cannot_be_counted(shop: Shop) -> None:
@@ -285,7 +295,7 @@ async def test_a_row_that_cannot_be_counted(shop: Shop) -> None:
     shop.tables.run("ALTER TABLE jobs ADD CHECK (lane <> 'Ada' OR attempt < 2)")
     async with shop.linked(shop.queue()) as link:
         assert (await one(link)).delivery.key == "Grace"
-        assert any("row 1 passed over: " in line for line in shop.told)
+        assert any("row 1 skipped: " in line for line in shop.told)
         with psycopg.connect(shop.tables.url) as other:
             assert other.execute("SELECT pg_try_advisory_lock(hashtext('of-Ada'))").fetchone() == (True,)
 
@@ -311,6 +321,6 @@ async def test_a_table_that_is_altered_meanwhile(shop: Shop, alter: str) -> None
 
 async def test_one_that_cannot_be_prepared(shop: Shop) -> None:
     """S-12.3."""
-    with pytest.raises(LinkRefused, match=r"custom\['unlock'\] cannot be carried out: .*nothing"):
+    with pytest.raises(LinkRefused, match=r"custom\['unlock'\] cannot be prepared: .*nothing"):
         async with shop.linked(shop.queue({"unlock": "SELECT nothing(:key)"})):
             pass

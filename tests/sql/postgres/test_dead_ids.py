@@ -63,7 +63,8 @@ async def test_a_taken_id_is_replaced_by_the_database(
     ]
     (message,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert message.startswith(
-        "subscription 'test', table 'jobs': row 1 is row 8 of the dead-letter table 'dead', where its own id was taken"
+        "subscription 'test', table 'jobs': row 1 was given the new id 8 in the dead-letter table 'dead', because "
+        "its id was already in use there"
     )
 
 
@@ -92,7 +93,7 @@ async def test_a_key_with_a_default_fills_itself_too(database: str, caplog: pyte
     tables.run("INSERT INTO jobs (id, body) VALUES (%s, 'after')", taken)
     assert await moved(tables) == [None]
     (new,) = [row["id"] for row in tables.rows("dead") if row["body"] == "after"]
-    assert f"row {taken} is row {new} of the dead-letter table" in caplog.text
+    assert f"row {taken} was given the new id {new} in the dead-letter table" in caplog.text
 
 
 @pytest.mark.parametrize("key", ["text PRIMARY KEY", "text PRIMARY KEY DEFAULT 'a'"])
@@ -154,7 +155,7 @@ async def test_a_column_that_a_move_would_convert_is_told(
     async with queue.broker.connect(), attached(queue, policy=Policy(max_attempts=2, dead_letter="dead")):
         (line,) = [each for each in caplog.messages if "dead-letter" in each]
     assert line.startswith(
-        "subscription 'test', table 'jobs': dead-letter table 'dead': column 'more' is another type than in 'jobs'"
+        "subscription 'test', table 'jobs': dead-letter table 'dead': column 'more' has a different type than in 'jobs'"
     )
 
 

@@ -258,7 +258,9 @@ def queues_of_one_broker(fifo: FifoTable, groups: tuple[str, ...]) -> list[Any]:
 async def test_a_group_of_many_spellings_is_refused(fifo: FifoTable) -> None:
     """A guard goes by the group's text: char(n) takes two texts for one, so two consumers would have two guards."""
     fifo.run("ALTER TABLE jobs ALTER grp TYPE char(9)")
-    with pytest.raises(LinkRefused, match=r"column 'grp' \(group\) is bpchar, which takes several spellings for one"):
+    with pytest.raises(
+        LinkRefused, match=r"column 'grp' \(group\) is bpchar, which can treat different names as equal"
+    ):
         async with linked(fifo.queue()):
             pass
 

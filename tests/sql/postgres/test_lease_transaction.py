@@ -451,7 +451,7 @@ async def test_where_the_server_has_no_connection_left_the_handler_is_told(
         async with open_runtime(Subscription(queue, handler, policy=policy), grace=0.3) as runtime:
             await until(lambda: runtime.ledger("jobs").acked, 15)
             assert runtime.ledger("jobs").retried == 1
-    assert "no connection for a handler's transaction" in str(errors[0])
+    assert "cannot begin the handler transaction" in str(errors[0])
     assert "too many connections for role" in str(errors[0])
     assert "few:few" not in caplog.text
     assert notes(tables) == [b"a"]
@@ -500,7 +500,7 @@ async def test_what_is_forgotten_while_it_is_begun_is_not_lent(
         (received,) = await link.receive(1)
 
         async def late() -> None:
-            with pytest.raises(TransactionUsageError, match="in hand no more"):
+            with pytest.raises(TransactionUsageError, match="no longer in flight"):
                 await write(received.delivery)
 
         nursery.start_soon(late)

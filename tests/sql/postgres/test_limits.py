@@ -69,7 +69,7 @@ async def test_a_transaction_that_is_idle_too_long_is_told(database: str, caplog
         await until(lambda: runtime.ledger("jobs").acked == 1, 30)
         assert runtime.ledger("jobs").unsettled == 1
     assert ends == ["cancelled", "ended"]
-    assert "the claim of delivery 1 has ended: " in caplog.text
+    assert "lost the lock on delivery 1, so the message will be redelivered: " in caplog.text
     assert "idle-in-transaction timeout" in caplog.text
 
 

@@ -226,8 +226,10 @@ async def test_a_notification_that_fails_is_no_publish_that_fails(
         await until(lambda: len(caplog.messages) == 2)
     assert [row["payload"] for row in tables.rows()] == [b"a", b"b", b"c"]
     failed, again = caplog.messages
-    assert "cannot tell other processes of what is published here; they find it by polling: permission denied" in failed
-    assert again.endswith("can tell other processes of what is published here again")
+    assert (
+        "cannot send notifications (NOTIFY); consumers find new rows by polling until this recovers: permission denied"
+    ) in failed
+    assert again.endswith("can send notifications (NOTIFY) again")
 
 
 async def test_the_listener_is_ended(
@@ -244,8 +246,8 @@ async def test_the_listener_is_ended(
             tables.add(b"a")  # tells nobody
             await arrives(link, b"a")
     ended, again, *more = caplog.messages
-    assert "cannot hear of what other processes publish" in ended
-    assert again.endswith("can hear of what other processes publish again")
+    assert "cannot receive notifications (LISTEN)" in ended
+    assert again.endswith("can receive notifications (LISTEN) again")
     assert len(more) == 2
 
 
@@ -308,7 +310,7 @@ async def test_the_life_ends_with_its_writers(postgres: str, database: str, monk
                 with contextlib.suppress(LinkBroken):
                     await elsewhere.publisher(PostgresTables(database).table()).publish(b"a")
 
-    with trio.fail_after(20), pytest.raises(ConnectionBroken, match="there is no other"):
+    with trio.fail_after(20), pytest.raises(ConnectionBroken, match="reconnecting failed"):
         await out_of_reach()
 
 
@@ -383,7 +385,7 @@ async def test_another_database_hears_nothing(database: str, monkeypatch: pytest
     monkeypatch.setattr(listener, "HEARING", 0.5)
     tables = PostgresTables(database).create()
     other = urlunsplit(urlsplit(database)._replace(path="/postgres"))
-    with pytest.raises(LinkRefused, match=r"nothing is heard at direct_url .* must name the same database"):
+    with pytest.raises(LinkRefused, match=r"did not arrive at direct_url .* must point to the same database"):
         async with broker(tables, direct_url=other).connect():
             pass
 
@@ -400,7 +402,7 @@ async def test_a_server_that_is_mute_at_the_start(database: str, monkeypatch: py
 
     monkeypatch.setattr(TrioConnection, "execute", mute)
     tables = PostgresTables(database).create()
-    with pytest.raises(ConnectionBroken, match="no answer in time"):
+    with pytest.raises(ConnectionBroken, match="timed out"):
         async with broker(tables, direct_url=database).connect():
             pass
 
@@ -424,7 +426,7 @@ async def test_a_server_that_is_mute_when_it_is_first_asked(autojump_clock: Mock
         return Mute()
 
     news: Any = (connect if direct else None, NotImplemented, lambda *_: None)
-    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="db: no answer in time"):
+    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="db: timed out"):
         await listener.Listener("db", connect, *news, first=True).open()
     assert said.count(b"finish") == 1 + direct
 
@@ -441,12 +443,12 @@ async def test_nobody_is_at_direct_url(database: str) -> None:
 async def test_behind_a_pooler(database: str, pooled: str, postgres: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Refused with the way out; heard by the server's own URL, and by that of a pooler in session mode."""
     tables = PostgresTables(pooled).create()
-    with pytest.raises(LinkRefused, match=r"there is a pooler in front of the server; give SqlBroker .* direct_url=…"):
+    with pytest.raises(LinkRefused, match=r"points to a connection pooler; pass .* SqlBroker.* direct_url=…"):
         async with broker(tables).connect():
             pass
     with monkeypatch.context() as hasty:
         hasty.setattr(listener, "HEARING", 2.0)
-        with pytest.raises(LinkRefused, match="the server itself or a pooler in session mode"):
+        with pytest.raises(LinkRefused, match="directly or through a pooler in session mode"):
             async with broker(tables, direct_url=pooled).connect():
                 pass
     with pgbouncer(postgres, pool_mode="session") as url:
@@ -493,7 +495,7 @@ async def test_a_name_that_is_too_long_for_a_channel(database: str) -> None:
         (
             LEGAL,
             {"direct_url": "postgresql://me:secret@host"},
-            "direct_url must .* no database",
+            "direct_url must .* database name is missing",
         ),
         (LEGAL, {"direct_url": "postgresql://secret:%zz@host/db"}, "direct_url must be"),
     ],

@@ -140,7 +140,7 @@ async def test_what_was_let_go_and_not_answered_is_let_go(
         assert bodies(await link.receive(1)) == [b"a"]
         faults.order("lose_answer")
     assert (tables.row()["attempt"], tables.row()["locked_until"]) == (1, None)
-    assert "could not let go" not in caplog.text
+    assert "could not release" not in caplog.text
 
 
 async def test_a_terminated_backend_costs_a_publisher_one_call(database: str) -> None:

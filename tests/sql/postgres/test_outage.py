@@ -107,7 +107,7 @@ async def test_a_server_that_takes_no_writes_for_a_while(
                 if ended:
                     ours = b"FROM pg_stat_activity WHERE application_name = 'trio-settlement'"
                     admin.execute(b"SELECT pg_terminate_backend(pid) " + ours)
-            await until(lambda: re.search("read-only|no writes|no other", child.errors), BACK)
+            await until(lambda: re.search("read-only|reconnecting failed", child.errors), BACK)
             await until(lambda: child.said("ended", "held") or child.said("cancelled", "held"), BACK)
             assert child.said("began", "meanwhile") == []
         finally:

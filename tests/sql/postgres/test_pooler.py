@@ -225,7 +225,7 @@ async def test_a_setting_that_would_not_stay(setting: Any, database: str, pooled
     """It is refused by name, with the way out, behind a pooler; without one it is set for our sessions."""
     setting(name, value)
     with pytest.raises(
-        LinkRefused, match=f"pooler .* {name} is '.*' behind it; say ALTER ROLE … SET {name} = "
+        LinkRefused, match=f"{name} is '.*', and the connection pooler .*; run ALTER ROLE … SET {name} = "
     ) as told:
         async with PostgresTables(pooled).broker().connect():
             pass
@@ -262,7 +262,7 @@ async def test_advisory_locks_need_a_session(database: str, pooled: str) -> None
     tables.add(b"a")
     claim = AdvisoryLock("key {id}")
     queue = SqlBroker(pooled).queue(tables.table(), claim=claim)
-    with pytest.raises(LinkRefused, match=r"there is a pooler in front.*direct_url=…\), or claim by Lease"):
+    with pytest.raises(LinkRefused, match=r"connection pooler.*direct_url=…\), or for a queue use Lease"):
         async with open_link(queue):
             pass
     queue = SqlBroker(pooled, direct_url=database).queue(tables.table(), claim=claim)

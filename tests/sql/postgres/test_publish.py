@@ -91,9 +91,9 @@ async def test_a_delay_that_the_table_cannot_hold_is_not_accepted(roles: dict[st
         publisher = broker.publisher(tables.table(**roles))
         times: list[dict[str, Any]] = [{"delay": 1.0}, {"due": datetime(2031, 1, 1, tzinfo=UTC)}]
         for when in times:
-            with pytest.raises(PublishNotAccepted, match="cannot hold a delay"):
+            with pytest.raises(PublishNotAccepted, match="cannot store a delay"):
                 await publisher.publish(b"x", **when)
-        with pytest.raises(PublishNotAccepted, match=r"letter 2 of 2: .*cannot hold a delay"):
+        with pytest.raises(PublishNotAccepted, match=r"letter 2 of 2: .*cannot store a delay"):
             await publisher.publish_many([b"x", OutgoingMessage(b"y", deliver_after=1.0)])
     assert tables.rows() == []
 
@@ -324,7 +324,7 @@ async def test_a_trigger_that_ignores_one_of_many(database: str) -> None:
         publisher = broker.publisher(tables.table())
         await publisher.publish_many([b"known", b"already"])
         tables.run("CREATE TRIGGER deaf BEFORE INSERT ON jobs FOR EACH ROW EXECUTE FUNCTION deaf()")
-        with pytest.raises(PublishNotAccepted, match=r"letter 8 of 20: .*a trigger has ignored it"):
+        with pytest.raises(PublishNotAccepted, match=r"letter 8 of 20: .*a trigger suppressed the statement"):
             await publisher.publish_many([b"%d" % n for n in range(20)])
     assert tables.run("SELECT count(*) FROM audit") == [(0,)]
     assert [row["payload"] for row in tables.rows()] == [b"known", b"already"]

@@ -363,7 +363,7 @@ def test_which_form_fits_which_table(database: str) -> None:
     assert broker.queue(plain, claim=RowLock()).lease is None
     assert broker.queue(leased).lease == 30.0
     for table, claim, why in (
-        (plain, Lease(), "must have a locked_until column"),
+        (plain, Lease(), "needs a locked_until column"),
         (leased, RowLock(), r"claim must be Lease\(seconds\), not RowLock\("),
         (leased, AdvisoryLock("k"), r"claim must be Lease\(seconds\), not AdvisoryLock"),
     ):
@@ -410,7 +410,7 @@ async def test_a_table_that_somebody_holds(database: str, monkeypatch: pytest.Mo
 def test_no_isolation_level_below_read_committed(database: str) -> None:
     """S-8.7: PostgreSQL has none."""
     broker = PostgresTables(database).broker()
-    with pytest.raises(ValueError, match="must be 'read committed' or more on PostgreSQL"):
+    with pytest.raises(ValueError, match="must be 'read committed' or stricter: PostgreSQL"):
         broker.queue(Table("jobs", id="id", payload="p"), claim=RowLock("read uncommitted"))
 
 

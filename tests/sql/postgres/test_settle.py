@@ -229,7 +229,7 @@ async def test_a_dead_letter_may_be_a_publisher_of_another_broker(database: str)
 
 
 @shapes()
-@pytest.mark.parametrize("started", [True, False], ids=["begun", "not begun"])
+@pytest.mark.parametrize("started", [True, False], ids=["begun", "did not start"])
 async def test_unsettled_the_lease_is_released(started: bool, shape: Shape, database: str) -> None:
     """S-3, last row: let go at once; the attempt stays counted where a handler was called, else it is as it was."""
     tables = shape.tables(database)
@@ -292,7 +292,7 @@ async def test_a_late_holder_changes_nothing(name: str, verb: Any, database: str
 
 
 @shapes()
-@pytest.mark.parametrize("started", [True, False], ids=["begun", "not begun"])
+@pytest.mark.parametrize("started", [True, False], ids=["begun", "did not start"])
 async def test_a_late_goodbye_changes_nothing(started: bool, shape: Shape, database: str) -> None:
     """S-3.2: what is let go at the end is let go by its token, too; an extension says that it was lost."""
     tables = shape.tables(database)

@@ -305,7 +305,7 @@ async def test_more_places_than_connections_are_refused(claim: ClaimForm, databa
     if leased:
         await attached(40)
     else:
-        with pytest.raises(LinkRefused, match=r"'billing', table 'jobs': each of 4 places .*this user 4 .*lower"):
+        with pytest.raises(LinkRefused, match=r"'billing', table 'jobs': needs 4 connections .*this user 4 .*lower"):
             await attached(4)
     assert len(tables.rows()) == 1
 

@@ -230,7 +230,7 @@ async def test_who_ends_the_transaction_is_found_out(
                 await connection.execute(statement)
 
     assert (await handled(tables, handler)).unknown == 1
-    assert "the handler has ended the transaction" in caplog.text
+    assert "the handler ended its transaction" in caplog.text
     assert len(tables.rows()) == 1
 
 
@@ -243,7 +243,7 @@ async def test_it_is_lent_and_no_more(tables: PostgresTables) -> None:
             for forbidden in (connection.commit, connection.rollback, connection.close):
                 with pytest.raises(TransactionUsageError):
                     await forbidden()
-            with pytest.raises(TransactionUsageError, match="is lent already"):
+            with pytest.raises(TransactionUsageError, match="already has an open transaction"):
                 async with transaction(delivery):
                     pass
             kept.extend([connection, connection.cursor(), delivery])
@@ -259,7 +259,7 @@ async def test_it_is_lent_and_no_more(tables: PostgresTables) -> None:
     for useless in (connection, cursor):
         with pytest.raises((TransactionUsageError, psycopg.OperationalError)):  # the link has closed it by now
             await useless.execute("SELECT 1")
-    with pytest.raises(TransactionUsageError, match="in hand no more"):
+    with pytest.raises(TransactionUsageError, match="no longer in flight"):
         async with transaction(delivery):
             pass
 
@@ -308,7 +308,7 @@ async def test_an_older_claim_of_the_same_row_is_another_one(tables: PostgresTab
         if not first:
             first.append(delivery)
             return Retry()
-        with pytest.raises(TransactionUsageError, match="in hand no more"):
+        with pytest.raises(TransactionUsageError, match="no longer in flight"):
             async with transaction(first[0]):
                 pass
         async with transaction(delivery) as connection:

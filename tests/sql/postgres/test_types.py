@@ -195,7 +195,7 @@ async def test_an_id_that_is_no_key_is_refused(columns: str, end: str, database:
     tables = made(database, columns)
     if end:
         tables.run(end)
-    assert "table 'jobs': column 'id' (id) is no key of its own" in await refusal(tables, PLAIN)
+    assert "table 'jobs': column 'id' (id) has no single-column unique constraint" in await refusal(tables, PLAIN)
 
 
 async def test_a_key_that_includes_more_is_a_key(database: str) -> None:
@@ -210,7 +210,7 @@ async def test_a_key_that_includes_more_is_a_key(database: str) -> None:
 async def test_an_id_that_may_be_null_is_refused(database: str) -> None:
     """Such a row could never be settled."""
     tables = made(database, "id bigint UNIQUE, body bytea, lock timestamptz")
-    assert "column 'id' (id) may be NULL" in await refusal(tables, PLAIN)
+    assert "column 'id' (id) is nullable" in await refusal(tables, PLAIN)
 
 
 async def test_a_key_that_is_not_unique_over_the_children_is_refused(database: str) -> None:
@@ -446,7 +446,7 @@ async def test_a_name_that_would_be_cut_off_is_refused(database: str) -> None:
     longest = "j" * 63
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE {longest} (id int PRIMARY KEY, body bytea, lock timestamptz)")
-    assert f"PostgreSQL cuts '{longest}j' off at 63 bytes" in await refusal(tables, PLAIN.renamed(longest + "j"))
+    assert f"PostgreSQL truncates '{longest}j' to 63 bytes" in await refusal(tables, PLAIN.renamed(longest + "j"))
     tables.run(f"INSERT INTO {longest} VALUES (1, 'x')")
     async with open_link(tables.broker().queue(PLAIN.renamed(longest))) as link:
         assert await link.settle(finish(await link.receive(1))) == [None]

@@ -166,8 +166,8 @@ async def test_a_runtime_goes_on(database: str, caplog: pytest.LogCaptureFixture
             await until(lambda: len(done) == 5)
             await trio.to_thread.run_sync(allow, tables, "check")  # it waits for a settlement that is under way
             await until(lambda: len(done) == 6)
-    assert any("is degraded: to claim each row: table 'jobs': row 1 passed over" in line for line in caplog.messages)
-    assert any("to claim each row works again" in line for line in caplog.messages)
+    assert any("is degraded: claiming rows: table 'jobs': row 1 skipped" in line for line in caplog.messages)
+    assert any("claiming rows works again" in line for line in caplog.messages)
 
 
 # --- settled
@@ -384,7 +384,10 @@ async def test_bytes_are_not_written_into_a_text(database: str) -> None:
     broker = tables.broker()
     async with broker.connect():
         whole = broker.publisher(Table("jobs", id="id", locked_until="lock"))
-        with pytest.raises(PublishNotAccepted, match="column 'body' is text, and the value is no UTF-8"):
+        with pytest.raises(
+            PublishNotAccepted,
+            match="column 'body' is text, but the value is not valid UTF-8",
+        ):
             await whole.publish(b'{"id": "1", "body": {"base64": "/w=="}}')
         plain = broker.publisher(Table("jobs", id="id", payload="body", locked_until="lock"))
         with pytest.raises(PublishNotAccepted, match="column 'id' is text"):
@@ -400,7 +403,7 @@ async def test_what_a_trigger_writes_elsewhere_is_not_half_accepted(database: st
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match="a trigger has ignored it"):
+        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"):
             await publisher.publish(b"bad")
         with pytest.raises(PublishNotAccepted, match="letter 2 of 2"):
             await publisher.publish_many([b"good", b"bad"])
@@ -432,7 +435,7 @@ async def test_ten_thousand_rows_without_an_index(database: str, caplog: pytest.
         assert bodies(received) == [str(n).encode() for n in range(1, 101)]
         assert await link.settle(finish(received)) == [None] * 100
     (line,) = [each for each in caplog.messages if "create the index" in each]
-    assert line.startswith("subscription 'test', table 'jobs': a claim reads and sorts every row that is due")
+    assert line.startswith("subscription 'test', table 'jobs': each claim reads and sorts every row that is due")
     tables.run(line.partition("create the index: ")[2])
     caplog.clear()
     async with open_link(tables.broker().queue(tables.table())):

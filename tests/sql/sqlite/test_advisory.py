@@ -206,7 +206,7 @@ async def test_a_second_process_is_refused(database: Unleased) -> None:
                 line = await trio.to_thread.run_sync(says, process)
             finally:
                 process.kill()
-        assert line.startswith("refused subscription 'child', table 'jobs': another process has advisory locks")
+        assert line.startswith("refused subscription 'child', table 'jobs': another process is using advisory locks")
         assert f"{database.path}.advisory-lock" in line
         assert "use Lease(seconds)" in line
 
@@ -328,7 +328,7 @@ async def test_a_verb_that_fails_releases_the_key(virtual_clock: VirtualClock, d
         (verdict,) = await link.settle([order(queue, received, Ack())])
         (second,) = await some(link, 1)  # at once: after a second the first one is the next
         assert isinstance(verdict, LeaseLost)
-        assert "not applied, and the lock was released" in str(verdict)
+        assert "settlement failed and the lock was released" in str(verdict)
         assert database.rows()[0] == before | {"attempt": 2}
         assert second.delivery.body == b"2"
         assert list(await link.settle([order(queue, second, Ack())])) == [None]
@@ -354,11 +354,11 @@ async def test_a_row_that_cannot_be_taken(virtual_clock: VirtualClock, tmp_path:
     told: list[str | None] = []
     queue = database.queue()
     async with linked(queue, limit=1) as link:
-        link.degraded = lambda what, why: told.append(why) if what == "to claim each row" else None
+        link.degraded = lambda what, why: told.append(why) if what == "claiming rows" else None
         (received,) = await some(link, 1)
         assert received.delivery.body == b"2", "its key was free again"
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
-    assert any(why is not None and "row 1 passed over" in why for why in told)
+    assert any(why is not None and "row 1 skipped" in why for why in told)
     assert database.row()["attempt"] == 1
 
 
@@ -372,7 +372,7 @@ async def test_a_row_that_somebody_changed_is_told(database: Unleased) -> None:
         link.stop()
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, LeaseLost)
-        assert "changed by somebody else" in str(verdict)
+        assert "changed by another connection" in str(verdict)
     assert database.row()["attempt"] == 7
 
 
@@ -531,7 +531,9 @@ async def test_a_key_of_columns_that_are_not_there(database: Unleased) -> None:
     """S-12.3: refused at start-up, with what there is."""
     queue = database.queue(AdvisoryLock("order-{customer}"))
     async with queue.broker.connect():
-        with pytest.raises(LinkRefused, match=r"'test', table 'jobs': there is no column 'customer' for the key.*lane"):
+        with pytest.raises(
+            LinkRefused, match=r"'test', table 'jobs': there is no column 'customer' for the advisory lock key.*lane"
+        ):
             async with queue.attach("test", nothing_lost, 5.0):
                 pass
 

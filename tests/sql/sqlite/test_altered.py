@@ -140,7 +140,7 @@ async def test_an_added_column_without_a_place_stays(tmp_path: Path) -> None:
         database.run("ALTER TABLE jobs ADD COLUMN customer TEXT DEFAULT 'ACME'")
         (verdict,) = await link.settle([order(queue, received, Retry(), POLICY)])
         assert isinstance(verdict, NotApplied)
-        with pytest.raises(LinkRefused, match="dead-letter table 'dead': there is no column 'customer' to write to"):
+        with pytest.raises(LinkRefused, match="dead-letter table 'dead': there is no writable column 'customer'"):
             await link.receive(1)
         assert (len(database.rows()), database.rows("dead")) == (1, [])
 

@@ -53,14 +53,14 @@ async def test_a_missing_file_is_not_created(tmp_path: Path) -> None:
 
 
 async def test_a_folder_is_refused(tmp_path: Path) -> None:
-    assert "this is a folder" in await refused(SqlBroker(f"sqlite:///{tmp_path}"))
+    assert "the path is a directory" in await refused(SqlBroker(f"sqlite:///{tmp_path}"))
 
 
 @pytest.mark.parametrize("content", [b"this is a text, and a long one" * 100, b"short", bytes(5000)])
 async def test_a_file_that_is_no_database_is_left_as_it_is(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     path.write_bytes(content)
-    assert "no SQLite database" in await refused(SqlBroker(f"sqlite:///{path}"))
+    assert "not a SQLite database" in await refused(SqlBroker(f"sqlite:///{path}"))
     assert path.read_bytes() == content
 
 
@@ -78,7 +78,7 @@ async def test_a_file_that_cannot_be_written_is_refused(wal: bool) -> None:
             folder.chmod(0o555)
             if user == 0:
                 os.seteuid(65534)  # nobody
-            assert "the right to" in await refused(database.broker())
+            assert "write permission" in await refused(database.broker())
         finally:
             os.seteuid(user)
             folder.chmod(0o755)
@@ -116,7 +116,7 @@ async def test_a_file_that_stays_locked_at_start_up(
 ) -> None:
     monkeypatch.setattr("links.sql.thread_writer.PATIENCE", 0.2)
     database = Database(tmp_path / "q.db").create()
-    with Foreigner(database), pytest.raises(ConnectionBroken, match="another process has held the lock of the file"):
+    with Foreigner(database), pytest.raises(ConnectionBroken, match="another connection has kept the database locked"):
         await opened(database)
 
 
@@ -140,7 +140,7 @@ async def taken_away(database: Database) -> None:
         received = await link.receive(1)
         for path in database.path.parent.iterdir():
             path.unlink()
-        with pytest.raises(ConnectionBroken, match="the file is gone"):
+        with pytest.raises(ConnectionBroken, match="a database file is no longer accessible"):
             await link.settle([say(received[0], Finish())])
         with pytest.raises(ConnectionBroken):
             await link.extend(received)
@@ -166,7 +166,7 @@ async def test_a_mock_clock_is_refused_with_a_word(autojump_clock: trio.abc.Cloc
 @pytest.mark.parametrize("scheme", ["sqlite+x", "sqlite+aiosqlite", "postgresql+asyncpg", "h2.jdbc", "x-y"])
 def test_another_scheme_is_called_by_its_name(scheme: str) -> None:
     """Never more than the scheme: the rest may hold a password."""
-    with pytest.raises(ValueError, match=f"not one of scheme '{re.escape(scheme)}'") as caught:
+    with pytest.raises(ValueError, match=f"not a URL with the scheme '{re.escape(scheme)}'") as caught:
         SqlBroker(f"{scheme}://user:secret@host/x.db")
     assert "secret" not in str(caught.value)
 
@@ -181,7 +181,7 @@ def test_another_scheme_is_called_by_its_name(scheme: str) -> None:
         ("id INTEGER PRIMARY KEY", minimal("other.jobs"), "there is no such table"),
         ("id INTEGER PRIMARY KEY, locked_until REAL", minimal(), "no column 'payload' for the role payload"),
         ("id INTEGER PRIMARY KEY, payload, locked_until", minimal(), "'locked_until' .* is declared without a type"),
-        ("id INTEGER PRIMARY KEY, payload, locked_until DATETIME", minimal(), "declared DATETIME; a time is REAL"),
+        ("id INTEGER PRIMARY KEY, payload, locked_until DATETIME", minimal(), "declared DATETIME, but must be REAL"),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, due NUMERIC",
             minimal(retry_after="due"),
@@ -192,13 +192,25 @@ def test_another_scheme_is_called_by_its_name(scheme: str) -> None:
             minimal(processed_at="done"),
             "column 'done' .processed_at. is declared BLOB",
         ),
-        ("id INTEGER, payload, locked_until REAL", minimal(), "column 'id' .id. is no key of its own"),
-        ("id INTEGER, payload, locked_until REAL, PRIMARY KEY (id, payload)", minimal(), "no key of its own"),
-        ("id INTEGER PRIMARY KEY, payload, locked_until REAL NOT NULL", minimal(), "NULL is what a free row holds"),
+        (
+            "id INTEGER, payload, locked_until REAL",
+            minimal(),
+            "column 'id' .id. has no single-column unique constraint",
+        ),
+        (
+            "id INTEGER, payload, locked_until REAL, PRIMARY KEY (id, payload)",
+            minimal(),
+            "no single-column unique constraint",
+        ),
+        (
+            "id INTEGER PRIMARY KEY, payload, locked_until REAL NOT NULL",
+            minimal(),
+            "must be NULL for a row that is not leased",
+        ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, tries TEXT",
             minimal(attempt="tries"),
-            "column 'tries' .attempt. is declared TEXT; it counts, so declare it INTEGER",
+            "column 'tries' .attempt. is declared TEXT, but must have an integer type; declare it INTEGER",
         ),
     ],
 )
@@ -245,7 +257,7 @@ async def test_a_key_is_unique_as_it_is_compared(tmp_path: Path) -> None:
     broker = database.broker()
     async with broker.connect():
         with pytest.raises(
-            LinkRefused, match=r"'id' .id. is compared by NOCASE, but it is unique by BINARY alone"
+            LinkRefused, match=r"'id' .id. uses the collation NOCASE, but is unique only under BINARY"
         ) as no:
             async with attached(broker.queue(minimal())):
                 pass
@@ -312,7 +324,7 @@ async def test_one_queue_has_one_subscription(tmp_path: Path) -> None:
     async with broker.connect(), attached(broker.queue(table, group="a")):
         async with attached(broker.queue(table, group="b")), attached(broker.queue(plain)):
             for again in (broker.queue(table, group="b"), broker.queue(database.table("dead", group=None))):
-                with pytest.raises(LinkRefused, match="already subscribed on this broker, by 'test'"):
+                with pytest.raises(LinkRefused, match="already consumed on this broker by subscription 'test'"):
                     async with attached(again):
                         pass
         async with attached(broker.queue(table, group="b")):
@@ -330,7 +342,7 @@ async def test_a_file_with_two_names_is_refused(tmp_path: Path) -> None:
     """SQLite keeps its log beside the name that it was opened by: by another name nobody would find it."""
     database = Database(tmp_path / "q.db").create()
     (tmp_path / "other.db").hardlink_to(database.path)
-    with pytest.raises(LinkRefused, match=r"q\.db: the file has 2 names .* remove the other names"):
+    with pytest.raises(LinkRefused, match=r"q\.db: the file has 2 hard links.* remove the other links"):
         async with database.broker().connect():
             raise AssertionError("connected")
     (tmp_path / "other.db").unlink()

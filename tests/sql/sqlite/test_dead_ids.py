@@ -57,8 +57,8 @@ async def test_a_taken_id_is_replaced_by_the_database(
     ]
     (record,) = [record for record in caplog.records if record.levelname == "WARNING"]
     assert record.message == (
-        "subscription 'test', table 'jobs': row 1 is row 8 of the dead-letter table 'dead', where its own id was "
-        "taken; a key that is AUTOINCREMENT gives no id twice"
+        "subscription 'test', table 'jobs': row 1 was given the new id 8 in the dead-letter table 'dead', because "
+        "its id was already in use there; use AUTOINCREMENT in the queue table to avoid reusing ids"
     )
 
 
@@ -71,7 +71,7 @@ async def test_a_key_with_a_default_fills_itself_too(tmp_path: Path, caplog: pyt
     assert await moved(database) == [None]
     (new,) = [row["id"] for row in database.rows("dead") if row["body"] == "after"]
     assert len(new) == 16
-    assert f"row a is row {new} of the dead-letter table" in caplog.text
+    assert f"row a was given the new id {new} in the dead-letter table" in caplog.text
 
 
 @pytest.mark.parametrize("key", ["TEXT PRIMARY KEY", "INT PRIMARY KEY NOT NULL", "TEXT PRIMARY KEY DEFAULT 'a'"])
@@ -109,7 +109,7 @@ async def test_a_row_that_a_trigger_keeps_is_not_in_both_tables(tmp_path: Path) 
     database.run("INSERT INTO jobs (body) VALUES ('x')")
     (verdict,) = await moved(database)
     assert isinstance(verdict, NotApplied)
-    assert "the row was copied, and a trigger has ignored its DELETE" in str(verdict)
+    assert "a trigger suppressed the row's DELETE, so its move to the dead-letter table was rolled back" in str(verdict)
     assert (len(database.rows()), database.rows("dead")) == (1, [])
 
 

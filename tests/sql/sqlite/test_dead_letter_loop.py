@@ -33,9 +33,11 @@ async def test_a_publisher_to_the_queue_itself(name: str, tmp_path: Path, monkey
     broker = database.broker()
     monkeypatch.chdir(tmp_path)
     for other in (broker, database.broker(), SqlBroker("sqlite:///q.db"), SqlBroker(f"sqlite:///{tmp_path}/x/../q.db")):
-        with pytest.raises(ValueError, match="dead_letter must be another queue than 'jobs' itself"):
+        with pytest.raises(
+            ValueError, match="dead_letter must not be the subscription's own queue 'jobs'; name another table or group"
+        ):
             Subscription(broker.queue(database.table()), handler, policy=to(other.publisher(database.table(name))))
-    with pytest.raises(ValueError, match="dead_letter must be another queue"):
+    with pytest.raises(ValueError, match="dead_letter must not be the subscription's own queue"):
         Subscription(broker.queue(database.table()), handler, policy=to(name))
 
 
@@ -44,7 +46,9 @@ async def test_a_group_is_its_own_dead_letter_and_no_other(tmp_path: Path) -> No
     database = Database(tmp_path / "q.db", grouped=True)
     broker = database.broker()
     queue = broker.queue(database.table(), group="mail")
-    with pytest.raises(ValueError, match="dead_letter must be another queue than 'mail' itself"):
+    with pytest.raises(
+        ValueError, match="dead_letter must not be the subscription's own queue 'mail'; name another table or group"
+    ):
         Subscription(queue, handler, policy=to(broker.publisher(database.table(), group="mail")))
     Subscription(queue, handler, policy=to(broker.publisher(database.table(), group="dead")))
     Subscription(queue, handler, policy=to("dead"))
@@ -55,7 +59,9 @@ async def test_a_whole_table_takes_what_is_put_into_any_of_its_groups(tmp_path: 
     database = Database(tmp_path / "q.db", grouped=True)
     broker = database.broker()
     queue = broker.queue(database.table(group=None))
-    with pytest.raises(ValueError, match="dead_letter must be another queue than 'jobs' itself"):
+    with pytest.raises(
+        ValueError, match="dead_letter must not be the subscription's own queue 'jobs'; name another table or group"
+    ):
         Subscription(queue, handler, policy=to(broker.publisher(database.table(), group="dead")))
 
 
@@ -73,7 +79,7 @@ async def test_another_name_of_the_same_file(tmp_path: Path) -> None:
     name = tmp_path / "same.db"
     name.symlink_to(database.path)
     policy = to(SqlBroker(f"sqlite:///{name}").publisher(database.table()))
-    with pytest.raises(LinkRefused, match="is this queue itself, by another name of its file"):
+    with pytest.raises(LinkRefused, match="is this same queue, reached through a different URL"):
         async with open_runtime(Subscription(database.broker().queue(database.table()), handler, policy=policy)):
             raise AssertionError("started")
 

@@ -19,8 +19,11 @@ POLICY = Policy(max_attempts=2, dead_letter="dead")
 @pytest.mark.parametrize(
     ("dead", "said"),
     [
-        ("lock REAL, why TEXT NOT NULL", "column 'why' is NOT NULL without a default, .*give it a default"),
-        ("lock REAL NOT NULL DEFAULT 0", r"column 'lock' \(locked_until\) is NOT NULL, but .* an empty lease"),
+        ("lock REAL, why TEXT NOT NULL", "column 'why' is NOT NULL without a default, .*give the column a default"),
+        (
+            "lock REAL NOT NULL DEFAULT 0",
+            r"column 'lock' \(locked_until\) is NOT NULL, but .* NULL when a dead letter is moved",
+        ),
     ],
 )
 async def test_a_dead_table_that_takes_no_row_is_refused(dead: str, said: str, tmp_path: Path) -> None:

@@ -307,7 +307,10 @@ async def test_a_goodbye_that_fails_is_one_warning(
                 foreigner = Foreigner(database)
                 foreigner.__enter__()
         assert [record.message for record in caplog.records] == [
-            "'test' could not let go 2 rows; they come back when their lease ends, within 2 s"
+            (
+                "test: could not release 2 row(s) before closing; they will be redelivered when their leases expire, "
+                "within 2 s"
+            )
         ]
         foreigner.__exit__()
     assert len(database.rows()) == 2
@@ -434,7 +437,7 @@ async def test_a_file_that_stays_locked_breaks_the_call_not_the_link(
         received = await link.receive(1)
         with Foreigner(database):
             for call in (link.receive(1), link.extend(received)):
-                with pytest.raises(OperationFailed, match="another process has held the lock") as caught:
+                with pytest.raises(OperationFailed, match="another connection has kept the database locked") as caught:
                     await call
                 assert "database is locked" not in repr(caught.getrepr())
             (verdict,) = await link.settle(finish(received))

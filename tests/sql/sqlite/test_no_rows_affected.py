@@ -41,7 +41,7 @@ async def test_a_verb_that_is_ignored_is_not_applied(verb: Any, what: str, tmp_p
         before = database.rows()
         verdicts = await link.settle([say(one, verb), say(other, Finish())])
         assert isinstance(verdicts[0], NotApplied)
-        assert "a trigger has ignored" in str(verdicts[0])
+        assert "a trigger suppressed" in str(verdicts[0])
         assert verdicts[1] is None
         assert (database.rows(), database.rows("dead")) == (before[:1], [])
         database.run("DROP TRIGGER deaf")
@@ -107,7 +107,7 @@ async def test_what_somebody_changed_is_lost(change: str, tmp_path: Path) -> Non
         for verb in (Finish(), PutBack(count=False), MoveToTable("dead")):
             (verdict,) = await link.settle([say(received[0], verb)])
             assert isinstance(verdict, LeaseLost)
-            assert "changed by somebody else" in str(verdict)
+            assert "changed by another connection" in str(verdict)
         assert (database.rows(), database.rows("dead")) == (before, [])
 
 
@@ -142,7 +142,7 @@ async def test_one_row_that_cannot_be_extended_harms_no_other(raises: str, tmp_p
             await link.extend([one])
         database.run("DROP TRIGGER deaf")
         assert await link.extend([one, other]) == []
-        assert told[-1] == ("to extend each lease", None)
+        assert told[-1] == ("extending leases", None)
         assert await link.settle(finish([one, other])) == [None, None]
 
 
@@ -156,11 +156,11 @@ async def test_one_row_that_cannot_be_given_back_harms_no_other(
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         received = await link.receive(3)
         ignore(database, "UPDATE", when="OLD.id = 1")
-        with pytest.raises(OperationFailed, match="row 1: the lease was not let go"):
+        with pytest.raises(OperationFailed, match="row 1: the lease was not released"):
             await link.give_back(received[:2])
         await until(lambda: database.rows()[1]["locked_until"] is None)
     assert [row["locked_until"] is None for row in database.rows()] == [False, True, True]
-    assert "could not let go 1 rows" in caplog.text
+    assert "could not release 1 row(s)" in caplog.text
 
 
 # --- publishing

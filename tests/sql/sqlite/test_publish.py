@@ -108,7 +108,7 @@ async def test_a_letter_may_be_due_later(times: str, tmp_path: Path) -> None:
     before = now()
     async with broker.connect():
         await broker.publisher(database.table()).send(OutgoingMessage(b"x", deliver_after=50.0))
-        with pytest.raises(PublishNotAccepted, match="cannot hold a delay: it has no retry_after column"):
+        with pytest.raises(PublishNotAccepted, match="cannot store a delay: it has no retry_after column"):
             await broker.publisher(database.table(retry_after=None)).send(OutgoingMessage(b"x", deliver_after=50.0))
     assert since(before, seconds(database.row()["retry_after"]) - 50)
 
@@ -137,7 +137,7 @@ async def test_a_letter_is_due_when_it_is_said(times: str, tmp_path: Path) -> No
         for wrong in mistakes:
             with pytest.raises(ValueError, match=r"delay|due"):
                 await publisher.publish(b"x", **wrong)
-        with pytest.raises(PublishNotAccepted, match="cannot hold a delay"):
+        with pytest.raises(PublishNotAccepted, match="cannot store a delay"):
             await broker.publisher(database.table(retry_after=None)).publish(b"x", due=instant)
     due = {row["payload"]: seconds(row["retry_after"]) for row in database.rows()}
     assert since(before, due[b"float"] - 50)
@@ -151,9 +151,12 @@ async def test_a_letter_is_due_when_it_is_said(times: str, tmp_path: Path) -> No
 async def test_what_the_table_cannot_hold_is_not_accepted(tmp_path: Path) -> None:
     """S-11.3: a header or a key without its column: an error, and nothing written."""
     database = Database(tmp_path / "q.db").create()
-    with pytest.raises(PublishNotAccepted, match="cannot hold headers: it has no headers column"):
+    with pytest.raises(
+        PublishNotAccepted,
+        match="cannot store headers: it has no headers column; add one and name it in the table definition",
+    ):
         await publish(database, minimal(), b"x", headers={"a": b"b"})
-    with pytest.raises(PublishNotAccepted, match="cannot hold a key: it has no partition_key column"):
+    with pytest.raises(PublishNotAccepted, match="cannot store a key: it has no partition_key column"):
         await publish(database, minimal(), b"x", key="k")
     with pytest.raises(PublishNotAccepted, match="no table 'none'"):
         await publish(database, minimal("none"), b"x")
@@ -250,7 +253,7 @@ async def test_publishing_a_row(tmp_path: Path) -> None:
     await publish(database, rows, b'{"id": 7, "lane": "k", "payload": {"base64": "/w=="}}')
     assert (database.row()["id"], database.row()["lane"], database.row()["payload"]) == (7, "k", b"\xff")
     for body in (b"no json", b'{"lane": ' + b"[" * 200_000):
-        with pytest.raises(PublishNotAccepted, match="takes rows"):
+        with pytest.raises(PublishNotAccepted, match="must be a JSON object of column values"):
             await publish(database, rows, body)
 
 
@@ -258,9 +261,11 @@ async def test_an_id_that_nobody_gives_is_not_accepted(tmp_path: Path) -> None:
     """S-1.3: one that is neither given nor generated nor a text is asked for; generated, but by nothing, is refused."""
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id INT PRIMARY KEY, payload BLOB, locked_until REAL)")
-    with pytest.raises(PublishNotAccepted, match="needs a value: publish_once"):
+    with pytest.raises(PublishNotAccepted, match="needs a value; use publish_once"):
         await publish(database, minimal(), b"x")
-    with pytest.raises(PublishNotAccepted, match=r"'id' .id. is in generated=.*but nothing fills it"):
+    with pytest.raises(
+        PublishNotAccepted, match=r"'id' .id. is listed in generated=.*but the database does not generate it"
+    ):
         await publish(database, minimal(generated=["id"]), b"x")
     assert database.rows() == []
 
@@ -288,7 +293,7 @@ async def test_a_locked_file_refuses_a_message_after_a_while(
     broker = database.broker()
     async with broker.connect():
         publisher = broker.publisher(database.table())
-        with Foreigner(database), pytest.raises(PublishNotAccepted, match="held the lock") as caught:
+        with Foreigner(database), pytest.raises(PublishNotAccepted, match="kept the database locked") as caught:
             await publisher.publish(b"x")
         assert "database is locked" not in str(caught.getrepr())
         await publisher.publish(b"y")
@@ -302,7 +307,7 @@ async def lose_the_answer(database: Database) -> None:
         await publisher.publish(b"x")
         for path in database.path.parent.iterdir():
             path.unlink()
-        with pytest.raises(LinkBroken, match="may be there or not"):
+        with pytest.raises(LinkBroken, match="may or may not have been committed"):
             await publisher.publish(b"y")
         await trio.sleep_forever()
 

@@ -74,7 +74,7 @@ async def test_a_locked_file_is_not_waited_for_beyond_the_lease(virtual_clock: V
             took = trio.current_time() - started
         assert isinstance(verdict, NotApplied)
         assert 1.4 <= took <= 2.5  # not the ten seconds of a longer lease
-        said = re.search(r"held the lock of the file for ([0-9.]+) s; nothing was changed", str(verdict))
+        said = re.search(r"kept the database locked for ([0-9.]+) s; nothing was changed", str(verdict))
         assert said is not None
         assert 1.4 <= float(said[1]) <= took + 0.1
         assert await link.settle(finish(received)) == [None]
@@ -99,7 +99,7 @@ async def test_a_cancelled_settlement_waits_one_goodbye(virtual_clock: VirtualCl
                         await until(lambda: verdicts)
     (verdict,) = verdicts
     assert isinstance(verdict, NotApplied)
-    assert "held the lock" in str(verdict)
+    assert "kept the database locked" in str(verdict)
 
 
 async def test_a_row_whose_extension_was_still_under_way_is_kept(
@@ -119,7 +119,7 @@ async def test_a_row_whose_extension_was_still_under_way_is_kept(
             await until(lambda: gate.entered)
             verdicts = await link.settle(finish([one, other]))
             assert [type(each) for each in verdicts] == [NotApplied, NotApplied]
-            assert re.search(r"an extension was still under way after [0-9]\.[0-9] s", str(verdicts[0]))
+            assert re.search(r"a lease extension was still running after [0-9]\.[0-9] s", str(verdicts[0]))
             link.forget(third)
             link.stop()
             gate.open()

@@ -132,12 +132,12 @@ def test_the_present_time_as_a_default(kind: str) -> None:
     [
         (
             {"lock": "DATETIME"},
-            "column 'lock' (locked_until) is declared DATETIME; a time is REAL (Unix seconds), INTEGER",
+            "column 'lock' (locked_until) is declared DATETIME, but must be REAL (Unix seconds), INTEGER",
         ),
         ({"lock": "TIMESTAMP"}, "is declared TIMESTAMP"),
         ({"done": "DATETIME DEFAULT NULL"}, "column 'done' (processed_at) is declared DATETIME"),
-        ({"done": "REAL DEFAULT 0"}, "so every row is finished when it is inserted"),
-        ({"done": "REAL NOT NULL DEFAULT 0"}, "NOT NULL, but NULL is what an unfinished row holds"),
+        ({"done": "REAL DEFAULT 0"}, "so every new row would count as finished; remove the default"),
+        ({"done": "REAL NOT NULL DEFAULT 0"}, "NOT NULL, but must be NULL for an unfinished row"),
         ({"lock": "REAL DEFAULT CURRENT_TIMESTAMP"}, "column 'lock' (locked_until) is REAL"),
         ({"due": "DATETIME DEFAULT CURRENT_TIMESTAMP"}, f"declare it REAL NOT NULL DEFAULT {DEFAULTS['REAL']}"),
         ({"due": "TIMESTAMP NOT NULL"}, "column 'due' (retry_after) is declared TIMESTAMP"),

@@ -181,7 +181,7 @@ async def test_a_handler_cannot_end_it(database: Database) -> None:
                     await connection.execute(statement)
             with pytest.raises(sqlite3.OperationalError):
                 await connection.execute("no SQL")
-            with pytest.raises(TransactionUsageError, match="is lent already"):
+            with pytest.raises(TransactionUsageError, match="already has an open transaction"):
                 async with transaction(delivery):
                     pass
             await connection.execute("SAVEPOINT mine")
@@ -196,7 +196,7 @@ async def test_a_handler_cannot_end_it(database: Database) -> None:
     connection, delivery = kept
     with pytest.raises(TransactionUsageError):
         await connection.execute("SELECT 1")
-    with pytest.raises(TransactionUsageError, match="in hand no more"):
+    with pytest.raises(TransactionUsageError, match="no longer in flight"):
         await write(delivery)
     assert notes(database) == [b"a"]
 
@@ -210,7 +210,7 @@ async def test_what_an_error_has_rolled_back_is_not_acked(database: Database) ->
             await connection.execute(NOTE, [b"a"])
             with pytest.raises(sqlite3.IntegrityError):
                 await connection.execute("INSERT OR ROLLBACK INTO notes VALUES (?)", [b"a"])
-            with pytest.raises(sqlite3.OperationalError, match="there is none any more"):
+            with pytest.raises(sqlite3.OperationalError, match="no further statements can run"):
                 await connection.execute(NOTE, [b"b"])
 
     ledger = await handled(database, handler)
@@ -310,7 +310,7 @@ async def test_where_more_are_in_hand_there_is_none(database: Database, concurre
     queue = database.queue(limit=limit)
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await until(lambda: runtime.ledger("jobs").acked, 15)
-    assert "here 2 may be; give its subscription concurrency=1" in str(errors[0])
+    assert "this subscription allows 2; use a Subscription with concurrency=1" in str(errors[0])
 
 
 async def test_a_batch_of_more_than_one_has_none(database: Database) -> None:
@@ -364,7 +364,10 @@ async def test_a_publish_of_the_handlers_own_would_wait_for_itself(
         await trio.sleep(0.3)
 
     async def failed() -> PublishNotAccepted:
-        with trio.fail_after(5), pytest.raises(PublishNotAccepted, match="the transaction of this very handler") as why:
+        with (
+            trio.fail_after(5),
+            pytest.raises(PublishNotAccepted, match="this handler's transaction has locked") as why,
+        ):
             await publisher.publish(b"within")
         return why.value
 
@@ -387,7 +390,7 @@ async def test_a_file_that_others_keep_locked_is_told(
         with (
             Foreigner(database),
             trio.fail_after(5),
-            pytest.raises(OperationFailed, match="others have kept the file locked"),
+            pytest.raises(OperationFailed, match="another connection has kept the database locked"),
         ):
             await write(received.delivery)
         await write(received.delivery)

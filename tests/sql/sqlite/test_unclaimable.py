@@ -158,8 +158,8 @@ async def test_a_runtime_goes_on(tmp_path: Path, caplog: pytest.LogCaptureFixtur
             database.run("DROP TRIGGER no")
             await until(lambda: len(done) == 6)
     said = [record.message for record in caplog.records]
-    assert any("is degraded: to claim each row: table 'jobs': row 1 passed over: not this one" in line for line in said)
-    assert any("to claim each row works again" in line for line in said)
+    assert any("is degraded: claiming rows: table 'jobs': row 1 skipped: not this one" in line for line in said)
+    assert any("claiming rows works again" in line for line in said)
 
 
 # --- for how long

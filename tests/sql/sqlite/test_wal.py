@@ -142,7 +142,7 @@ async def test_a_lasting_quiet_is_believed_and_its_end_is_seen(tmp_path: Path, m
             assert watch.look() is None
         assert len(looked) <= 6
         beside(database.path, "-wal").rename(beside(database.path, "-old"))
-        assert watch.look() == "the file is gone: q.db-wal: No such file or directory"
+        assert watch.look() == "a database file is no longer accessible: q.db-wal: No such file or directory"
 
 
 async def test_a_folder_that_keeps_no_time_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,7 +178,7 @@ async def test_a_link_that_is_turned_elsewhere_is_seen(tmp_path: Path) -> None:
 
     with pytest.raises((LinkBroken, ConnectionBroken, ExceptionGroup)) as caught:
         await turned()
-    assert broken(caught.value, "replaced by another: link.db")
+    assert broken(caught.value, "replaced while in use: link.db")
 
 
 MAINTENANCE = (
