@@ -1,7 +1,16 @@
-"""Queue tables in a SQL database: SQLite, PostgreSQL, MySQL and MariaDB; rows are leased, or locked one by one.
+"""Use tables in SQLite, PostgreSQL, MySQL or MariaDB as message queues.
 
-The table is yours; the library makes none and changes none. One on SQLite that has everything, with the index that a
-claim walks along (where finished rows stay, keep them out of it):
+Describe a table with `Table`, then get a queue and a publisher for it from a `SqlBroker`::
+
+    orders = Table(
+        "orders", id="id", payload="body", headers="headers", partition_key="customer", attempt="attempt",
+        retry_after="retry_after", locked_until="locked_until", processed_at="processed_at", generated=["id"],
+    )
+    broker = SqlBroker("sqlite:///shop.db")
+    queue, publisher = broker.queue(orders), broker.publisher(orders)
+
+The library never creates or alters tables. `Table.ddl` returns suitable SQL for each database. On SQLite, this schema
+matches the definition above::
 
     CREATE TABLE orders (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -15,18 +24,14 @@ claim walks along (where finished rows stay, keep them out of it):
     );
     CREATE INDEX orders_due ON orders (retry_after, id) WHERE processed_at IS NULL;
 
-and what to say of it:
+If the table has group or priority columns, put them first in the index, in that order. Leave `locked_until` and
+`attempt` out of it, because every claim updates them.
 
-    orders = Table(
-        "orders", id="id", payload="body", headers="headers", partition_key="customer", attempt="attempt",
-        retry_after="retry_after", locked_until="locked_until", processed_at="processed_at", generated=["id"],
-    )
+A consumer claims rows with one of three strategies: `Lease`, `RowLock` or `AdvisoryLock`. A handler can use
+`transaction` to commit its writes together with its `Ack`.
 
-`orders.ddl("postgresql")` or `("mysql")` is its like there. With groups the index begins with the group's column, with
-priorities the priority comes before retry_after. No index holds locked_until or attempt: every claim writes both.
-
-To write data and a message in one transaction, whatever carries the message: `insert` into a queue table, which
-`forward` relays to another transport, or an `Outbox`, whose records the consumer marks (docs/outbox.md).
+To commit application data and an outgoing message together, either `insert` the message into a queue table (`forward`
+can relay it to another transport) or record it in an `Outbox`.
 """
 
 from links.sql.broker import SqlBroker as SqlBroker

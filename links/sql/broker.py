@@ -1,4 +1,4 @@
-"""A database of queue tables."""
+"""The broker for the queue tables in one SQL database."""
 
 from __future__ import annotations
 
@@ -27,19 +27,28 @@ R = TypeVar("R")
 
 
 class SqlBroker(Broker):
-    """Queue tables in one database, by its URL.
+    """A broker for the queue tables in one database. Creating it does no I/O.
 
-    `sqlite:///path`: a file, which must exist; it is put into WAL mode, and must not be on a network disk.
-    `postgresql://user:password@host:5432/database`: as libpq takes it; by psycopg, the extra
-    `postgres` (`ModuleNotFoundError` without it). `mysql://user:password@host:3306/database`, or `mariadb://…`: by
-    PyMySQL, the extra `mysql`; behind a `?` its unix_socket and ssl_… arguments.
+    The URL selects the database:
 
-    `poll_interval`: seconds above 0 between two looks at an empty queue, ±20 %. `listen_notify`: publishing tells other
-    processes on the database, and this one hears of theirs, by PostgreSQL's NOTIFY on a channel of the table's name;
-    polling goes on underneath. False by default. `direct_url`: the same database without a pooler that shares sessions,
-    where `url` is that of one; None: there is none.
+    * `sqlite:///relative/path.db` or `sqlite:////absolute/path.db`. The file must exist and must not be on a network
+      file system. The broker switches it to WAL mode.
+    * `postgresql://user:password@host:5432/database`, optionally with libpq parameters. Needs the `postgres` extra.
+    * `mysql://user:password@host:3306/database` or `mariadb://…`, optionally with `unix_socket` and `ssl_…` query
+      parameters. Needs the `mysql` extra.
 
-    Raises `ValueError` for a URL that names no database, and anywhere but on PostgreSQL for the last two.
+    Args:
+        url: The database URL.
+        poll_interval: The time between polls of an empty queue, as positive seconds or a `timedelta`. Each wait varies
+            randomly by up to 20%.
+        listen_notify: PostgreSQL only. Whether to announce and discover new rows with NOTIFY and LISTEN, on a channel
+            named after the table. Polling continues as a fallback.
+        direct_url: PostgreSQL only. If `url` points to a pooler that shares sessions, a URL of the same database that
+            bypasses it. LISTEN and advisory locks need a dedicated session.
+
+    Raises:
+        ValueError: A URL or `poll_interval` is invalid, or a PostgreSQL option is used with another database.
+        ModuleNotFoundError: The database driver is not installed.
     """
 
     def __init__(
@@ -56,24 +65,32 @@ class SqlBroker(Broker):
 
     @property
     def database(self) -> Database:
-        """What its queues, publishers and outboxes share."""
+        """The internal state that this broker's queues, publishers and outboxes share."""
         return self._database
 
     @property
     def life(self) -> SqlLife:
-        """The connections of the present life."""
+        """The broker's current connections, for use by the transport. Available only after it has connected."""
         return self._database.life
 
     async def run(  # noqa: ASYNC128 -- the life calls started
         self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """One life: connect, report started, serve until cancelled.
+        """Connect, call `task_status.started()`, and keep the connections open until cancelled.
 
-        Raises `LinkRefused` where there is no such database, this user may not use it, or it takes no writes, and under
-        a mock clock; `ConnectionBroken` where a server is not reached, or ended the connections and gave no others
-        within 5 s; of a file where others keep it locked for 10 s, the disk is full or fails, or it is taken away.
+        `open_runtime` and `connected` call this method for you, and call it again to reconnect.
 
-        Cancellation: links say goodbye, then the connections are closed, within `close_timeout`.
+        Args:
+            close_timeout: The time allowed for closing, in seconds or as a `timedelta`.
+            task_status: Supplied by `nursery.start`.
+
+        Raises:
+            LinkRefused: The database is missing or read-only, access was denied, or trio is using a mock clock.
+            ConnectionBroken: The server is unreachable, or a lost connection could not be replaced within 5 seconds. On
+                SQLite, the file stayed locked for 10 seconds or was removed, or the disk is full or failing.
+
+        Cancellation:
+            Links release their rows and the connections are closed, within `close_timeout`.
         """
         if isinstance(trio.lowlevel.current_clock(), MockClock):
             raise LinkRefused(
@@ -93,29 +110,42 @@ class SqlBroker(Broker):
         poll_interval: float | None = None,
         custom: Mapping[str, str] = MappingProxyType({}),
     ) -> SqlQueue[R]:
-        """A queue: the table, or one group of it. No I/O.
+        """Return a source that consumes a table, or one group in it. Does no I/O.
 
-        `claim`: `Lease(duration)`, `AdvisoryLock(key)`, or anywhere but on SQLite `RowLock()`; None: by the columns,
-        where locked_until means `Lease(30.0)`, and none of it `RowLock()`. `limit`: how many deliveries may be
-        unsettled at once, 1 or more; None: concurrency × size. `poll_interval`: seconds above 0; None: the broker's.
-        Raises `ValueError` for a claim form that this table or this database has not, a group where the table has none
-        (or the reverse), and a `custom` statement of an unknown event or name, or one that this form has no use for.
+        `custom` replaces built-in statements with your SQL (see docs/custom-sql.md). Its keys are:
 
-        `custom`: statements of your own, one for each event that shall have one, in place of the library's; none by
-        default. docs/queue-tables.md has an example.
+        * `"ack"`, `"drop"`, `"retry"`, `"retry_after"` and `"dead_letter"` run in the transaction that settles the row.
+          The statement must affect or return at least one row, or the settlement fails and is retried. With a lease, it
+          runs only if the lease is still held, and must delete the row or clear `locked_until`. Parameters: `:id`,
+          `:token` (the stored `locked_until`), `:attempt` (as stored), `:now`, `:delay` (seconds, for `"retry_after"`)
+          and `:group` (the row's group, or the destination's name for `"dead_letter"`).
+        * `"claim"` returns the ids of at most `:limit` rows. It must set their `locked_until` to `:until` or, with
+          `RowLock`, lock them. It can also use `:now` and `:group`. Returned rows that are not held or not eligible are
+          skipped. Not supported with `AdvisoryLock` or FIFO tables.
+        * `"fetch"` returns the content of row `:id` under the table's column names, and can also use `:group`. It
+          requires `"claim"`. Except on PostgreSQL, `"claim"` also requires `"fetch"`.
+        * `"extend"` sets `locked_until` to `:until` if it still equals `:token`. It has the settlement parameters
+          except `:delay`. Not supported with FIFO tables.
+        * `"lock"` and `"unlock"` take the text `:key` and return true or false. They require `AdvisoryLock` on
+          PostgreSQL.
 
-        "ack", "drop", "retry", "retry_after", "dead_letter" are carried out in the transaction that settles the row,
-        and must touch 1 row or more (or, a SELECT, give as many): else the row is *not applied*, and it is said again.
-        They bind `:id`, `:token` (locked_until), `:attempt` (as the table has it), `:now`, `:delay` (seconds, of
-        retry_after) and `:group` (of dead_letter the dead letter's name, else the row's group). Under a lease they run
-        if the row is ours still; they must let go of the row, by deleting it or emptying locked_until.
+        Args:
+            table: The table's definition.
+            group: The group to consume. Required if the table has a group column, and not allowed otherwise.
+            claim: The claim strategy: `Lease`, `AdvisoryLock` or, except on SQLite, `RowLock`. Defaults to
+                `Lease(30.0)` if the table has a `locked_until` column, and to `RowLock()` otherwise.
+            limit: The maximum number of unsettled deliveries, at least 1. Defaults to the subscription's concurrency
+                times its batch size.
+            poll_interval: Overrides the broker's poll interval, as positive seconds or a `timedelta`.
+            custom: SQL statements to use instead of the built-in ones.
 
-        "claim" gives the ids of up to `:room` rows that it holds: it has written `:until` into locked_until, or, under
-        a row lock, locked them. It binds `:now` and `:group`, too. A row that it gives and does not hold, or that is
-        not to be had, is passed over. Not under advisory locks. "fetch" gives the content of the row `:id`, by the
-        names of its columns; it goes with "claim", which on SQLite needs it. "extend" writes `:until` into locked_until
-        where that is `:token`; it binds what a settlement does, but for `:delay`. Neither "claim" nor "extend" is for a
-        FIFO table. "lock" and "unlock", under advisory locks on PostgreSQL, give true or false for `:key`, its text.
+        Returns:
+            A source to pass to `Subscription` or `BatchSubscription`.
+
+        Raises:
+            TypeError: `table` is not a `Table`.
+            ValueError: An argument is out of range, or the group, claim strategy or a custom statement does not fit the
+                table or the database.
         """
         interval = self.poll_interval if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         queue = SqlQueue(self._database, table, group, claim=claim, limit=limit, poll_interval=interval, custom=custom)
@@ -123,7 +153,15 @@ class SqlBroker(Broker):
         return queue
 
     def table(self, table: Table[Any]) -> None:
-        """Let `publisher(name)` find this table, which has no groups, by its name. Raises `ValueError` for groups."""
+        """Register a table, so that `publisher` can find it by name.
+
+        Args:
+            table: A table without a group column.
+
+        Raises:
+            TypeError: `table` is not a `Table`.
+            ValueError: The table has a group column.
+        """
         if table.group is not None:
             raise ValueError(
                 f"table {table.name!r} has a group column, so it cannot be registered by name; use publisher(table, "
@@ -137,10 +175,18 @@ class SqlBroker(Broker):
             routes.append((table, group))
 
     def publisher(self, to: str | Table[Any], *, group: str | None = None) -> SqlPublisher:
-        """A publisher to a table (and its group), or by name to what `queue` or `table` made known here. No I/O.
+        """Return a publisher that inserts rows into a table. Does no I/O.
 
-        Raises `ValueError` for a name that nothing or more than one thing has, and for a group where the table
-        has none, or the reverse.
+        Args:
+            to: A `Table`, or the name of a table or group that was passed to this broker's `queue` or `table` method.
+            group: The group to publish to. Required if `to` is a `Table` with a group column, and not allowed
+                otherwise.
+
+        Returns:
+            A publisher, usable while the broker is open.
+
+        Raises:
+            ValueError: The name is unknown or ambiguous, or `group` is missing or not allowed.
         """
         if isinstance(to, Table):
             to.check_group(group)
@@ -168,25 +214,41 @@ class SqlBroker(Broker):
         group: str | None = None,
         dead_since: str | None = None,
     ) -> int:
-        """Delete finished rows for good, 1,000 by a transaction, and say how many; the broker must be open.
+        """Permanently delete old finished rows, or old dead letters. The broker must be open.
 
-        `older_than`: seconds or a `timedelta`, 0 or more, since a row was finished (its processed_at), by the
-        database's clock. `group`: of this group alone; None: of all. Rows that are not finished, leased or locked stay.
+        Each transaction deletes up to 1,000 rows. Leased and locked rows are kept.
 
-        Dead letters are not finished. They are deleted where `dead_since` names a time column of your own that says
-        since when each of them is one, such as `died_at timestamptz DEFAULT now()` of a dead-letter table, declared as
-        retry_after is: all rows of `table` (where it has groups, of `group`) whose time there is older, but for those
-        that are leased or locked.
+        Args:
+            table: The table to purge.
+            older_than: The minimum age by the database's clock, as non-negative seconds or a `timedelta`. It counts
+                from `processed_at` unless `dead_since` is given.
+            group: The group to purge. Defaults to all groups, but is required with `dead_since` if the table has a
+                group column.
+            dead_since: A column that records when each row was dead-lettered, such as `died_at timestamptz DEFAULT
+                now()`. It must have a type that is valid for `retry_after`, and no role in `table`. If given, all rows
+                that are old enough are deleted, whether or not they are finished.
 
-        Raises `ValueError` for a table without processed_at and no `dead_since`, a `dead_since` that plays a role or is
-        said of all groups, and a group where the table has none; `LinkRefused` where table or columns are not such;
-        `OperationFailed` where the database refuses a deletion; `LinkBroken` where the connection broke;
-        `NotConnected`.
+        Returns:
+            The number of rows deleted.
 
-        Cancellation: what was deleted is deleted.
+        Raises:
+            TypeError: `table` is not a `Table`.
+            ValueError: An argument is invalid, or there is neither a `processed_at` column nor `dead_since`.
+            LinkRefused: The table or a column is missing, or a column has the wrong type.
+            OperationFailed: The database rejected a deletion.
+            LinkBroken: The connection was lost.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            Batches that were already committed stay deleted.
         """
         return await purge(self._database, table, older_than, group=group, dead_since=dead_since)
 
     def wake(self, table: str, group: str | None) -> None:
-        """Make this broker's queue on that table and group poll at once; with None, its queues on every group."""
+        """Make this broker's consumers of a table poll immediately, for example after you commit an `insert`.
+
+        Args:
+            table: The table's name.
+            group: The group to wake, or None for all groups.
+        """
         self._database.wake(table, group)

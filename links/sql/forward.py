@@ -1,4 +1,4 @@
-"""A ready handler: it relays what it gets to a publisher, of whatever transport."""
+"""A handler that relays messages to a publisher of any transport."""
 
 from __future__ import annotations
 
@@ -13,22 +13,32 @@ __all__ = ["forward"]
 
 
 def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome]]:
-    """A handler that publishes each delivery by this publisher, body, headers and key as they came.
+    """Return a handler that publishes each delivery with its body, headers and key unchanged.
 
-        Subscription(broker.queue(ORDERS), forward(amqp.publisher("orders")), policy=Policy(on_error=RetryAfter(5.0)))
+    For example, to relay a queue table to AMQP::
 
-    It answers `Ack` when the publisher's broker has confirmed the message; the row leaves its table then. What is
-    raised (`PublishNotAccepted`, `LinkBroken`) is a failure like any other: the subscription's policy answers it. In
-    weather it waits for the publisher's next connection, with the row held. On AMQP the message is durable, unless
-    the broker was created with `durable=False`.
+        relay = forward(amqp.publisher("orders"))
+        Subscription(broker.queue(ORDERS), relay, policy=Policy(on_error=RetryAfter(5.0)))
 
-    At least once: a kill, a cancellation or a broken connection between the confirmation and the row's end sends the
-    message again. Rows arrive in the order in which the subscription hands them out at concurrency 1, but for those
-    that are tried again. In row mode the body is the row as a JSON object.
+    The handler returns `Ack` once the destination has confirmed the message. If publishing raises an error, such as
+    `PublishNotAccepted` or `LinkBroken`, the subscription's policy decides the outcome. While the destination is
+    reconnecting, the handler waits and the row stays claimed. AMQP messages are durable unless that broker was created
+    with `durable=False`. In row mode, the body is the row as a JSON object.
 
-    Raises `TypeError` for what is no publisher.
+    Delivery is at least once: a crash, cancellation or lost connection between the confirmation and the settlement
+    causes a duplicate. With `concurrency=1`, messages keep their order unless they are retried.
 
-    Cancellation of the handler: the message was published or not, and the row stays.
+    Args:
+        publisher: The destination.
+
+    Returns:
+        A handler for a `Subscription`.
+
+    Raises:
+        TypeError: `publisher` is not a `Publisher`.
+
+    Cancellation:
+        If the handler is cancelled, the row stays in the queue. The message may already have been published.
     """
     if not isinstance(publisher, Publisher):
         raise TypeError(f"publisher must be a Publisher, as returned by broker.publisher(…), not {publisher!r}")

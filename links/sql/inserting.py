@@ -1,6 +1,6 @@
-"""An INSERT on a connection of the user's own, in the user's own transaction: the message is there if that commits.
+"""Insert a message into a queue table as part of the application's transaction.
 
-Nothing is looked up: which columns are written follows from the table's roles alone. Pure, but for `insert`.
+The columns to write are derived from the `Table` definition alone. Only `insert` does I/O.
 """
 
 from __future__ import annotations
@@ -203,37 +203,54 @@ def insert(
     id: Any = None,  # noqa: A002 -- the role's name
     once: bool = False,
 ) -> bool | Awaitable[bool]:
-    """Insert one message by a connection of your own, in the transaction that it is in; True: the row was inserted.
+    """Insert one message using your connection, in its current transaction.
 
-        with psycopg.connect(url) as connection:                  # or PyMySQL's, or a sqlite3.Connection
+    The message is published if and when that transaction commits::
+
+        with psycopg.connect(url) as connection:
             connection.execute("INSERT INTO shipments …")
             links.sql.insert(connection, ORDERS, b"…", delay=60.0)
-        await links.sql.insert(connection, ORDERS, b"…")           # a psycopg.AsyncConnection, also a lent one
 
-    One INSERT: nothing is begun or committed here, but by the driver itself, as for any INSERT there. The row is
-    found when the transaction has been committed, by the queue's next poll: what is inserted past the broker wakes
-    nobody.
+    This function does not begin or commit a transaction, although the driver may, as for any INSERT. It does not notify
+    consumers, which find the row at their next poll.
 
-    On MySQL and MariaDB a DATETIME is written in UTC, whatever the session's time zone is; a TIMESTAMP within the hour
-    that the session's clock passes twice may be due up to that hour late, and never early. A session whose sql_mode is
-    not strict is refused, for there a value that does not fit is cut without a word, and so is an id of 0 where that
-    means the next number.
+    Only the values that you pass are written. Column defaults must supply the rest: the id, 1 for `attempt`, the
+    current time or NULL for `retry_after`, NULL for `locked_until` and `processed_at`, and any other NOT NULL column.
 
-    `body`: bytes for a column that holds bytes, str for one that holds text or JSON (PostgreSQL refuses the one for the
-    other); in row mode a mapping of columns. A table that PostgreSQL has a type of the same name for, such as "date" or
-    "path", is named with its schema. `group`: where the table has groups. `delay`: seconds or a `timedelta`, 0
-    or more, by the database's clock. `due`: a `datetime` with a time zone. `id`: of your own. `once`: do nothing, and
-    give False, where a row has that id.
+    On PostgreSQL, qualify the table name with its schema if a built-in type has the same name, such as `date` or
+    `path`.
 
-    Written are payload (or the message's columns), group, headers, key, retry_after and id, each where it is given.
-    The database must fill the rest: the id where none is given, attempt with 1, retry_after with now or NULL,
-    locked_until and processed_at with NULL, and every column of your own that is NOT NULL.
+    On MySQL and MariaDB, `sql_mode` must be strict, so that values are not silently truncated, and an id of 0 needs
+    `NO_AUTO_VALUE_ON_ZERO`. DATETIME values are written in UTC regardless of the session's time zone. A TIMESTAMP in
+    the hour that repeats when daylight saving time ends may become due up to an hour late, but never early.
 
-    Raises, with nothing written, `ValueError` for arguments that contradict each other, `TypeError` for a connection of
-    another driver (there is `insert_statement`), `PublishNotAccepted` where the table has no column for one of them, or
-    a trigger ignores the row; the driver's own error where the statement fails, the transaction as it leaves it.
+    Args:
+        connection: A psycopg, PyMySQL or sqlite3 connection. On PostgreSQL, the connection from `transaction` also
+            works. For other drivers, use `insert_statement`.
+        table: The table's definition.
+        body: `bytes` for a binary payload column, or `str` for a text or JSON column; PostgreSQL rejects a mismatch. In
+            row mode, a mapping from column names to values.
+        headers: The message's headers.
+        key: The message's partition key.
+        group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
+        delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
+        due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
+        id: The row's id. By default the database generates it.
+        once: Whether to skip the insert if a row with this id exists.
 
-    Cancellation, of an `AsyncConnection`: as the driver has it.
+    Returns:
+        True if the row was inserted, or False if it was skipped because of `once`. With a `psycopg.AsyncConnection`,
+        you must await the result.
+
+    Raises:
+        TypeError: `table` is not a `Table`, or the connection belongs to an unsupported driver.
+        ValueError: The arguments are invalid or conflict. Nothing was written.
+        PublishNotAccepted: The table has no column for a given value, a trigger suppressed the insert, or `sql_mode` is
+            unsuitable. Nothing was written.
+        Exception: The driver's error, if the statement fails. The transaction is in whatever state the driver left it.
+
+    Cancellation:
+        With an async connection, the same as for any other statement on it.
     """
     what = written(table, body, headers, key=key, group=group, delay=delay, due=due, id=id, once=once)
     drivers = (each.__module__.partition(".")[0] for each in type(connection).__mro__)
@@ -262,15 +279,37 @@ def insert_statement(
     once: bool = False,
     style: Style = "text",
 ) -> tuple[str, dict[str, Any]]:
-    """The statement of `insert` and its parameters by name, for a connection of any other driver.
+    """Build the statement that `insert` would run, for use with another driver. Does no I/O.
 
+    For example, with SQLAlchemy::
+
+        statement, parameters = insert_statement("postgresql", ORDERS, b"…")
         session.execute(sqlalchemy.text(statement), parameters)
 
-    `dialect`: "postgresql", "mysql", "mariadb" or "sqlite". `style`: "text", as SQLAlchemy's `text` takes it; "named"
-    (`:name`) or "pyformat" (`%(name)s`), as DB-API calls them. The driver says how many rows were inserted: none under
-    `once` where the id is there (on MySQL and MariaDB that is the driver's error 1062), or where a trigger ignores the
-    row. The rest is as for `insert`; no I/O, so nobody looks whether a session of MySQL or MariaDB is strict: it must
-    be. Raises `ValueError`, also for another dialect or style, and `PublishNotAccepted`.
+    The driver's row count is 0 if a trigger suppressed the insert or `once` skipped it. On MySQL and MariaDB, a
+    duplicate id raises the driver's error 1062 instead, and you must make sure that `sql_mode` is strict.
+
+    Args:
+        dialect: `"postgresql"`, `"mysql"`, `"mariadb"` or `"sqlite"`.
+        table: The table's definition.
+        body: The payload or, in row mode, a mapping from column names to values. See `insert`.
+        headers: The message's headers.
+        key: The message's partition key.
+        group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
+        delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
+        due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
+        id: The row's id. By default the database generates it.
+        once: Whether to skip the insert if a row with this id exists.
+        style: The placeholder style: `"text"` for `sqlalchemy.text`, or DB-API's `"named"` (`:name`) or `"pyformat"`
+            (`%(name)s`).
+
+    Returns:
+        The statement and a dictionary of its parameters.
+
+    Raises:
+        TypeError: `table` is not a `Table`.
+        ValueError: The dialect or style is unknown, or other arguments are invalid or conflict.
+        PublishNotAccepted: The table has no column for a given value.
     """
     if dialect not in _DIALECTS:
         raise ValueError(f"dialect must be one of {', '.join(sorted(_DIALECTS))}, not {dialect!r}")

@@ -1,10 +1,8 @@
-"""The outbox: a record in the user's own transaction, a message by any transport, and neither without the other.
+"""A transactional outbox that can send through any transport.
 
-A record is written first, in whatever transaction; then its message is sent, with the record's id in a header. A
-consumer marks the record when it has finished with the message. What is not marked for a while is sent again: so a
-program that is killed between any two steps leaves no record without its message, and some messages come twice.
-
-Cancellation leaves each step done or not done, which is said at each; nothing is shielded.
+The application writes a record in its transaction. After the commit, the message is sent with the record's id in a
+header, and the consumer marks the record as processed. Records that stay unmarked are republished, so a crash between
+any two steps can duplicate a message but does not lose it.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ _log = logging.getLogger("trio_settlement")
 T = TypeVar("T")
 
 OUTBOX_ID: Final = "x-ruststream-outbox-id"
-"""The header that carries a record's id, a decimal number; so services of the RustStream family know it, too."""
+"""The default name of the header that carries a record's id in decimal. RustStream services use the same name."""
 
 _PAGE: Final = 100
 """Records that are in memory at once, when they are sent again."""
@@ -50,14 +48,27 @@ _PAUSE: Final = 0.1
 
 
 class Outbox:
-    """Records of one table, by the name of what they are for.
+    """A table of outgoing messages, each of which is republished until a consumer has processed it.
+
+    Register a publisher for each destination::
 
         outbox = Outbox(RECORDS, sql_broker)
         orders = outbox.register("orders", amqp_broker.publisher("orders"))
 
-    `min_age`: seconds or a `timedelta`, 0 or more, since a record was written or last sent; a younger one is not sent
-    again. Longer than a handler usually takes: what is still in work would be sent twice. `header`: the name of the
-    header that carries the id. No I/O; the broker is opened as for any publisher. Raises `ValueError`, `TypeError`.
+    Producers call `record` and `send`, consumers wrap their handlers with `tracked`, and `run` republishes in the
+    background. Creating an outbox does no I/O.
+
+    Args:
+        table: The outbox table's definition.
+        broker: The broker of the database that contains the table. Open it with `open_runtime` or `connected`.
+        min_age: How long to wait after a record was written or last republished before republishing it, as non-negative
+            seconds or a `timedelta`. Choose more than the usual processing time, or messages that are still in flight
+            will be duplicated.
+        header: The name of the header that carries the record's id.
+
+    Raises:
+        TypeError: `table` is not an `OutboxTable`, or `broker` is not a `SqlBroker`.
+        ValueError: `min_age` is invalid, or `header` is empty.
     """
 
     def __init__(
@@ -80,15 +91,28 @@ class Outbox:
         return f"<Outbox {self.table.table!r} on {self.broker.name}>"
 
     def ddl(self) -> str:
-        """A record table that fits, as SQL text for this database, with its reasons. What is there stays as it is."""
+        """Generate the SQL that creates the outbox table in this broker's database.
+
+        Returns:
+            A commented script. It uses IF NOT EXISTS, so it leaves an existing table unchanged.
+        """
         return self._records.ddl()
 
     # --- who sends ---------------------------------------------------------------------------------------------------
 
     def register(self, name: str, to: Publisher) -> OutboxPublisher:
-        """Records of this name are sent by this publisher, now and again. The one that is given back records first.
+        """Set the publisher that sends and republishes the records with a given name.
 
-        Raises `ValueError` for an empty name, or one that is registered already; `TypeError` for no publisher.
+        Args:
+            name: The name to store in these records.
+            to: A publisher of any transport.
+
+        Returns:
+            A publisher that records each message before sending it through `to`.
+
+        Raises:
+            TypeError: `to` is not a `Publisher`.
+            ValueError: `name` is empty or already registered.
         """
         check_name(name)
         if not isinstance(to, Publisher):
@@ -138,19 +162,35 @@ class Outbox:
         *,
         key: str | None = None,
     ) -> int | Awaitable[int]:
-        """Write a record by a connection of your own, in the transaction that it is in; gives its id, for `send`.
+        """Write a record using your connection, in its current transaction.
 
-            with sqlite3.connect(path) as connection:     # or psycopg's, or PyMySQL's; awaited on an AsyncConnection
+        This method does not begin or commit a transaction. Call `send` after you commit::
+
+            with sqlite3.connect(path) as connection:
                 connection.execute("INSERT INTO orders …")
                 key = outbox.record(connection, "orders", b"…")
             await outbox.send(key)
 
-        One statement; nothing is begun or committed here. `body`: bytes, or str where the column holds text or JSON.
-        Raises, with nothing written, `ValueError` for a name that is not registered, `TypeError` for a connection of
-        another driver, `PublishNotAccepted` where the table has no column for headers or key, or a trigger ignores the
-        record; the driver's own error where the statement fails.
+        Args:
+            connection: A psycopg, PyMySQL or sqlite3 connection to the outbox's database. For other drivers, use
+                `record_statement`.
+            name: A name that was passed to `register`.
+            body: `bytes` for a binary payload column, or `str` for a text or JSON column.
+            headers: The message's headers.
+            key: The message's partition key.
 
-        Cancellation, of an `AsyncConnection`: as the driver has it.
+        Returns:
+            The record's id. With a `psycopg.AsyncConnection`, you must await the result.
+
+        Raises:
+            TypeError: The connection belongs to another driver.
+            ValueError: `name` is not registered, or the message is invalid.
+            PublishNotAccepted: The table has no column for the headers or key, or a trigger suppressed the insert.
+                Nothing was written.
+            Exception: The driver's error, if the statement fails.
+
+        Cancellation:
+            With an async connection, the same as for any other statement on it.
         """
         what = self._written(name, body, headers, key)
         drivers = (each.__module__.partition(".")[0] for each in type(connection).__mro__)
@@ -171,11 +211,24 @@ class Outbox:
         key: str | None = None,
         style: Style = "text",
     ) -> tuple[str, dict[str, Any]]:
-        """The statement of `record` and its parameters by name, for a connection of any other driver.
+        """Build the statement that `record` would run, for use with another driver. Does no I/O.
 
-        `style`: "text", as SQLAlchemy's `text` takes it; "named" (`:name`) or "pyformat" (`%(name)s`), as DB-API calls
-        them. On PostgreSQL it gives one row, the id; elsewhere that is the cursor's `lastrowid`. No I/O. Raises as
-        `record`, and `ValueError` for another style.
+        On PostgreSQL the statement returns the record's id. On other databases, read the cursor's `lastrowid`.
+
+        Args:
+            name: A name that was passed to `register`.
+            body: `bytes` for a binary payload column, or `str` for a text or JSON column.
+            headers: The message's headers.
+            key: The message's partition key.
+            style: The placeholder style: `"text"` for `sqlalchemy.text`, or DB-API's `"named"` (`:name`) or
+                `"pyformat"` (`%(name)s`).
+
+        Returns:
+            The statement and a dictionary of its parameters.
+
+        Raises:
+            ValueError: `name` is not registered, `style` is unknown, or the message is invalid.
+            PublishNotAccepted: The table has no column for the headers or key.
         """
         if style not in ("pyformat", "named", "text"):
             raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
@@ -200,13 +253,24 @@ class Outbox:
     # --- sending -----------------------------------------------------------------------------------------------------
 
     async def send(self, key: int) -> bool:
-        """Send the message of this record, when its transaction has committed. False: there is nothing to send.
+        """Send a record's message. Call this after the transaction that wrote the record has committed.
 
-        That is a record that was rolled back, or that is processed. Who forgets to call it, or is killed before, has
-        the message sent by `republish`. Raises as `OutboxPublisher.publish`, with the record there; `ValueError` for a
-        name that is not registered here, or a key that is no whole number.
+        If this call fails or is never made, `republish` sends the message later.
 
-        Cancellation: sent or not; the record stays.
+        Args:
+            key: The id that `record` returned.
+
+        Returns:
+            True if the message was sent. False if the record is already processed or does not exist, for example
+            because it was rolled back.
+
+        Raises:
+            ValueError: `key` is not an integer, or the record's name is not registered.
+            PublishNotAccepted: The record cannot be parsed, or the destination rejected the message.
+            LinkError: The record could not be read, a connection was lost, or a broker is not open.
+
+        Cancellation:
+            The message may or may not have been sent. The record is kept.
         """
         if isinstance(key, bool) or not isinstance(key, int):
             raise ValueError(f"key must be the integer id of an outbox record, not {key!r}")
@@ -243,21 +307,31 @@ class Outbox:
     async def republish(
         self, names: str | Collection[str] | None = None, *, min_age: float | timedelta | None = None
     ) -> int:
-        """Send again, in the order of their ids, all records that are not processed and old enough; how many it were.
+        """Validate the table, then send every unprocessed record that is old enough, in id order.
 
-        Call it at every start, and now and then, or have `run` do it. The table is looked at first. `names`: of these
-        alone, each of them registered; None: all that are. `min_age`: as of the outbox; None: that. The age counts
-        from when this was called.
+        Call this at start-up and periodically, or let `run` do so. Records are read 100 at a time.
 
-        One instance at a time sends, and the others wait for it; what it has sent is young then, so that two at once
-        send each record once. 100 records are in memory at a time. A record whose broker refuses it is passed over. In
-        weather it waits for the next connection, and the others with it: bound it with a scope of your own.
+        Only one instance republishes at a time, and the others wait. Republishing resets a record's age, so concurrent
+        calls send each record once. If a broker is reconnecting, the call waits for it, which also delays the other
+        instances. Use a cancel scope to limit the wait.
 
-        Raises `ValueError` for a name that is not registered; `LinkRefused` where the table cannot be one, naming table
-        and column; `PublishNotAccepted` when all is done, where there were refused ones; `LinkBroken` where a
-        connection broke. `NotConnected` as any publisher. What was sent until then stays sent.
+        Args:
+            names: One or more registered names to republish. Defaults to all of them.
+            min_age: Overrides the outbox's `min_age`. Ages are measured at the start of the call.
 
-        Cancellation: what was sent is sent; up to 100 of it will be sent once more.
+        Returns:
+            The number of messages sent.
+
+        Raises:
+            ValueError: A name is not registered, or `min_age` is invalid.
+            LinkRefused: The table is missing or its schema is unsuitable.
+            PublishNotAccepted: Some records were rejected. They are kept, and all the others were sent.
+            OperationFailed: A statement on the outbox table failed.
+            LinkBroken: A connection was lost. Some records may have been sent.
+            NotConnected: A broker is not open.
+
+        Cancellation:
+            Up to 100 messages that were already sent keep their old age, so the next call can send them again.
         """
         given = self._publishers if names is None else [names] if isinstance(names, str) else names
         chosen = sorted({self._publisher(name).name for name in given})
@@ -340,59 +414,82 @@ class Outbox:
         name: str | None = None,
         consumer: str | None = None,
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
-        """Wrap a handler, of any transport, so that it marks records and skips duplicates. Not for batch handlers.
+        """Wrap a handler so that it marks outbox records as processed and skips duplicates.
 
-        A message is acknowledged without the handler only if this consumer has already acknowledged this record. If
-        the record cannot be looked up, the outcome is `Retry`, also without the handler. A message that has no record
-        of this name in this outbox is handled as if there were no outbox.
+        This works with any transport, but not with batch handlers.
 
-        `Ack`, `Drop` and None mark the record: before the settlement or, if the handler used `transaction`, after the
-        settlement has committed. A failure to mark is logged and does not change the outcome. `Retry`, `RetryAfter`
-        and exceptions leave the record; if a policy then ends the message, `observe` marks it.
+        A message is acknowledged without calling the handler only if this consumer has already acknowledged its record.
+        If the lookup fails, the handler is not called and the outcome is `Retry`. A message without a matching record
+        is handled as if there were no outbox.
+
+        `Ack`, `Drop` and None mark the record before the settlement or, if the handler used `transaction`, after the
+        settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry`, `RetryAfter`
+        and exceptions leave the record unmarked. Use `observe` to mark it if the policy then drops or dead-letters the
+        message.
 
         Args:
-            handler: An async function from a delivery to an outcome.
-            name: The records' name. None: the delivery's source, if that is registered.
-            consumer: A name shared by all handlers, in any process, of which only one needs to handle each message.
-                None: the source's name and the handler's qualified name; on an AMQP topic or raw address, the link too.
+            handler: An async function that takes a delivery and returns an outcome.
+            name: The name of the records. Defaults to the name of the delivery's source, if that is registered.
+            consumer: A name shared by all handlers, in any process, of which only one needs to handle each message. The
+                default combines the source's name, the handler's qualified name and, on an AMQP topic or raw address,
+                the link.
+
+        Returns:
+            A handler for a `Subscription`.
 
         Raises:
             TypeError: `handler` is not an async function.
             ValueError: `name` or `consumer` is not a non-empty string.
 
-        Cancellation of the handler: the message is unsettled. The record may be marked only if the handler had
-        finished without a transaction.
+        Cancellation:
+            If the handler is cancelled, the message stays unsettled. The record can have been marked only if the
+            wrapped handler had already returned without using a transaction.
         """
         return self._tracking.tracked(handler, name, consumer)
 
     def observe(self, event: object) -> None:
-        """An observer for `open_runtime(…, observers=[outbox.observe])`: it hears how each delivery has ended.
+        """Collect the records of messages that a policy dropped or dead-lettered, so that they can be marked.
 
-        So the records of messages that were dead-lettered, or dropped by a policy, are marked: by `run`, or by
-        `mark_observed`. 10,000 at most wait for that; what is told beyond is sent again. A plain call.
+        Pass this method as an observer: `open_runtime(…, observers=[outbox.observe])`. It does no I/O; `run` or
+        `mark_observed` marks the records. At most 10,000 can be pending. Further records stay unmarked and are
+        republished.
+
+        Args:
+            event: An event from the runtime.
         """
         self._tracking.observe(event)
 
     async def mark_observed(self) -> None:
-        """Mark the records that `observe` was told of. Where that fails a warning tells.
+        """Mark the records that `observe` collected as processed.
 
-        Cancellation: each is marked, or waits still.
+        A record that cannot be marked is logged as a warning and may be republished.
+
+        Cancellation:
+            Records that were not marked stay pending for the next call.
         """
         await self._tracking.mark_observed()
 
     async def run(  # noqa: ASYNC128 -- it calls started
         self, *, every: float = 60.0, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Republish, report started, then mark what `observe` is told, and republish each `every` seconds; no end.
+        """Republish periodically and mark the records that `observe` collects, until cancelled.
+
+        The task counts as started once the first `republish` has succeeded. Later failures are logged and retried::
 
             async with open_runtime(…, observers=[outbox.observe]) as runtime, trio.open_nursery() as nursery:
                 await nursery.start(outbox.run)
 
-        What goes wrong at the first time is raised, as by `republish`; later a warning tells, and it is tried again. A
-        cancellation that comes before `mark_observed` was done leaves records that are sent again at the next start.
-        Raises `ValueError` for an `every` that is not above 0.
+        Args:
+            every: The time between calls of `republish`, as positive seconds or a `timedelta`.
+            task_status: Supplied by `nursery.start`.
 
-        Cancellation: as `republish` and `mark_observed`.
+        Raises:
+            ValueError: `every` is not a positive duration.
+            LinkError: The first `republish` failed.
+
+        Cancellation:
+            See `republish`. Records that were collected but not yet marked are republished after a restart, unless you
+            call `mark_observed` before exiting.
         """
         pause = seconds("every", every, zero=False)
         await self.republish()

@@ -1,4 +1,4 @@
-"""Publishing by an outbox: the record first, then the message."""
+"""A publisher that writes an outbox record before it sends each message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["OutboxPublisher"]
 
 
 class OutboxPublisher(Publisher):
-    """Records each message, then sends it by the publisher that was registered; made by `Outbox.register`."""
+    """A publisher that records each message in an outbox and then sends it. Get one from `Outbox.register`."""
 
     def __init__(
         self,
@@ -24,21 +24,28 @@ class OutboxPublisher(Publisher):
     ) -> None:
         self.broker, self.name = to.broker, name
         self.to = to
-        """Who sends it."""
+        """The registered publisher that sends the messages."""
         self._record, self._fingerprint, self._header = record, fingerprint, header
 
     def __repr__(self) -> str:
         return f"<OutboxPublisher for {self.name!r} to {self.to.name!r} on {self.broker.name}>"
 
     async def send(self, letter: OutgoingMessage) -> None:
-        """Record the letter in a transaction of its own, and send it.
+        """Record a message in a separate transaction, then send it.
 
-        Where the record is not written nothing is sent: `PublishNotAccepted` where the table cannot hold it, such as a
-        delay; `LinkBroken` where the connection broke amid it, and the record is there or not. Else as
-        `Publisher.publish` of the registered one, with a note: the record stays, and `Outbox.republish` sends it
-        again, also where its broker refused it.
+        If recording fails, nothing is sent. If sending fails, even because the destination rejected the message, the
+        record is kept for `Outbox.republish` and the exception has a note that gives its id.
 
-        Cancellation: recorded or not; what was recorded is sent in the end.
+        Args:
+            message: The message to publish. Delays are not supported.
+
+        Raises:
+            PublishNotAccepted: The outbox table cannot store the message, or the destination rejected it.
+            LinkBroken: A connection was lost. If that happened while recording, the record may or may not exist.
+            NotConnected: A broker is not open.
+
+        Cancellation:
+            The record may or may not have been written. If it was, `Outbox.republish` sends it.
         """
         key = await self._record(self.name, letter)
         try:
@@ -50,9 +57,21 @@ class OutboxPublisher(Publisher):
             raise
 
     async def send_record(self, key: int, letter: OutgoingMessage, fingerprint: bytes | None = None) -> None:
-        """Send a record's message durably. The record is read for its fingerprint unless that is given.
+        """Send a durable message for an existing record. Most programs call `Outbox.send` instead.
 
-        Raises as `Publisher.publish`. Cancellation: sent or not.
+        Args:
+            key: The record's id.
+            message: The record's message.
+            fingerprint: The digest with which consumers match the message to its record. By default the record is read
+                to compute it.
+
+        Raises:
+            PublishNotAccepted: The record could not be read, or the destination rejected the message.
+            LinkBroken: The connection was lost. The message may or may not have been sent.
+            NotConnected: A broker is not open.
+
+        Cancellation:
+            The message may or may not have been sent. The record is kept.
         """
         headers = {name: value for name, value in letter.headers.items() if name != RECEIPTS}
         headers[self._header] = str(key).encode()

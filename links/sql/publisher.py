@@ -1,4 +1,4 @@
-"""Publishing is an INSERT, confirmed when its COMMIT is on the disk."""
+"""Publish messages by inserting rows. A message is confirmed once its transaction has committed durably."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["SqlPublisher"]
 
 
 class SqlPublisher(Publisher):
-    """Publishes to one table, and there to one group; made by `SqlBroker.publisher`."""
+    """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`."""
 
     @accepts_broker
     def __init__(self, database: Database, table: Table[Any], group: str | None) -> None:
@@ -40,27 +40,45 @@ class SqlPublisher(Publisher):
         delay: float | timedelta | None = None,
         due: datetime | None = None,
     ) -> None:
-        """Insert one row and commit it, as `send`; not visible before it is due.
+        """Insert one message and wait for the commit.
 
-        `delay`: seconds or a `timedelta`, 0 or more, by the database's clock. `due`: an instant, a `datetime` with a
-        time zone; one that has passed is due now. Both need a retry_after column (`PublishNotAccepted` without one).
-        Raises `ValueError`, with nothing written, for both of them, another delay, or a `due` without a time zone;
-        else as `send`.
+        If the broker is reconnecting, the call waits for it. Use a cancel scope to limit the wait.
 
-        Cancellation: as `send`.
+        Args:
+            body: The message body. In row mode, a JSON object of column values.
+            headers: The message's headers. Needs a `headers` column.
+            key: The message's partition key. Needs a `partition_key` column.
+            delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
+                Needs a `retry_after` column.
+            due: The earliest delivery time, as a timezone-aware `datetime`. A time in the past means immediately. Needs
+                a `retry_after` column.
+
+        Raises:
+            ValueError: `delay` or `due` is invalid, or both are given.
+            PublishNotAccepted: Nothing was written. See `send` for the causes.
+            LinkBroken: The connection was lost. The row may or may not have been inserted.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            An insert that has already started may still commit.
         """
         await self.send(dated(body, headers, key, delay, due))
 
     async def send(self, letter: OutgoingMessage) -> None:
-        """Insert one row and commit it; wakes this broker's queue on the same table and group.
+        """Insert an `OutgoingMessage`, wait for the commit, and wake this broker's consumer of the queue.
 
-        In row mode the body is a JSON object of the row's columns.
+        Args:
+            message: The message. In row mode, its body is a JSON object of column values.
 
-        Raises `PublishNotAccepted`, with nothing written, where the table cannot hold a header, the key or a delay, a
-        constraint refuses the row or a trigger ignores it, the letter is none, the disk is full, or others keep the
-        file locked for 10 s; else as `Publisher.publish`.
+        Raises:
+            PublishNotAccepted: Nothing was written, because the message is invalid, the table has no column for its
+                headers, key or delay, a constraint or trigger rejected the row, the disk is full, or a SQLite database
+                stayed locked for 10 seconds.
+            LinkBroken: The connection was lost. The row may or may not have been inserted.
+            NotConnected: The broker is not open.
 
-        Cancellation: the row was inserted or not; one that had not begun was not.
+        Cancellation:
+            An insert that has already started may still commit.
         """
         await self._insert([(None, letter)])
 
@@ -74,20 +92,46 @@ class SqlPublisher(Publisher):
         delay: float | timedelta | None = None,
         due: datetime | None = None,
     ) -> bool:
-        """Publish under an id of your own; False, with nothing written, where a row has that id. Raises as `publish`.
+        """Insert a message with a given id, unless a row with that id exists.
 
-        A row that was finished by deletion is no longer there, so only a table with processed_at remembers for ever.
+        Duplicates are detected only while the earlier row is in the table. Without a `processed_at` column, that row is
+        deleted as soon as it is finished.
 
-        Cancellation: as `send`; publish again, under the same id.
+        Args:
+            id: The value for the id column.
+            body: The message body. In row mode, a JSON object of column values.
+            headers: The message's headers.
+            key: The message's partition key.
+            delay: How long to postpone delivery. See `publish`.
+            due: The earliest delivery time. See `publish`.
+
+        Returns:
+            True if the row was inserted, or False if the id was already in use.
+
+        Raises:
+            ValueError: `delay` or `due` is invalid, or both are given.
+            PublishNotAccepted: Nothing was written. See `send` for the causes.
+            LinkBroken: The connection was lost and the result is unknown. Call again with the same id.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            An insert that has already started may still commit. Call again with the same id.
         """
         return await self._insert([(id, dated(body, headers, key, delay, due))], once=True) > 0
 
     async def publish_many(self, letters: Sequence[OutgoingMessage | bytes]) -> None:
-        """Publish all in one transaction, or none. Raises as `send`, saying which of the letters was not accepted.
+        """Insert several messages in one transaction.
 
-        A letter is delayed by its own `deliver_after`, seconds.
+        Args:
+            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
 
-        Cancellation: all were inserted or none.
+        Raises:
+            PublishNotAccepted: Nothing was written. If one message was the cause, the error gives its position.
+            LinkBroken: The connection was lost. Either all rows were inserted or none.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            Either all rows are inserted or none.
         """
         if letters:
             await self._insert(

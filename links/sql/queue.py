@@ -40,7 +40,10 @@ R = TypeVar("R")
 
 
 class SqlQueue(Source[R]):
-    """Made by `SqlBroker.queue`."""
+    """A source that consumes a table, or one group in it.
+
+    Get one from `SqlBroker.queue` and pass it to a subscription. The runtime calls its methods.
+    """
 
     @accepts_broker
     def __init__(
@@ -84,9 +87,17 @@ class SqlQueue(Source[R]):
         return f"<SqlQueue {self.name!r} on {self.broker.name}>"
 
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """The limit that was given, else one row for each place of a handler.
+        """Compute the maximum number of unsettled deliveries for a subscription.
 
-        Raises `ValueError` for more than one row of a FIFO table: a group has one in work at a time.
+        Args:
+            concurrency: The number of handlers that can run at once.
+            size: The batch size.
+
+        Returns:
+            The `limit` that was passed to `SqlBroker.queue`, or else `concurrency * size`.
+
+        Raises:
+            ValueError: The table is FIFO, and `concurrency` or `size` is greater than 1.
         """
         if self.table.fifo:
             self._refuse_more("concurrency", concurrency)
@@ -101,11 +112,28 @@ class SqlQueue(Source[R]):
             )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[sql.Verb]:
-        """`settlement.sql.decide` with this queue's facts."""
+        """Translate an outcome into a settlement plan for this queue. Does no I/O.
+
+        Args:
+            outcome: The outcome to apply.
+            delivery: The delivery to settle.
+            policy: The subscription's policy.
+
+        Returns:
+            The plan from `settlement.sql.decide`.
+        """
         return sql.decide(outcome, delivery, self._facts, policy)
 
     def check(self, policy: Policy) -> None:
-        """Refuse, by `ValueError`, half a cap, a cap that nothing counts, and a dead letter that is this queue."""
+        """Check that this queue supports a policy. Does no I/O.
+
+        Args:
+            policy: The subscription's policy.
+
+        Raises:
+            ValueError: Only one of `max_attempts` and `dead_letter` is set, there is a retry limit but no `attempt`
+                column, or the dead-letter destination is this queue.
+        """
         sql.check(self._facts, policy)
         to = policy.dead_letter
         if isinstance(to, SqlPublisher):
@@ -121,11 +149,18 @@ class SqlQueue(Source[R]):
 
     @property
     def place(self) -> Hashable:
-        """As `Source.place`: the table and group of this broker."""
+        """The source's identity, which is equal for queues with the same broker, table and group."""
         return self._database, self._spelled(self.table.name), self.group
 
     def storage(self) -> tuple[Source[Any], Publisher]:
-        """As `Source.storage`: for `Stored(queue)`. Its table needs payload, headers and retry_after, and no fifo."""
+        """Prepare this queue to store another transport's delayed messages, for `Stored(queue)`.
+
+        Returns:
+            A source that delivers the messages when they are due, and a publisher that stores them.
+
+        Raises:
+            ValueError: The table is FIFO, or lacks a writable `payload`, `headers` or `retry_after` column.
+        """
         table = self.table
         where = f"Stored(queue), table {table.name!r}"
         for role, why in (
@@ -206,14 +241,28 @@ class SqlQueue(Source[R]):
         limit: int = 1,
         size: int = 1,
     ) -> AsyncGenerator[Link[R], None]:
-        """Check the table, and the one that the policy's dead letter names, and attach.
+        """Validate the queue table and any dead-letter table, then open a link.
 
-        On the way out all that is still held is let go. `lost` is called where a row has a connection of its own.
+        Leaving the block releases all rows that are still claimed.
 
-        Raises `LinkRefused` naming subscription, table, column and the way out; `ConnectionBroken`; `LinkBroken` where
-        others keep the file locked for 10 s, or a connection of its own broke.
+        Args:
+            subscription: The subscription's name, for errors and logs.
+            lost: Called if a delivery loses its row lock or advisory lock.
+            close_timeout: The time allowed for releasing rows, in seconds or as a `timedelta`.
+            policy: The subscription's policy.
+            limit: The maximum number of unsettled deliveries.
+            size: The batch size.
 
-        Cancellation: rows that were claimed are let go, shielded and within `close_timeout`.
+        Yields:
+            The link.
+
+        Raises:
+            LinkRefused: A table is missing or unsuitable, or another subscription on this broker consumes the queue.
+            LinkBroken: A SQLite database stayed locked for 10 seconds, or a dedicated connection was lost.
+            ConnectionBroken: The broker's connection was lost.
+
+        Cancellation:
+            Claimed rows are released in a shielded scope, within `close_timeout`.
         """
         await self._refuse_itself(subscription, policy)
         await self.broker.until_up()  # behind what takes a while: else this life may be over, or never have begun

@@ -116,7 +116,7 @@ class RowReader(Generic[R]):
         elif type(count) is int:
             before = max(count - 1, 1)
             redeliveries = before - 1
-        else:  # the header counts, as where there is no such column (S-4.9)
+        else:  # fall back to the header, as for a table without an attempt column
             before = attempt(header_count(headers), None)
             unreadable = ValueError(
                 f"the attempt column must contain an integer, but contains {count!r} after this claim"

@@ -1,4 +1,4 @@
-"""A handler's writes, in a transaction that ends with its row: they commit with its `Ack`, and with nothing else."""
+"""Handler transactions, which commit a handler's writes together with its `Ack`."""
 
 from __future__ import annotations
 
@@ -44,34 +44,43 @@ class Lends(Protocol):
 
 @asynccontextmanager
 async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
-    """Lend the connection of this delivery's transaction to its handler, for the block.
+    """Give a handler a connection whose writes commit together with the delivery's `Ack`.
+
+    Leaving the block does not commit. The writes commit when the row is acknowledged, in the same transaction. Any
+    other outcome, an exception or a cancellation rolls them back::
 
         async def ship(delivery: Delivery[bytes]) -> Outcome:
             async with links.sql.transaction(delivery) as connection:
                 await connection.execute("INSERT INTO shipments (body) VALUES (%s)", [delivery.body])
             return Ack()
 
-    What is written there is committed by the handler's `Ack`, in one transaction with the row's own end; by any other
-    outcome, a failure or a cancellation it is undone. Everything behind the block raises `TransactionUsageError`.
+    The connection depends on the database:
 
-    PostgreSQL: a `psycopg.AsyncConnection`; savepoints are `connection.transaction()`. Neither commit nor rollback nor
-    close works on it (`TransactionUsageError`); a handler that ends the transaction by SQL is found out when its
-    outcome is
-    said: *unknown*, `TransactionEnded`. Under a row lock it is the transaction that holds the row. Beside a lease it is
-    one of its own, on a connection of its own, from the first block on; the lease goes on being renewed.
+    * On PostgreSQL it is a `psycopg.AsyncConnection`. Use `connection.transaction()` for savepoints. `commit`,
+      `rollback` and `close` raise `TransactionUsageError`.
+    * On MySQL and MariaDB it has one method, `await execute(statement, parameters)`, which returns a list of rows.
+      Avoid DDL, which commits implicitly. A deadlock rolls back all writes, and the message is redelivered.
+    * On SQLite it has the same `execute` method. The whole database is locked from the start of the first block until
+      settlement, so the subscription must have `concurrency=1`.
 
-    MySQL and MariaDB: a connection with one method, `await execute(sql, parameters)`, which gives a list of rows; else
-    as on PostgreSQL. DDL ends the transaction, and is found out so. A deadlock undoes all of it; the row comes back.
+    With `RowLock`, the handler shares the transaction that locks the row. With `Lease`, the first block begins a
+    transaction on a separate connection, and the lease is still renewed. If the handler's SQL ends the transaction, the
+    settlement fails with `TransactionEnded` and the delivery's final status is unknown.
 
-    SQLite: a connection with one method, `await execute(sql, parameters)`, which gives a list of rows. The whole file
-    is locked from the first block until the outcome was said, so it takes concurrency 1.
+    Args:
+        delivery: The delivery that the handler received.
 
-    Raises `ValueError` for a delivery of another transport, and on SQLite where more than one may be in hand;
-    `TransactionUsageError` outside the handler, and where it is lent already; `OperationFailed` where the server
-    gives no
-    connection for it, or others keep the file locked for 10 s.
+    Yields:
+        The connection. Using it after the block raises `TransactionUsageError`.
 
-    Cancellation: what was written is undone with the delivery.
+    Raises:
+        ValueError: The delivery is not from a SQL queue, is part of a batch claimed with `RowLock` or `AdvisoryLock`,
+            or is from a SQLite subscription that allows several deliveries in flight.
+        TransactionUsageError: The delivery is no longer in flight, or already has an open block.
+        OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds.
+
+    Cancellation:
+        If the handler is cancelled, its writes are rolled back and the delivery stays unsettled.
     """
     handle = _handle(delivery)
     if not isinstance(handle, Lends):

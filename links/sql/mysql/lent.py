@@ -1,4 +1,4 @@
-"""A connection as it is lent to a handler: it executes statements, and that is all."""
+"""The connection that `links.sql.transaction` yields on MySQL and MariaDB."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def lending(session: MysqlSession) -> list[str]:
 
 
 class LentConnection:
-    """Statements run in the transaction that holds the row, in a thread, one after the other.
+    """A connection that runs statements in the handler transaction, one at a time, in a worker thread.
 
-    Its session has the settings of the user's own connections (time zone, SQL mode, lock wait), but READ COMMITTED, or
-    the isolation that `RowLock(isolation)` names.
+    The session has the server's default time zone, SQL mode and lock wait timeout. Its isolation level is READ
+    COMMITTED unless `RowLock(isolation)` specifies another.
     """
 
     def __init__(self, connection: TrioSession, before: LentConnection | None = None) -> None:
-        """`before`: as what it was lent in the same transaction; None: this is the first time."""
+        """Wrap a session. `before` is the connection from the previous block of the same transaction, if any."""
         self._connection = connection
         self._over = False
         self._lock = trio.Lock()
@@ -51,21 +51,33 @@ class LentConnection:
         """The server has rolled the transaction back."""
 
     def end(self) -> None:
-        """It is lent no more; a plain call."""
+        """Invalidate this object. The library calls this when the `transaction` block ends."""
         self._over = True
 
     async def execute(
         self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()
     ) -> list[tuple[Any, ...]]:
-        """Carry out one statement; all its rows, of PyMySQL's values. Parameters stand as `%s` or `%(name)s` in it.
+        """Execute one statement in the handler transaction.
 
-        A statement that fails has changed nothing, and the transaction goes on; but a deadlock (1213) rolls all of it
-        back. Raises `pymysql.MySQLError`; `TransactionUsageError` when it is lent no more, and for what ends a
-        transaction by
-        its name. DDL commits, and is found out when the delivery is settled: `TransactionEnded`, and the outcome is
-        unknown.
+        Avoid DDL: it commits implicitly, so the settlement fails with `TransactionEnded` and the delivery's final
+        status is unknown.
 
-        Cancellation: the statement is killed on the server, and the connection is closed; with it the claim has ended.
+        Args:
+            statement: SQL with `%s` or `%(name)s` placeholders.
+            parameters: The values for the placeholders.
+
+        Returns:
+            All result rows, as tuples of the values that PyMySQL returns.
+
+        Raises:
+            pymysql.MySQLError: The statement failed and changed nothing. The transaction continues, unless a deadlock
+                (error 1213) rolled it back.
+            TransactionUsageError: The `transaction` block has ended, or the statement explicitly begins or ends a
+                transaction.
+
+        Cancellation:
+            The statement is killed and the connection is closed, which rolls back the transaction and releases its
+            locks.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._over:

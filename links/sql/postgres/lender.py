@@ -38,7 +38,6 @@ __all__ = ["PostgresLender", "PostgresLoan", "Says"]
 
 _BEGIN: Final = b"BEGIN ISOLATION LEVEL READ COMMITTED; SAVEPOINT handling"
 """Each statement looks at what others have committed before it: so the settlement sees a lease that was renewed."""
-# S-8.6
 _OURS: Final = b"RELEASE SAVEPOINT handling; RESET ROLE; RESET search_path; SAVEPOINT settling"
 """What a handler has set for itself shall not name another table, or another user, for the settlement."""
 _AGAIN: Final = b"ROLLBACK TO SAVEPOINT settling; RELEASE SAVEPOINT settling; SAVEPOINT handling"

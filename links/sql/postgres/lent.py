@@ -1,4 +1,4 @@
-"""A connection as it is lent to a handler: psycopg's own in all but its end."""
+"""The connection that `links.sql.transaction` yields on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -15,13 +15,17 @@ R = TypeVar("R")
 
 
 class LentConnection(TrioConnection):
-    """The same connection to the server, under an object of its own, so that cursors die with it. Made by `of`."""
+    """A `psycopg.AsyncConnection` that runs on trio, inside the handler transaction.
+
+    The handler's outcome commits or rolls back, so `commit`, `rollback` and `close` are not allowed. The connection and
+    its cursors can run statements only until the `links.sql.transaction` block ends.
+    """
 
     _over = False
 
     @classmethod
     def of(cls, connection: TrioConnection) -> LentConnection:
-        """Lend this one."""
+        """Wrap the session of `connection` in a new object that can be invalidated. Called by the library."""
         lent = cls(connection.pgconn)
         lent.lock = connection.lock  # a statement that somebody forgot is waited for by the settlement
         force_autocommit(lent)  # psycopg sends no BEGIN: there is a transaction
@@ -29,11 +33,18 @@ class LentConnection(TrioConnection):
         return lent
 
     def end(self) -> None:
-        """It is lent no more; a plain call."""
+        """Invalidate this object. The library calls this when the `transaction` block ends."""
         self._over = True
 
     async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature
-        """As `TrioConnection.wait`. Raises `TransactionUsageError` when it is lent no more."""
+        """Run a psycopg operation on trio. psycopg calls this for every statement.
+
+        Raises:
+            TransactionUsageError: The `transaction` block has ended.
+
+        Cancellation:
+            The statement is cancelled on the server. If it does not stop in time, the connection is closed.
+        """
         if self._over:
             gen.close()
             raise TransactionUsageError(
@@ -42,18 +53,18 @@ class LentConnection(TrioConnection):
         return await super().wait(gen, interval, timeout)
 
     async def commit(self) -> None:
-        """Raises `TransactionUsageError`: the handler's outcome commits."""
+        """Raise `TransactionUsageError`. Return `Ack` from the handler to commit."""
         raise TransactionUsageError("commit() is not allowed on a handler connection; return Ack() to commit")
 
     async def rollback(self) -> None:
-        """Raises `TransactionUsageError`: the handler's outcome rolls back."""
+        """Raise `TransactionUsageError`. Return an outcome other than `Ack` to roll back."""
         raise TransactionUsageError(
             "rollback() is not allowed on a handler connection; return an outcome other than Ack() to roll back"
         )
 
     async def close(self) -> None:
-        """Raises `TransactionUsageError`: it is the link's."""
+        """Raise `TransactionUsageError`. The library closes the connection."""
         raise TransactionUsageError("close() is not allowed on a handler connection; the library closes it")
 
     def __del__(self, *_: Any) -> None:
-        """Nothing: psycopg would warn of a connection that was not closed."""
+        """Suppress psycopg's warning about an unclosed connection, because this object does not own the session."""

@@ -1,7 +1,7 @@
 """The thread's side of SQLite: one connection, and one transaction for all the jobs of a hop.
 
 Everything here runs in a worker thread, one call at a time. BEGIN is always IMMEDIATE: a transaction that reads first
-and writes later fails at once where somebody else wrote in between (lab/SQL.md 4).
+and writes later fails at once where somebody else wrote in between.
 
 A call that hangs is not waited for: `close` leaves the connection to it, and it closes the file when it ends.
 """

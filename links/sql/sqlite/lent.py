@@ -1,4 +1,4 @@
-"""A connection as it is lent to a handler: it executes statements, and that is all."""
+"""The connection that `links.sql.transaction` yields on SQLite."""
 
 from __future__ import annotations
 
@@ -15,26 +15,36 @@ Execute: TypeAlias = Callable[[str, Sequence[Any] | Mapping[str, Any]], Awaitabl
 
 
 class LentConnection:
-    """Made by `SqliteLoan`: statements run in the transaction that locks the file, in a thread, one after the other."""
+    """A connection that runs statements in the handler transaction, one at a time, in a worker thread."""
 
     def __init__(self, execute: Execute) -> None:
         self._execute = execute
         self._over = False
 
     def end(self) -> None:
-        """It is lent no more; a plain call."""
+        """Invalidate this object. The library calls this when the `transaction` block ends."""
         self._over = True
 
     async def execute(
         self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()
     ) -> list[tuple[Any, ...]]:
-        """Carry out one statement; all its rows, of Python's `sqlite3` values (a text that is not UTF-8: bytes).
+        """Execute one statement in the handler transaction.
 
-        A statement that fails has changed nothing; the transaction goes on. Raises `sqlite3.Error`, or `ValueError` for
-        a value that cannot be bound; `TransactionUsageError` when it is lent no more, and for BEGIN, COMMIT and
-        ROLLBACK.
+        Args:
+            statement: SQL with `?` or `:name` placeholders.
+            parameters: The values for the placeholders.
 
-        Cancellation: the statement is interrupted, and the transaction is of no more use.
+        Returns:
+            All result rows, as tuples of the values that `sqlite3` returns. Text that is not valid UTF-8 is returned as
+            bytes.
+
+        Raises:
+            sqlite3.Error: The statement failed. The transaction continues unless SQLite rolled it back.
+            ValueError: A value cannot be bound.
+            TransactionUsageError: The `transaction` block has ended, or the statement is BEGIN, COMMIT or ROLLBACK.
+
+        Cancellation:
+            The statement is interrupted, and the transaction can no longer be used.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._over:
