@@ -34,18 +34,32 @@ To commit application data and an outgoing message together, either `insert` the
 can relay it to another transport) or record it in an `Outbox`.
 """
 
-from links.sql.broker import SqlBroker as SqlBroker
-from links.sql.forward import forward as forward
-from links.sql.inserting import insert as insert
-from links.sql.inserting import insert_statement as insert_statement
-from links.sql.outbox import OUTBOX_ID as OUTBOX_ID
-from links.sql.outbox import Outbox as Outbox
-from links.sql.outbox_publisher import OutboxPublisher as OutboxPublisher
-from links.sql.outbox_table import OutboxTable as OutboxTable
-from links.sql.publisher import SqlPublisher as SqlPublisher
-from links.sql.queue import SqlQueue as SqlQueue
-from links.sql.table import Table as Table
-from links.sql.transaction import transaction as transaction
-from settlement.sql import AdvisoryLock as AdvisoryLock
-from settlement.sql import Lease as Lease
-from settlement.sql import RowLock as RowLock
+from links.sql.broker import SqlBroker
+from links.sql.forward import forward
+from links.sql.inserting import insert, insert_statement
+from links.sql.outbox import OUTBOX_ID, Outbox
+from links.sql.outbox_publisher import OutboxPublisher
+from links.sql.outbox_table import OutboxTable
+from links.sql.publisher import SqlPublisher
+from links.sql.queue import SqlQueue
+from links.sql.table import Table
+from links.sql.transaction import transaction
+from settlement.sql import AdvisoryLock, Lease, RowLock
+
+__all__ = [
+    "OUTBOX_ID",
+    "AdvisoryLock",
+    "Lease",
+    "Outbox",
+    "OutboxPublisher",
+    "OutboxTable",
+    "RowLock",
+    "SqlBroker",
+    "SqlPublisher",
+    "SqlQueue",
+    "Table",
+    "forward",
+    "insert",
+    "insert_statement",
+    "transaction",
+]

@@ -84,7 +84,7 @@ class LeaseLink(Link[R]):
 
     # --- claim ---------------------------------------------------------------------------------------------------
 
-    async def receive(self, room: int) -> Sequence[Received[R]]:
+    async def receive(self, limit: int) -> Sequence[Received[R]]:
         """Hand over what was claimed ahead, or claim; else wait for a wake or the next poll, and claim again.
 
         Raises `OperationFailed` where the claim failed or the file stayed locked, `ConnectionBroken` where the file
@@ -96,12 +96,12 @@ class LeaseLink(Link[R]):
         while True:
             if self._ahead:
                 await trio.lowlevel.checkpoint_if_cancelled()
-                if fresh := self._take_ahead(room):
+                if fresh := self._take_ahead(limit):
                     return fresh
             if self._stopped:
                 await trio.sleep_forever()
             await self._wakes.until_due()
-            if not self._ahead and not self._stopped and (claimed := await self._claim(room)):
+            if not self._ahead and not self._stopped and (claimed := await self._claim(limit)):
                 return claimed
 
     def _take_ahead(self, room: int) -> list[Received[R]]:

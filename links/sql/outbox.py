@@ -236,8 +236,8 @@ class Outbox:
 
     def _written(self, name: str, body: bytes | str, headers: Mapping[str, bytes], key: str | None) -> Written:
         self._publisher(name)
-        letters = self.table.letters
-        return written(letters, body, headers, key=key, group=name, delay=None, due=None, id=None, once=False)
+        table = self.table.queue_table
+        return written(table, body, headers, key=key, group=name, delay=None, due=None, id=None, once=False)
 
     async def _add(self, name: str, letter: OutgoingMessage) -> int:
         try:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from links.abc import Publisher
 from links.sql.receipts import RECEIPTS, fingerprint_header
+from settlement.aliases import keyword_aliases
 from settlement.delivery import OutgoingMessage
 
 __all__ = ["OutboxPublisher"]
@@ -30,7 +31,7 @@ class OutboxPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<OutboxPublisher for {self.name!r} to {self.to.name!r} on {self.broker.name}>"
 
-    async def send(self, letter: OutgoingMessage) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         """Record a message in a separate transaction, then send it.
 
         If recording fails, nothing is sent. If sending fails, even because the destination rejected the message, the
@@ -47,16 +48,17 @@ class OutboxPublisher(Publisher):
         Cancellation:
             The record may or may not have been written. If it was, `Outbox.republish` sends it.
         """
-        key = await self._record(self.name, letter)
+        key = await self._record(self.name, message)
         try:
-            await self.send_record(key, letter)
+            await self.send_record(key, message)
         except Exception as error:
             error.add_note(
                 f"outbox record {key} was saved; Outbox.republish will send it, so do not publish the message again"
             )
             raise
 
-    async def send_record(self, key: int, letter: OutgoingMessage, fingerprint: bytes | None = None) -> None:
+    @keyword_aliases(message="letter")
+    async def send_record(self, key: int, message: OutgoingMessage, fingerprint: bytes | None = None) -> None:
         """Send a durable message for an existing record. Most programs call `Outbox.send` instead.
 
         Args:
@@ -73,8 +75,8 @@ class OutboxPublisher(Publisher):
         Cancellation:
             The message may or may not have been sent. The record is kept.
         """
-        headers = {name: value for name, value in letter.headers.items() if name != RECEIPTS}
+        headers = {name: value for name, value in message.headers.items() if name != RECEIPTS}
         headers[self._header] = str(key).encode()
         if self._fingerprint is not None:
             headers[fingerprint_header(self._header)] = fingerprint or await self._fingerprint(key)
-        await self.to.send(OutgoingMessage(letter.body, headers, letter.key, None, letter.original, durable=True))
+        await self.to.send(OutgoingMessage(message.body, headers, message.key, None, message.original, durable=True))

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import attrs
 
 from links.sql.table import Table, check_roles, split
+from settlement.aliases import AttributeAlias
 
 __all__ = ["OutboxTable"]
 
@@ -56,7 +57,7 @@ class OutboxTable:
         return {role: column for role in _ROLES if (column := getattr(self, role)) is not None}
 
     @property
-    def letters(self) -> Table[bytes]:
+    def queue_table(self) -> Table[bytes]:
         """This table as a `Table` with one group per record name, which the outbox uses to insert records."""
         return Table(
             self.table,
@@ -68,3 +69,6 @@ class OutboxTable:
             processed_at=self.processed_at,
             generated=[self.id],
         )
+
+    # Released names; see docs/compatibility.md.
+    letters = AttributeAlias("queue_table")

@@ -127,7 +127,7 @@ class PinnedLink(Link[R]):
             for slot, claimed in held:
                 slot.watch(claimed)
 
-    async def receive(self, room: int) -> Sequence[Received[R]]:
+    async def receive(self, limit: int) -> Sequence[Received[R]]:
         """Take what slots have claimed. Raises `LinkRefused` where the table is no queue any more.
 
         Cancellation: nothing was taken; what is claimed waits here.
@@ -137,7 +137,7 @@ class PinnedLink(Link[R]):
             if self._refused is not None:
                 raise LinkRefused(str(self._refused)) from self._refused.__cause__
             await self._taken.park()
-        return [self._ready.popleft() for _ in range(min(room, len(self._ready)))]
+        return [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
 
     def stop(self) -> None:
         """Claim nothing more; what is claimed and was not taken is let go."""

@@ -14,6 +14,7 @@ from links.sql.jobs import Insert
 from links.sql.letters import dated
 from links.sql.patience import PATIENCE
 from links.sql.table import Table
+from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 
 __all__ = ["SqlPublisher"]
@@ -64,7 +65,7 @@ class SqlPublisher(Publisher):
         """
         await self.send(dated(body, headers, key, delay, due))
 
-    async def send(self, letter: OutgoingMessage) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         """Insert an `OutgoingMessage`, wait for the commit, and wake this broker's consumer of the queue.
 
         Args:
@@ -80,7 +81,7 @@ class SqlPublisher(Publisher):
         Cancellation:
             An insert that has already started may still commit.
         """
-        await self._insert([(None, letter)])
+        await self._insert([(None, message)])
 
     async def publish_once(
         self,
@@ -119,7 +120,8 @@ class SqlPublisher(Publisher):
         """
         return await self._insert([(id, dated(body, headers, key, delay, due))], once=True) > 0
 
-    async def publish_many(self, letters: Sequence[OutgoingMessage | bytes]) -> None:
+    @keyword_aliases(messages="letters")
+    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
         """Insert several messages in one transaction.
 
         Args:
@@ -133,21 +135,21 @@ class SqlPublisher(Publisher):
         Cancellation:
             Either all rows are inserted or none.
         """
-        if letters:
+        if messages:
             await self._insert(
-                [(None, each if isinstance(each, OutgoingMessage) else OutgoingMessage(each)) for each in letters]
+                [(None, each if isinstance(each, OutgoingMessage) else OutgoingMessage(each)) for each in messages]
             )
 
-    async def _insert(self, letters: Sequence[tuple[Any, OutgoingMessage]], *, once: bool = False) -> int:
-        for number, (_, letter) in enumerate(letters, 1):
+    async def _insert(self, messages: Sequence[tuple[Any, OutgoingMessage]], *, once: bool = False) -> int:
+        for number, (_, message) in enumerate(messages, 1):
             try:
-                check_message(letter)
+                check_message(message)
             except ValueError as mistake:
-                which = f", message {number} of {len(letters)}" if len(letters) > 1 else ""
+                which = f", message {number} of {len(messages)}" if len(messages) > 1 else ""
                 raise PublishNotAccepted(f"{self.name!r}{which}: {mistake}") from None
         while True:
             await self.broker.until_up()
-            job = Insert(self.table, self.group, letters, PATIENCE, once=once)
+            job = Insert(self.table, self.group, messages, PATIENCE, once=once)
             job.then = lambda job=job: self._inserted(job)
             await self.database.life.publishing.carry_out(job)
             match job.error:

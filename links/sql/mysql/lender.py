@@ -27,7 +27,7 @@ from links.errors import (
     TransactionEnded,
 )
 from links.sql.mysql.codes import BINDING, NO_SAVEPOINT, code_of, first_line, is_again, is_undone
-from links.sql.mysql.lent import HANDLING, LentConnection, lending
+from links.sql.mysql.lent import HANDLING, HandlerConnection, lending
 from links.sql.mysql.looked import BEGIN, PATIENCE, PAUSES, UNDONE, Ignored
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.trio_session import New, TrioSession
@@ -124,7 +124,7 @@ class MysqlLoan:
     def __init__(self, lender: MysqlLender) -> None:
         self._lender = lender
         self._connection: TrioSession | None = None
-        self._lent: LentConnection | None = None
+        self._lent: HandlerConnection | None = None
         self._committing = False
         self._refused_until: float | None = None
         """Its verb is refused, and may be said again for so long."""
@@ -134,13 +134,13 @@ class MysqlLoan:
         """As `Loan.open`."""
         return self._connection is not None
 
-    async def lend(self) -> LentConnection:
+    async def lend(self) -> HandlerConnection:
         """As `Loan.lend`."""
         if self._connection is None:
             self._connection = await self._lender.begun()
         else:
             await trio.lowlevel.checkpoint()
-        self._lent = LentConnection(self._connection, self._lent)
+        self._lent = HandlerConnection(self._connection, self._lent)
         return self._lent
 
     def take_back(self) -> None:

@@ -14,7 +14,7 @@ from links.sql.mysql.codes import is_undone
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.trio_session import TrioSession
 
-__all__ = ["HANDLING", "LentConnection", "lending"]
+__all__ = ["HANDLING", "HandlerConnection", "lending"]
 
 HANDLING: Final = "handling"
 """The savepoint behind which a handler writes."""
@@ -35,14 +35,14 @@ def lending(session: MysqlSession) -> list[str]:
     return [f"SET SESSION {session.server.theirs}, autocommit = 0", f"SAVEPOINT {HANDLING}"]
 
 
-class LentConnection:
+class HandlerConnection:
     """A connection that runs statements in the handler transaction, one at a time, in a worker thread.
 
     The session has the server's default time zone, SQL mode and lock wait timeout. Its isolation level is READ
     COMMITTED unless `RowLock(isolation)` specifies another.
     """
 
-    def __init__(self, connection: TrioSession, before: LentConnection | None = None) -> None:
+    def __init__(self, connection: TrioSession, before: HandlerConnection | None = None) -> None:
         """Wrap a session. `before` is the connection from the previous block of the same transaction, if any."""
         self._connection = connection
         self._over = False
@@ -99,3 +99,7 @@ class LentConnection:
             except pymysql.MySQLError as error:
                 self.undone = self.undone or is_undone(error)
                 raise
+
+
+# Released names; see docs/compatibility.md.
+LentConnection = HandlerConnection

@@ -41,7 +41,7 @@ class MysqlRecords:
 
     def __init__(self, table: OutboxTable, new: New) -> None:
         self.table, self._new = table, new
-        self._letters = table.letters
+        self._letters = table.queue_table
         self._inserters: dict[str, MysqlInserter] = {}
         self._name, self._id, self._for = quote_table(table.table), quote(table.id), quote(table.name)
         done = table.processed_at

@@ -31,7 +31,7 @@ from links.errors import (
 from links.sql.jobs import Passing
 from links.sql.mysql.codes import BINDING, NO_SAVEPOINT, code_of, first_line, is_again, is_reshaped, is_undone
 from links.sql.mysql.held_statements import HeldStatements
-from links.sql.mysql.lent import HANDLING, LentConnection, lending
+from links.sql.mysql.lent import HANDLING, HandlerConnection, lending
 from links.sql.mysql.looked import PATIENCE, Ignored, Looked
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.statements import micros
@@ -65,7 +65,7 @@ class MysqlPin(Generic[T]):
     def __init__(self, form: PinnedForm[T]) -> None:
         self._form = form
         self._connection: TrioSession | None = None
-        self._lent: LentConnection | None = None
+        self._lent: HandlerConnection | None = None
         self._written = False
         """A handler may have written in this transaction, behind the savepoint `handling`."""
         self._kept_until: float | None = None
@@ -145,7 +145,7 @@ class MysqlPin(Generic[T]):
                 raise ConnectionBroken(str(error)) from error.__cause__
         return connection
 
-    async def lend(self) -> LentConnection:
+    async def lend(self) -> HandlerConnection:
         """As `Pin.lend`. Raises `pymysql.MySQLError`, and `TransactionUsageError` where there is no connection."""
         connection = self._connection
         if connection is None:  # it was closed, and nobody has heard of it yet
@@ -154,7 +154,7 @@ class MysqlPin(Generic[T]):
             )
         if not self._written:
             await connection.run(self._lend)
-        self._lent = LentConnection(connection, self._lent)
+        self._lent = HandlerConnection(connection, self._lent)
         return self._lent
 
     def _lend(self, session: MysqlSession) -> None:

@@ -26,7 +26,7 @@ from links.errors import (
     SettlementUnknown,
     TransactionEnded,
 )
-from links.sql.postgres.lent import LentConnection
+from links.sql.postgres.lent import HandlerConnection
 from links.sql.postgres.looked import LOCKED, PAUSES, Ignored
 from links.sql.postgres.pin import Connect
 from links.sql.postgres.session import begin
@@ -141,7 +141,7 @@ class PostgresLoan:
     def __init__(self, lender: PostgresLender) -> None:
         self._lender = lender
         self._connection: TrioConnection | None = None
-        self._lent: LentConnection | None = None
+        self._lent: HandlerConnection | None = None
         self._committing = False
 
     @property
@@ -149,13 +149,13 @@ class PostgresLoan:
         """As `Loan.open`."""
         return self._connection is not None
 
-    async def lend(self) -> LentConnection:
+    async def lend(self) -> HandlerConnection:
         """As `Loan.lend`."""
         if self._connection is None:
             self._connection = await self._lender.begun()
         else:
             await trio.lowlevel.checkpoint()
-        self._lent = LentConnection.of(self._connection)
+        self._lent = HandlerConnection.of(self._connection)
         return self._lent
 
     def take_back(self) -> None:

@@ -9,12 +9,12 @@ from links.errors import TransactionUsageError
 from links.sql.postgres.psycopg_internals import Ready, Wait, force_autocommit
 from links.sql.postgres.trio_connection import TrioConnection
 
-__all__ = ["LentConnection"]
+__all__ = ["HandlerConnection"]
 
 R = TypeVar("R")
 
 
-class LentConnection(TrioConnection):
+class HandlerConnection(TrioConnection):
     """A `psycopg.AsyncConnection` that runs on trio, inside the handler transaction.
 
     The handler's outcome commits or rolls back, so `commit`, `rollback` and `close` are not allowed. The connection and
@@ -24,7 +24,7 @@ class LentConnection(TrioConnection):
     _over = False
 
     @classmethod
-    def of(cls, connection: TrioConnection) -> LentConnection:
+    def of(cls, connection: TrioConnection) -> HandlerConnection:
         """Wrap the session of `connection` in a new object that can be invalidated. Called by the library."""
         lent = cls(connection.pgconn)
         lent.lock = connection.lock  # a statement that somebody forgot is waited for by the settlement
@@ -68,3 +68,7 @@ class LentConnection(TrioConnection):
 
     def __del__(self, *_: Any) -> None:
         """Suppress psycopg's warning about an unclosed connection, because this object does not own the session."""
+
+
+# Released names; see docs/compatibility.md.
+LentConnection = HandlerConnection

@@ -45,7 +45,7 @@ class PostgresRecords:
 
     def __init__(self, table: OutboxTable, connect: Connect) -> None:
         self.table, self._connect = table, connect
-        self._letters = table.letters
+        self._letters = table.queue_table
         self._schema: PostgresSchema | None = None
         self._name, self._id, self._for = quote_table(table.table), f"j.{quote(table.id)}", f"j.{quote(table.name)}"
         self._regclass = ".".join(map(plain, split(table.table)))

@@ -31,7 +31,7 @@ from links.sql.jobs import Passing
 from links.sql.pin import Settled
 from links.sql.postgres.codes import is_again, is_reshaped, is_unprepared
 from links.sql.postgres.held_statements import HeldStatements
-from links.sql.postgres.lent import LentConnection
+from links.sql.postgres.lent import HandlerConnection
 from links.sql.postgres.looked import Ignored, Looked
 from links.sql.postgres.session import as_before
 from links.sql.postgres.strings import bound, results
@@ -69,7 +69,7 @@ class PostgresPin(Generic[T]):
     def __init__(self, form: PinnedForm[T]) -> None:
         self._form = form
         self._connection: TrioConnection | None = None
-        self._lent: LentConnection | None = None
+        self._lent: HandlerConnection | None = None
         self._written = self._kept = False
         """A handler may have written in this transaction: behind the savepoint `handling`; what it wrote stands."""
         self._ended = self._partly = False
@@ -133,7 +133,7 @@ class PostgresPin(Generic[T]):
         except psycopg.Error as error:
             raise (ConnectionBroken if connection.closed else OperationFailed)(first_line(error)) from error
 
-    async def lend(self) -> LentConnection:
+    async def lend(self) -> HandlerConnection:
         """As `Pin.lend`. Raises `psycopg.Error`, and `TransactionUsageError` where there is no connection."""
         connection = self._connection
         if connection is None:  # it was closed, and nobody has heard of it yet
@@ -143,7 +143,7 @@ class PostgresPin(Generic[T]):
         if not self._written:
             await results(connection, [*self.opening, "SAVEPOINT handling"])
             self._written = True
-        self._lent = LentConnection.of(connection)
+        self._lent = HandlerConnection.of(connection)
         return self._lent
 
     def take_back(self) -> None:

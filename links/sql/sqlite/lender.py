@@ -35,7 +35,7 @@ from links.sql.patience import PATIENCE
 from links.sql.rows import Token
 from links.sql.sqlite import times
 from links.sql.sqlite.codes import BINDING, is_busy, is_fatal
-from links.sql.sqlite.lent import LentConnection
+from links.sql.sqlite.lent import HandlerConnection
 from links.sql.sqlite.looked import Ignored
 from links.sql.sqlite.schema import SqliteSession
 from links.sql.thread_writer import Busy, Fatal
@@ -111,7 +111,7 @@ class SqliteLoan:
 
     def __init__(self, form: Says, connection: Beside) -> None:
         self._form, self._connection = form, connection
-        self._lent: LentConnection | None = None
+        self._lent: HandlerConnection | None = None
         self._committing = False
         self._lock = trio.Lock()
         self.open = False
@@ -121,14 +121,14 @@ class SqliteLoan:
         """The file that it locks."""
         return self._connection.path
 
-    async def lend(self) -> LentConnection:
+    async def lend(self) -> HandlerConnection:
         """As `Loan.lend`; others that keep the file locked are waited for, for 10 s."""
         if self.open:
             await trio.lowlevel.checkpoint()
         else:
             await self._begin()
         _INSIDE.set(self)
-        self._lent = LentConnection(self._execute)
+        self._lent = HandlerConnection(self._execute)
         return self._lent
 
     async def _begin(self) -> None:

@@ -9,12 +9,12 @@ import trio
 
 from links.errors import TransactionUsageError
 
-__all__ = ["Execute", "LentConnection"]
+__all__ = ["Execute", "HandlerConnection"]
 
 Execute: TypeAlias = Callable[[str, Sequence[Any] | Mapping[str, Any]], Awaitable[list[tuple[Any, ...]]]]
 
 
-class LentConnection:
+class HandlerConnection:
     """A connection that runs statements in the handler transaction, one at a time, in a worker thread."""
 
     def __init__(self, execute: Execute) -> None:
@@ -52,3 +52,7 @@ class LentConnection:
                 "connection used outside its `async with transaction(delivery)` block, or after the delivery ended"
             )
         return await self._execute(statement, parameters)
+
+
+# Released names; see docs/compatibility.md.
+LentConnection = HandlerConnection

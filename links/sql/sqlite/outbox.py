@@ -40,7 +40,7 @@ class SqliteRecords:
 
     def __init__(self, table: OutboxTable, path: Path) -> None:
         self.table, self._path = table, path
-        self._letters = table.letters
+        self._letters = table.queue_table
         self._inserters: dict[str, SqliteInserter] = {}
         self._known: tuple[int, SqliteSchema] | None = None
         self._name = quote_table(table.table)

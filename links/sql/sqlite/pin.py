@@ -27,7 +27,7 @@ from links.sql.pin import Settled
 from links.sql.rows import Row
 from links.sql.sqlite.keys import Ring
 from links.sql.sqlite.lender import LANDING, SqliteLender, SqliteLoan
-from links.sql.sqlite.lent import LentConnection
+from links.sql.sqlite.lent import HandlerConnection
 from links.sql.table import Table
 from settlement.sql import PutBack, Verb
 
@@ -145,7 +145,7 @@ class SqlitePin:
             return [lost(job.error or RuntimeError("the settlement returned no result"))]
         return [verdict for each in said for verdict in await self._said([each])]
 
-    async def lend(self) -> LentConnection:
+    async def lend(self) -> HandlerConnection:
         """As `Pin.lend`: in a transaction of the handler's own, from the first call on.
 
         Raises `TransactionUsageError` where the claim ends meanwhile. Cancellation: what had begun before is as it was.

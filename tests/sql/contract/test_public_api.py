@@ -1,0 +1,59 @@
+"""Names, argument types and log fields of the public SQL API."""
+
+from __future__ import annotations
+
+import pydoc
+from typing import Any
+
+import pytest
+
+import links.sql
+from actors import connected
+from links.sql import OutboxTable, Table
+from settlement import OutgoingMessage
+from tests.support.sql_variants import Place
+
+JOBS = Table("jobs", id="id", payload="payload", locked_until="locked_until")
+RECORDS = OutboxTable("records", id="id", name="name", payload="payload", sent_at="sent_at", processed_at="done")
+
+
+@pytest.fixture
+def sqlite(request: pytest.FixtureRequest) -> Place:
+    return Place.of("sqlite lease", 1, request).create()
+
+
+@pytest.mark.sqlite
+def test_help_lists_the_public_classes() -> None:
+    text = pydoc.plain(pydoc.render_doc(links.sql))
+    for name in ("SqlBroker", "Table", "Outbox", "Lease"):
+        assert f"class {name}(" in text
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("keyword", ["message", "letter"])
+async def test_publishers_accept_current_and_released_keywords(sqlite: Place, keyword: str) -> None:
+    broker = sqlite.broker()
+    outbox = links.sql.Outbox(RECORDS, broker)
+    for statement in outbox.ddl().split(";"):
+        sqlite.run(statement)
+    publisher: Any = broker.publisher(sqlite.table())
+    recording: Any = outbox.register("jobs", publisher)
+    async with connected(broker):
+        await publisher.send(**{keyword: OutgoingMessage(b"a")})
+        await publisher.publish_many(**{f"{keyword}s": [b"b"]})
+        await recording.send(**{keyword: OutgoingMessage(b"c")})
+        await recording.send_record(1, **{keyword: OutgoingMessage(b"c")})
+    assert sqlite.payloads() == [b"a", b"b", b"c", b"c"]
+    assert RECORDS.letters == RECORDS.queue_table
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("dialect", ["sqlite", "postgresql", "mysql"])
+def test_ddl_comments_contain_no_semicolons(dialect: str) -> None:
+    """Migration tools often split a script at every semicolon."""
+    names = ("id", "group", "priority", "partition_key", "retry_after", "attempt", "processed_at", "locked_until")
+    roles: dict[str, Any] = {name: name for name in names}
+    script = JOBS.ddl(dialect) + Table("jobs", headers="headers", fifo=True, **roles).ddl(dialect)
+    comments = [line for line in script.splitlines() if "--" in line]
+    assert comments
+    assert not [line for line in comments if ";" in line]
