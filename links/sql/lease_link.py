@@ -13,7 +13,6 @@ many rows as it has settled, and holds them until `receive` asks.
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
@@ -21,7 +20,7 @@ from typing import NoReturn, TypeVar
 
 import trio
 
-from links.abc import Link, Received, Settlement, Verdict
+from links.abc import Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFailed, SettlementUnknown
 from links.sql.dialect import Writer
 from links.sql.holdings import Holdings
@@ -38,7 +37,6 @@ __all__ = ["LeaseLink"]
 
 R = TypeVar("R")
 
-_log = logging.getLogger("trio_settlement")
 
 _HOP = 0.01  # seconds: with a goodbye of less a verb under way could never say what became of it
 
@@ -216,7 +214,7 @@ class LeaseLink(Link[R]):
                 verdicts = await self._loans.settle(settlements, partial(self._say_all, patience))
             else:
                 verdicts = await self._say_all(patience, settlements)
-            await run_callbacks(settlements, verdicts, patience)
+            await run_callbacks(settlements, verdicts, patience, self._subscription)
             return verdicts
         finally:
             self._settling.difference_update(settling)
@@ -410,12 +408,13 @@ class LeaseLink(Link[R]):
                 self._writer.submit(job)
                 await job.done.wait()
         if left := len(self._rows):
-            _log.warning(
+            log.warning(
                 "%s: could not release %d row(s) before closing; they will be redelivered when their leases expire, "
                 "within %g s",
                 self._subscription,
                 left,
                 self._form.lease,
+                extra=log_fields(self._subscription),
             )
 
     def _enter(self, job: Job, then: Callable[[], None]) -> None:

@@ -7,7 +7,6 @@ any two steps can duplicate a message but does not lose it.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -15,7 +14,7 @@ from typing import Any, Final, TypeVar, overload
 
 import trio
 
-from links.abc import Publisher
+from links.abc import Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
 from links.errors import PublishNotAccepted as NotAccepted
 from links.sql.broker import SqlBroker
@@ -32,7 +31,6 @@ from settlement.outcomes import Outcome, seconds
 
 __all__ = ["OUTBOX_ID", "Outbox"]
 
-_log = logging.getLogger("trio_settlement")
 
 T = TypeVar("T")
 
@@ -373,7 +371,7 @@ class Outbox:
             try:
                 await self._send_stored(publisher, record)
             except NotAccepted as error:
-                _log.warning(
+                log.warning(
                     "%s: record %d was not accepted and is kept for the next republish: %s", where, record.id, error
                 )
                 refused.append(error)
@@ -503,4 +501,4 @@ class Outbox:
             try:
                 await self.republish()
             except (LinkError, ValueError) as error:
-                _log.warning("outbox republishing failed and will be retried in %g s: %s", pause, error)
+                log.warning("outbox republishing failed and will be retried in %g s: %s", pause, error)

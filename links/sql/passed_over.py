@@ -7,20 +7,18 @@ Owns which rows are passed over, until when, and what was said of them. Hears of
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import attrs
 import trio
 
-from links.abc import Received
+from links.abc import Received, log, log_fields
 from links.sql.jobs import Passing
 from links.sql.rows import Row, UnreadableHeaders, name_of
 
 __all__ = ["PassedOver", "note_unreadable"]
 
-_log = logging.getLogger("trio_settlement")
 
 _MOST_NAMED = 20
 """How many rows have a log line of their own in one life."""
@@ -122,14 +120,18 @@ class PassedOver:
         self._named += 1
         if self._named <= _MOST_NAMED:
             which = (self._subscription, name_of(row), self._table)
-            _log.warning(
-                "%s: row %s of table %r cannot be claimed; it is skipped and will be tried again later: %s", *which, why
+            log.warning(
+                "%s: row %s of table %r cannot be claimed; it is skipped and will be tried again later: %s",
+                *which,
+                why,
+                extra=log_fields(self._subscription),
             )
         elif self._named == _MOST_NAMED + 1:
-            _log.warning(
+            log.warning(
                 "%s: more rows of table %r cannot be claimed; they are skipped for now and not logged individually",
                 self._subscription,
                 self._table,
+                extra=log_fields(self._subscription),
             )
 
     def _tell(self) -> None:

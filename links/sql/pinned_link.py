@@ -11,14 +11,13 @@ long: a settlement, the giving back and the goodbye, for one `close_timeout` at 
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, NoReturn, TypeVar
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Verdict
+from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, SettlementUnknown
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing
@@ -36,7 +35,6 @@ __all__ = ["PinnedLink"]
 
 R = TypeVar("R")
 
-_log = logging.getLogger("trio_settlement")
 
 _FIRST: Final = 1.0
 _LONGEST: Final = 60.0
@@ -178,7 +176,7 @@ class PinnedLink(Link[R]):
             )
             verdicts.update({received: SettlementUnknown(why) for received in order.verbs})
         results = [self._verdict(each.received, each.plan.verb, verdicts) for each in settlements]
-        await run_callbacks(settlements, results, patience)
+        await run_callbacks(settlements, results, patience, self.subscription)
         return results
 
     def _verdict(self, received: Received[Any], verb: Verb | None, verdicts: dict[Received[Any], Verdict]) -> Verdict:
@@ -323,11 +321,12 @@ class PinnedLink(Link[R]):
         if received in self._ready:  # nobody has seen it
             self._ready.remove(received)
             return
-        _log.warning(
+        log.warning(
             "%s: lost the lock on delivery %s, so the message will be redelivered: %s",
             self.subscription,
             received.delivery.id,
             why,
+            extra=log_fields(self.subscription, received.delivery),
         )
         self._lost(received, FinalStatus.UNSETTLED)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import AsyncGenerator, Hashable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -12,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
+from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background, log, log_fields
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.compatibility import accepts_broker
 from links.sql.custom import check_custom
@@ -34,7 +33,6 @@ from settlement.policy import Ending, Policy, positive
 
 __all__ = ["SqlQueue"]
 
-_log = logging.getLogger("trio_settlement")
 
 R = TypeVar("R")
 
@@ -201,7 +199,7 @@ class SqlQueue(Source[R]):
         if found.refusal is not None:
             raise LinkRefused(f"{here}: {found.refusal}")
         for line in found.warnings:
-            _log.warning("%s: %s", here, line)
+            log.warning("%s: %s", here, line, extra=log_fields(subscription))
 
     def _spelled(self, table: str) -> str:
         return self._database.dialect.spelled(table)
@@ -293,7 +291,7 @@ class SqlQueue(Source[R]):
             self._check_stored(subscription, form)
             self._check_foreign_keys(subscription, form, policy)
             for line in form.warnings:
-                _log.warning("%s", line)
+                log.warning("%s", line, extra=log_fields(subscription))
             async with self._linked(form, wakes, subscription, close_timeout, lost, (limit, size), policy) as link:
                 yield link
 

@@ -6,7 +6,6 @@ A record is never marked before the handler's transaction has ended. In any doub
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container
@@ -15,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import trio
 
+from links.abc import log, log_fields
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.sql.database import Database
 from links.sql.outbox_table import OutboxTable
@@ -28,7 +28,6 @@ from settlement.outcomes import Ack, Drop, Outcome, Retry
 
 __all__ = ["Tracking", "check_name"]
 
-_log = logging.getLogger("trio_settlement")
 
 T = TypeVar("T")
 
@@ -131,10 +130,11 @@ class Tracking:
         except NotConnected:
             raise
         except LinkError as error:
-            _log.warning(
+            log.warning(
                 "%s: lookup failed, so the handler was not called and the outcome is Retry(): %s",
                 self._where(reference),
                 error,
+                extra=log_fields(None, delivery),
             )
             return Retry()
         if content is None:
@@ -222,7 +222,12 @@ class Tracking:
                     refusal = error
             await self._ask(self._records.mark(*reference), self._where(reference))
         except LinkError as error:
-            _log.warning("%s: not marked as processed, so it may be republished: %s", self._where(reference), error)
+            log.warning(
+                "%s: not marked as processed, so it may be republished: %s",
+                self._where(reference),
+                error,
+                extra=log_fields(None, message if isinstance(message, Delivery) else None),
+            )
             return False
         if refusal is not None:
             self._warn_unstored(str(refusal))
@@ -259,7 +264,7 @@ class Tracking:
     def _warn_unstored(self, reason: str) -> None:
         if not self._warned:
             self._warned = True
-            _log.warning(
+            log.warning(
                 "outbox table %r cannot store which consumer completed a record (%s), so a duplicate is handled again "
                 "after a restart or by another process; give the table a headers column that consumers may update",
                 self._table.table,
@@ -283,14 +288,15 @@ class Tracking:
             if (key := (delivery.source, delivery.id, reference)) in self._marked:
                 self._marked.remove(key)
             elif entry.line in _FINISHED:
-                self._mark_later(delivery, reference)
+                self._mark_later(getattr(event, "subscription", None), delivery, reference)
 
-    def _mark_later(self, delivery: Delivery[Any], reference: _Reference) -> None:
+    def _mark_later(self, subscription: str | None, delivery: Delivery[Any], reference: _Reference) -> None:
         if len(self._pending) >= _REMEMBERED:
-            _log.warning(
+            log.warning(
                 "%s: not marked as processed (too many pending updates), so it will be republished; check that "
                 "Outbox.run is running",
                 self._where(reference),
+                extra=log_fields(subscription, delivery),
             )
             return
         body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed

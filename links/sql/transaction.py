@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import trio
 
-from links.abc import Settlement, Verdict
+from links.abc import Settlement, Verdict, log, log_fields
 from links.sql.patience import Patience
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 
 __all__ = ["Callbacks", "Lends", "after_transaction", "run_callbacks", "transaction"]
 
-_log = logging.getLogger("trio_settlement")
 
 Callbacks: TypeAlias = list[tuple[Callable[[FinalStatus], Awaitable[None]], str]]
 """The callbacks given to `after_transaction`, each with its warning."""
@@ -110,7 +108,9 @@ def after_transaction(
     return True
 
 
-async def run_callbacks(settlements: Sequence[Settlement], verdicts: Sequence[Verdict], deadline: Patience) -> None:
+async def run_callbacks(
+    settlements: Sequence[Settlement], verdicts: Sequence[Verdict], deadline: Patience, subscription: str
+) -> None:
     """Run the `after_transaction` callbacks of the committed settlements, in the time that the settlement has left.
 
     Cancellation: shielded within `deadline`, like the settlement, so that the caller can still report its verdicts.
@@ -120,7 +120,12 @@ async def run_callbacks(settlements: Sequence[Settlement], verdicts: Sequence[Ve
         while callbacks and verdict is None:
             callback, warning = callbacks.pop()
             if not await _run_shielded(callback, settlement.plan.line, deadline):
-                _log.warning("%s: the database did not respond within %.1f s", warning, deadline.waited)
+                log.warning(
+                    "%s: the database did not respond within %.1f s",
+                    warning,
+                    deadline.waited,
+                    extra=log_fields(subscription, settlement.received.delivery),
+                )
 
 
 async def _run_shielded(

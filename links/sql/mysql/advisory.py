@@ -11,7 +11,6 @@ Cancellation, anywhere: the connection is closed, and the server releases what i
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -19,7 +18,7 @@ from typing import Any, Final, TypeAlias
 
 import pymysql
 
-from links.abc import Verdict
+from links.abc import Verdict, log, log_fields
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing
 from links.sql.mysql.codes import BINDING, first_line, is_of_the_row
@@ -34,7 +33,6 @@ from settlement.sql import Custom, MoveToTable, PutBack, Verb
 
 __all__ = ["AdvisoryPin", "MysqlAdvisory"]
 
-_log = logging.getLogger("trio_settlement")
 
 _AHEAD: Final = 31
 """Rows that are looked at beyond those that are wanted: for the next claims, and because others may take the first."""
@@ -251,11 +249,12 @@ class AdvisoryPin(MysqlPin[AdvisoryStatements]):
             if ids and uncount:
                 session.say(self._form.text(uncount, ids=ids))
         except pymysql.MySQLError as error:
-            _log.warning(
+            log.warning(
                 "table %r: could not restore the attempt count of rows released before their handler ran, so they "
                 "lose one attempt: %s",
                 self._form.table.name,
                 first_line(error),
+                extra=log_fields(self._form.subscription),
             )
         if whole:
             self._end(session)

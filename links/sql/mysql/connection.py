@@ -7,7 +7,6 @@ stood (`links.sql.mysql.work`).
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from typing import Final, TypeAlias
 
 import pymysql
 
+from links.abc import log
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql.jobs import Job
 from links.sql.mysql.codes import first_line
@@ -24,7 +24,6 @@ from links.sql.thread_writer import Fatal
 
 __all__ = ["RECONNECT", "MysqlConnection", "New"]
 
-_log = logging.getLogger("trio_settlement")
 
 New: TypeAlias = Callable[[], MysqlSession]
 """Makes a session that is not open yet."""
@@ -97,7 +96,7 @@ class MysqlConnection:
             broken.__cause__ = error
             if self._over.is_set():
                 raise Fatal(first_line(error)) from error
-            _log.warning("%s: connection lost, reconnecting: %s", self._name, first_line(error))
+            log.warning("%s: connection lost, reconnecting: %s", self._name, first_line(error))
             return not work.lost(broken)
         except Exception as error:  # noqa: BLE001 -- a mistake in one job must not end the others
             if not session.closed:

@@ -7,7 +7,6 @@ Runs in a thread.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import pymysql
 
+from links.abc import log, log_fields
 from links.errors import LinkRefused
 from links.sql.foreign_keys import ForeignKey, destructive_move
 from links.sql.mysql.codes import DENIED, TAKEN, code_of, first_line, is_again
@@ -33,7 +33,6 @@ __all__ = ["BEGIN", "PATIENCE", "PAUSES", "UNDONE", "Altered", "Ignored", "Looke
 T = TypeVar("T", bound=Rows)
 R = TypeVar("R")
 
-_log = logging.getLogger("trio_settlement")
 
 BEGIN: Final = "START TRANSACTION"
 AGAIN: Final = 1.0
@@ -101,7 +100,7 @@ class Looked(Generic[T]):
         self.table, self.group, self.claim_form = table, group, claim
         self.warnings: list[str] = []
         """What was told so far: said once."""
-        self._subscription, self._dead_letter, self.own = subscription, dead_letter, custom
+        self.subscription, self._dead_letter, self.own = subscription, dead_letter, custom
         self._known: list[Any] = []
         self._looked = 0.0
         self.schema: MysqlSchema
@@ -116,7 +115,7 @@ class Looked(Generic[T]):
             session,
             self.table,
             self.claim_form,
-            subscription=self._subscription,
+            subscription=self.subscription,
             dead_letter=self._dead_letter,
             custom=self.own,
         )
@@ -144,7 +143,7 @@ class Looked(Generic[T]):
             told = len(self.warnings)
             self.look(session)
             for line in self.warnings[told:]:
-                _log.warning("%s", line)
+                log.warning("%s", line, extra=log_fields(self.subscription))
         self._looked = time.monotonic()
 
     def _fingerprint(self, session: MysqlSession) -> list[Any]:
@@ -154,7 +153,7 @@ class Looked(Generic[T]):
             if code_of(error) not in DENIED:
                 raise
             raise LinkRefused(
-                f"subscription {self._subscription!r}, table {self.table.name!r}: {first_line(error)}; {GRANT}"
+                f"subscription {self.subscription!r}, table {self.table.name!r}: {first_line(error)}; {GRANT}"
             ) from error
 
     def text(self, text: str, **values: Any) -> str:
@@ -191,14 +190,15 @@ class Looked(Generic[T]):
         if refusal := destructive_move(read_foreign_keys(session, self.table.name)):
             raise Ignored(refusal)
         if new is not None:
-            _log.warning(
+            log.warning(
                 "subscription %r, table %r: row %s was given the new id %s in the dead-letter table %r, because its "
                 "id was already in use there; use AUTO_INCREMENT in the queue table to avoid reusing ids",
-                self._subscription,
+                self.subscription,
                 self.table.name,
                 key,
                 new,
                 to,
+                extra=log_fields(self.subscription),
             )
 
     def _copied(self, session: MysqlSession, key: Any, to: str) -> Any:

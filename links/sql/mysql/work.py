@@ -9,7 +9,6 @@ another connection, and goes on where it stood; what touches nothing then may ha
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
@@ -17,7 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import pymysql
 
-from links.abc import Received
+from links.abc import Received, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, OperationFailed, SettlementUnknown
 from links.sql.jobs import Claim, Each, Extend, Insert, Job, Look, Purge, Release, Run, Saying, Settling
 from links.sql.mysql.codes import BINDING, is_again, is_reshaped
@@ -32,7 +31,6 @@ from settlement.sql import Custom, Delay, MoveToTable, Verb
 
 __all__ = ["Forms", "MysqlWork", "Work"]
 
-_log = logging.getLogger("trio_settlement")
 
 J = TypeVar("J", bound=Job)
 T = TypeVar("T")
@@ -250,10 +248,11 @@ class _Settle(_Each[Saying]):
             return  # each for itself, then
         items[:] = self._judged(session, items, touched)
         if items:
-            _log.debug(
+            log.debug(
                 "table %r: retrying %d settlement(s) after the claim, because the rows were locked",
                 self.form.table.name,
                 len(items),
+                extra=log_fields(self.form.subscription),
             )
 
     def some(self, session: MysqlSession, items: Sequence[Saying]) -> list[Saying]:

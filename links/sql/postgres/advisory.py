@@ -11,14 +11,13 @@ Cancellation, anywhere: the connection is closed, and the server releases what i
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from links.abc import Verdict
+from links.abc import Verdict, log, log_fields
 from links.errors import LeaseLost
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing
@@ -34,7 +33,6 @@ from settlement.sql import PutBack, Verb
 
 __all__ = ["AdvisoryPin", "PostgresAdvisory"]
 
-_log = logging.getLogger("trio_settlement")
 
 _AHEAD: Final = 15
 """Rows that one statement looks at beyond those it wants: others may be at work on the first ones."""
@@ -182,11 +180,12 @@ class AdvisoryPin(PostgresPin[AdvisoryStatements]):
             if ids and uncount:
                 await results(connection, [bound(connection, uncount, {"ids": ids})])
         except psycopg.Error as error:
-            _log.warning(
+            log.warning(
                 "table %r: could not restore the attempt count of rows released before their handler ran, so they "
                 "lose one attempt: %s",
                 self._form.table.name,
                 first_line(error),
+                extra=log_fields(self._form.subscription),
             )
         if whole:
             await self._end(connection)

@@ -9,13 +9,13 @@ Cancellation, anywhere: the connection is closed. A lock that does not end with 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
 
+from links.abc import log, log_fields
 from links.errors import ConnectionBroken, OperationFailed
 from links.sql.custom import yes
 from links.sql.dialect import Writer
@@ -30,7 +30,6 @@ from links.sql.rows import Row
 
 __all__ = ["CustomLockPin", "PostgresCustomLock"]
 
-_log = logging.getLogger("trio_settlement")
 
 _AHEAD = 15
 """Rows that one look gives beyond those that are wanted: others may be at work on the first ones."""
@@ -121,11 +120,12 @@ class CustomLockPin(AdvisoryPin):
             except (OperationFailed, psycopg.Error) as error:
                 why = first_line(error)
             table = self._form.table.name
-            _log.warning(
+            log.warning(
                 "table %r: key %r could not be unlocked, so its connection was closed to release the lock: %s",
                 table,
                 name,
                 why,
+                extra=log_fields(self._form.subscription),
             )
             self.close()
             break

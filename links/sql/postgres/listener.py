@@ -11,7 +11,6 @@ connection, and the server forgets that anybody listened.
 
 from __future__ import annotations
 
-import logging
 import random
 import uuid
 from functools import partial
@@ -20,6 +19,7 @@ from typing import Final
 import psycopg
 import trio
 
+from links.abc import log
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql.dialect import Writer
 from links.sql.postgres.notify import Notify
@@ -31,7 +31,6 @@ from links.sql.wakes import Tell
 
 __all__ = ["Listener"]
 
-_log = logging.getLogger("trio_settlement")
 
 HEARING: Final = 5.0
 """Seconds within which a notification must come, where it is tried."""
@@ -98,12 +97,12 @@ class Listener:
         if error is not None and what not in self._troubles:
             self._troubles.add(what)
             why = str(error).partition("\n")[0]
-            _log.warning(
+            log.warning(
                 "%s: cannot %s; consumers find new rows by polling until this recovers: %s", self._name, what, why
             )
         elif error is None and what in self._troubles:
             self._troubles.discard(what)
-            _log.warning("%s: can %s again", self._name, what)
+            log.warning("%s: can %s again", self._name, what)
 
     # --- the connection ----------------------------------------------------------------------------------------------
 

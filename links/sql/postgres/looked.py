@@ -8,7 +8,6 @@ Cancellation, anywhere: the statement is cancelled on the server, and took effec
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar, cast
@@ -16,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 import psycopg
 import trio
 
+from links.abc import log, log_fields
 from links.errors import LinkRefused
 from links.sql.custom import for_psycopg
 from links.sql.foreign_keys import ForeignKey, destructive_move
@@ -31,7 +31,6 @@ __all__ = ["Ignored", "Looked"]
 
 T = TypeVar("T", bound=Rows)
 
-_log = logging.getLogger("trio_settlement")
 
 AGAIN: Final = 1.0
 """Seconds for which the table's columns count as known."""
@@ -73,7 +72,7 @@ class Looked(Generic[T]):
         self.table, self.group, self.claim_form = table, group, claim
         self.warnings: list[str] = []
         """What was told so far: said once."""
-        self._subscription, self._dead_letter, self.own = subscription, dead_letter, custom
+        self.subscription, self._dead_letter, self.own = subscription, dead_letter, custom
         self._known: list[tuple[Any, ...]] = []
         self._looked = 0.0
         self.schema: PostgresSchema
@@ -89,7 +88,7 @@ class Looked(Generic[T]):
             self.table,
             self.group,
             self.claim_form,
-            subscription=self._subscription,
+            subscription=self.subscription,
             dead_letter=self._dead_letter,
             custom=self.own,
         )
@@ -116,7 +115,7 @@ class Looked(Generic[T]):
             told = len(self.warnings)
             await self.look(connection)
             for line in self.warnings[told:]:
-                _log.warning("%s", line)
+                log.warning("%s", line, extra=log_fields(self.subscription))
         self._looked = trio.current_time()
 
     async def _fingerprint(self, connection: TrioConnection) -> list[tuple[Any, ...]]:
@@ -125,7 +124,7 @@ class Looked(Generic[T]):
             return await fingerprint(connection, *tables)
         except psycopg.errors.InsufficientPrivilege as error:
             raise LinkRefused(
-                f"subscription {self._subscription!r}, table {self.table.name!r}: {error}; grant this user USAGE on "
+                f"subscription {self.subscription!r}, table {self.table.name!r}: {error}; grant this user USAGE on "
                 f"the schema of {' and '.join(map(repr, tables))}"
             ) from error
 
@@ -153,14 +152,15 @@ class Looked(Generic[T]):
             raise taken
         moved = await self._moved(connection, values, to, self.table.id)
         for new in moved:
-            _log.warning(
+            log.warning(
                 "subscription %r, table %r: row %s was given the new id %s in the dead-letter table %r, because its "
                 "id was already in use there; use an identity column in the queue table to avoid reusing ids",
-                self._subscription,
+                self.subscription,
                 self.table.name,
                 key,
                 new,
                 to,
+                extra=log_fields(self.subscription),
             )
         return bool(moved)
 

@@ -8,7 +8,6 @@ effect is not known then. A transaction ends in spite of a cancellation: its COM
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager
@@ -20,6 +19,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionStatus
 from psycopg.rows import TupleRow
 
+from links.abc import log
 from links.sql.postgres import protocol
 from links.sql.postgres.psycopg_internals import Ready, Wait, clear_prepared, force_autocommit, wait_timeout
 from links.sql.postgres.waiting import Alone, Driven, Turns, readable, ready
@@ -28,7 +28,6 @@ __all__ = ["LANDING", "TrioConnection"]
 
 R = TypeVar("R")
 
-_log = logging.getLogger("trio_settlement")
 
 LANDING: Final = 5.0
 """Seconds for which the end of a statement that was cancelled, and that of a transaction, are waited for."""
@@ -119,12 +118,12 @@ class TrioConnection(AsyncConnection[TupleRow]):
             except errors.QueryCanceled:
                 pass
             except errors.Error as error:
-                _log.debug("a cancelled statement failed with another error: %s", error)
+                log.debug("a cancelled statement failed with another error: %s", error)
         if landing.cancelled_caught:
             self._give_up(f"a cancelled statement did not stop within {LANDING:g} s")
 
     def _give_up(self, why: str) -> None:
-        _log.warning("closing an unusable PostgreSQL connection, which rolls back any open transaction: %s", why)
+        log.warning("closing an unusable PostgreSQL connection, which rolls back any open transaction: %s", why)
         self._finish()
 
     def was_ended(self) -> bool:

@@ -11,14 +11,13 @@ Cancellation: as `links.sql.postgres.lease` says; what was carried out stands in
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import psycopg
 import trio
 
-from links.abc import Received
+from links.abc import Received, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, SettlementUnknown
 from links.sql.jobs import Claim, Each, Extend, Insert, Job, Look, Purge, Release, Run, Saying, Settling
 from links.sql.postgres.advisory import PostgresAdvisory
@@ -40,7 +39,6 @@ from settlement.sql import AdvisoryLock, Custom, Delay, Lease, MoveToTable, RowL
 
 __all__ = ["PostgresWork", "Work"]
 
-_log = logging.getLogger("trio_settlement")
 
 T = TypeVar("T")
 
@@ -226,10 +224,11 @@ class _Settle(_Each[Saying]):
             return  # each for itself, then
         items[:] = await self._judged(connection, items, touched)
         if items:
-            _log.debug(
+            log.debug(
                 "table %r: retrying %d settlement(s) after the claim, because the rows were locked",
                 self.form.table.name,
                 len(items),
+                extra=log_fields(self.form.subscription),
             )
 
     async def some(self, connection: TrioConnection, items: Sequence[Saying]) -> list[Saying]:

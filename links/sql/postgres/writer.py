@@ -10,12 +10,12 @@ A cancellation leaves nothing behind: `run` is shielded, and ends when its owner
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 import psycopg
 import trio
 
+from links.abc import log
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql.job_queue import JobQueue
 from links.sql.jobs import Job
@@ -25,7 +25,6 @@ from links.sql.postgres.work import PostgresWork, Work
 
 __all__ = ["RECONNECT", "STATEMENT", "PostgresWriter"]
 
-_log = logging.getLogger("trio_settlement")
 
 RECONNECT: Final = 5.0
 """Seconds for which another connection is tried."""
@@ -112,7 +111,7 @@ class PostgresWriter(JobQueue):
             broken.__cause__ = error
             if self.error is not None:  # closed by us
                 raise broken from error
-            _log.warning("%s: connection lost, reconnecting: %s", self._name, broken.__cause__)
+            log.warning("%s: connection lost, reconnecting: %s", self._name, broken.__cause__)
             return not work.lost(broken)
         return True
 

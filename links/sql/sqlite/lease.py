@@ -10,7 +10,6 @@ to SQLite 3.40 it gives integers as floats where the table's first column is REA
 from __future__ import annotations
 
 import contextlib
-import logging
 import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -28,8 +27,6 @@ from links.sql.sqlite.schema import undone
 from links.sql.sqlite.times import later
 
 __all__ = ["SqliteLease"]
-
-_log = logging.getLogger("trio_settlement")
 
 
 class SqliteLease(SqliteLooked):

@@ -8,13 +8,13 @@ Runs in the thread, in a transaction.
 from __future__ import annotations
 
 import contextlib
-import logging
 import sqlite3
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from types import MappingProxyType
 from typing import Any
 
+from links.abc import log, log_fields
 from links.sql.foreign_keys import ForeignKey, blocked_move, destructive_move
 from links.sql.rows import BadText, Token
 from links.sql.sqlite import times
@@ -28,7 +28,6 @@ from settlement.sql import AdvisoryLock, Custom, Delay, Finish, MoveToGroup, Mov
 
 __all__ = ["Ignored", "SqliteLooked"]
 
-_log = logging.getLogger("trio_settlement")
 
 _MINUTE = 60_000_000
 """Microseconds between two looks for times of another form, when there is nothing else to do."""
@@ -54,7 +53,7 @@ class SqliteLooked:
     ) -> None:
         """`key`: of the advisory form; None, the default, for the others."""
         self.table, self.group, self._key, self.own = table, group, key, custom
-        self._subscription, self._dead_letter = subscription, dead_letter
+        self.subscription, self._dead_letter = subscription, dead_letter
         self.here = f"subscription {subscription!r}, table {table.name!r}"
         """For errors."""
         self._version = schema_version(connection)
@@ -70,7 +69,7 @@ class SqliteLooked:
         look = inspect(
             connection,
             self.table,
-            self._subscription,
+            self.subscription,
             dead_letter=self._dead_letter,
             custom=self.own,
             key=self._key,
@@ -98,7 +97,7 @@ class SqliteLooked:
         for line in warnings:
             if line not in self.warnings:
                 self.warnings.append(line)
-                _log.warning("%s", line)
+                log.warning("%s", line, extra=log_fields(self.subscription))
 
     def _look_for_odd_times(self, connection: sqlite3.Connection, now: int) -> None:
         """Once a minute, when there is nothing else to do."""
@@ -189,14 +188,15 @@ class SqliteLooked:
                     "a trigger suppressed the row's DELETE, so its move to the dead-letter table was rolled back"
                 )
         if touched and new is not None:
-            _log.warning(
+            log.warning(
                 "subscription %r, table %r: row %s was given the new id %s in the dead-letter table %r, because its "
                 "id was already in use there; use AUTOINCREMENT in the queue table to avoid reusing ids",
-                self._subscription,
+                self.subscription,
                 self.table.name,
                 values["id"],
                 self._id_of(connection, to, new),
                 to,
+                extra=log_fields(self.subscription),
             )
         return touched
 

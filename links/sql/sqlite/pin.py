@@ -10,7 +10,6 @@ given up by `close`.
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 from collections.abc import Sequence
 from functools import partial
@@ -18,7 +17,7 @@ from typing import Any, Protocol
 
 import trio
 
-from links.abc import Verdict
+from links.abc import Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, SettlementUnknown, TransactionUsageError
 from links.sql.dialect import Writer
 from links.sql.jobs import Passing, Run
@@ -33,13 +32,12 @@ from settlement.sql import PutBack, Verb
 
 __all__ = ["Keyed", "SqlitePin", "lost"]
 
-_log = logging.getLogger("trio_settlement")
-
 
 class Keyed(Protocol):
     """The queue's statements, as `SqliteAdvisory` has them: in the thread, but for `ring`."""
 
     table: Table[Any]
+    subscription: str
 
     def ring(self) -> Ring:
         """A new one."""
@@ -194,11 +192,12 @@ class SqlitePin:
         job: Run[None] = Run(partial(self._form.uncount, rows=rows), PATIENCE)
         await self._carry_out(job)
         if job.error is not None:
-            _log.warning(
+            log.warning(
                 "table %r: could not restore the attempt count of rows released before their handler ran, so they "
                 "lose one attempt: %s",
                 self._form.table.name,
                 job.error,
+                extra=log_fields(self._form.subscription),
             )
 
     async def until_lost(self) -> str:

@@ -4,11 +4,11 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import sqlite3
 from typing import Any
 
+from links.abc import log
 from links.errors import LinkRefused
 from links.sql.foreign_keys import listed
 from links.sql.jobs import Purge
@@ -19,8 +19,6 @@ from links.sql.sqlite.statements import quote, quote_table
 from links.sql.sqlite.times import ENCODERS, strange
 
 __all__ = ["purge"]
-
-_log = logging.getLogger("trio_settlement")
 
 
 def purge(connection: sqlite3.Connection, now: int, job: Purge) -> None:
@@ -67,7 +65,7 @@ def _check_references(connection: sqlite3.Connection, job: Purge, schema: Sqlite
             "referring rows first"
         )
     if ids and job.after is None and (names := listed(key for key in references.keys if not key.restricts)):
-        _log.warning(
+        log.warning(
             "purge of table %r orphans any rows that refer to the deleted ones in %s, because foreign keys are not "
             "enforced on the library's connections; PRAGMA foreign_key_check lists the rows to clean up",
             job.table.name,

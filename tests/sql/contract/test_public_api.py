@@ -10,8 +10,9 @@ import pytest
 import links.sql
 from actors import connected
 from links.sql import OutboxTable, Table
-from settlement import OutgoingMessage
-from tests.support.sql_variants import Place
+from settlement import Delivery, OutgoingMessage
+from tests.support.sql_variants import FORMS, Place, serving
+from tests.support.sqlite_fixtures import until
 
 JOBS = Table("jobs", id="id", payload="payload", locked_until="locked_until")
 RECORDS = OutboxTable("records", id="id", name="name", payload="payload", sent_at="sent_at", processed_at="done")
@@ -57,3 +58,19 @@ def test_ddl_comments_contain_no_semicolons(dialect: str) -> None:
     comments = [line for line in script.splitlines() if "--" in line]
     assert comments
     assert not [line for line in comments if ";" in line]
+
+
+async def acknowledge(_: Delivery[Any]) -> None:
+    pass
+
+
+@pytest.mark.parametrize("variant", FORMS)
+async def test_log_records_name_the_subscription(
+    variant: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> None:
+    database = Place.of(variant, 1, request).create()
+    database.run("INSERT INTO jobs (payload, headers) VALUES (?, ?)", b"body", "[1]")
+    async with serving(database, acknowledge):
+        await until(lambda: "cannot be claimed" in caplog.text, 30)
+    record = next(each for each in caplog.records if "cannot be claimed" in each.message)
+    assert record.message.startswith(f"{vars(record)['subscription']}: row 1 ")
