@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import timedelta
 from types import MappingProxyType
 from typing import Any, TypeVar
 
@@ -18,7 +17,7 @@ from links.sql.publisher import SqlPublisher
 from links.sql.purge import purge
 from links.sql.queue import SqlQueue
 from links.sql.table import Table
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, as_seconds, seconds
 from settlement.sql import ClaimForm
 
 __all__ = ["SqlBroker"]
@@ -52,7 +51,7 @@ class SqlBroker(Broker):
     """
 
     def __init__(
-        self, url: str, *, poll_interval: float = 1.0, listen_notify: bool = False, direct_url: str | None = None
+        self, url: str, *, poll_interval: Duration = 1.0, listen_notify: bool = False, direct_url: str | None = None
     ) -> None:
         dialect = dialect_of(url, direct_url, listen_notify=listen_notify)
         super().__init__(dialect.name)
@@ -74,7 +73,7 @@ class SqlBroker(Broker):
         return self._database.life
 
     async def run(  # noqa: ASYNC128 -- the life calls started
-        self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Connect, call `task_status.started()`, and keep the connections open until cancelled.
 
@@ -98,7 +97,7 @@ class SqlBroker(Broker):
                 "would expire early; use MemoryBroker for tests in virtual time, or remove the mock clock "
                 "(autojump_clock)"
             )
-        await self._database.run(close_timeout, task_status.started)
+        await self._database.run(as_seconds(close_timeout), task_status.started)
 
     def queue(
         self,
@@ -107,7 +106,7 @@ class SqlBroker(Broker):
         group: str | None = None,
         claim: ClaimForm | None = None,
         limit: int | None = None,
-        poll_interval: float | None = None,
+        poll_interval: Duration | None = None,
         custom: Mapping[str, str] = MappingProxyType({}),
     ) -> SqlQueue[R]:
         """Return a source that consumes a table, or one group in it. Does no I/O.
@@ -210,7 +209,7 @@ class SqlBroker(Broker):
         self,
         table: Table[Any],
         *,
-        older_than: float | timedelta,
+        older_than: Duration,
         group: str | None = None,
         dead_since: str | None = None,
     ) -> int:

@@ -6,7 +6,7 @@ The columns to write are derived from the `Table` definition alone. Only `insert
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from importlib import import_module
 from typing import Any, Literal, Protocol, TypeAlias, overload
 
@@ -17,6 +17,7 @@ from links.sql.headers import dump
 from links.sql.letters import When, moment
 from links.sql.table import Table
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.outcomes import Duration
 
 __all__ = ["Binding", "Message", "Style", "Written", "insert", "insert_statement"]
 
@@ -75,7 +76,7 @@ def written(
     *,
     key: str | None,
     group: str | None,
-    delay: float | timedelta | None,
+    delay: Duration | None,
     due: datetime | None,
     id: Any,  # noqa: A002 -- the role's name
     once: bool,
@@ -171,7 +172,7 @@ def insert(
     *,
     key: str | None = ...,
     group: str | None = ...,
-    delay: float | timedelta | None = ...,
+    delay: Duration | None = ...,
     due: datetime | None = ...,
     id: Any = ...,
     once: bool = ...,
@@ -185,7 +186,7 @@ def insert(
     *,
     key: str | None = ...,
     group: str | None = ...,
-    delay: float | timedelta | None = ...,
+    delay: Duration | None = ...,
     due: datetime | None = ...,
     id: Any = ...,
     once: bool = ...,
@@ -198,7 +199,7 @@ def insert(
     *,
     key: str | None = None,
     group: str | None = None,
-    delay: float | timedelta | None = None,
+    delay: Duration | None = None,
     due: datetime | None = None,
     id: Any = None,  # noqa: A002 -- the role's name
     once: bool = False,
@@ -273,7 +274,7 @@ def insert_statement(
     *,
     key: str | None = None,
     group: str | None = None,
-    delay: float | timedelta | None = None,
+    delay: Duration | None = None,
     due: datetime | None = None,
     id: Any = None,  # noqa: A002 -- the role's name
     once: bool = False,

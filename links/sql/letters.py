@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Protocol, TypeAlias
 
 import attrs
@@ -17,23 +17,18 @@ from links.errors import PublishNotAccepted
 from links.sql.headers import dump, load_row
 from links.sql.table import Table
 from settlement.delivery import OutgoingMessage
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, seconds
 
-__all__ = ["Column", "Columns", "DueLetter", "When", "dated", "moment", "row_of", "span"]
+__all__ = ["Column", "Columns", "DueLetter", "When", "dated", "moment", "row_of"]
 
 When: TypeAlias = float | datetime
 """So many seconds from now by the database's clock, or an instant."""
 
 
-def span(name: str, value: object) -> float:
-    """Seconds of a number or a `timedelta`. Raises `ValueError` that names the argument and its range."""
-    return seconds(name, value.total_seconds() if isinstance(value, timedelta) else value)
-
-
-def moment(delay: float | timedelta | None, due: datetime | None) -> When | None:
+def moment(delay: Duration | None, due: datetime | None) -> When | None:
     """When a letter is due; None: at once. Raises `ValueError` for both, and for a `due` without a time zone."""
     if due is None:
-        return None if delay is None else span("delay", delay)
+        return None if delay is None else seconds("delay", delay)
     if delay is not None:
         raise ValueError("pass either delay or due, not both")
     if not isinstance(due, datetime) or due.utcoffset() is None:
@@ -59,7 +54,7 @@ class DueLetter(OutgoingMessage):
 
 
 def dated(
-    body: bytes, headers: Mapping[str, bytes], key: str | None, delay: float | timedelta | None, due: datetime | None
+    body: bytes, headers: Mapping[str, bytes], key: str | None, delay: Duration | None, due: datetime | None
 ) -> OutgoingMessage:
     """A letter, due then. Raises `ValueError` as `moment`."""
     when = moment(delay, due)

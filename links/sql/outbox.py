@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
-from datetime import timedelta
 from typing import Any, Final, TypeVar, overload
 
 import trio
@@ -19,7 +18,6 @@ from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, O
 from links.errors import PublishNotAccepted as NotAccepted
 from links.sql.broker import SqlBroker
 from links.sql.inserting import Awaited, Blocking, Style, Written, written
-from links.sql.letters import span
 from links.sql.outbox_publisher import OutboxPublisher
 from links.sql.outbox_table import OutboxTable
 from links.sql.receipts import RecordContent
@@ -27,7 +25,7 @@ from links.sql.records import Record, Turn
 from links.sql.rows import name_of
 from links.sql.tracking import Tracking, check_name
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
-from settlement.outcomes import Outcome, seconds
+from settlement.outcomes import Duration, Outcome, seconds
 
 __all__ = ["OUTBOX_ID", "Outbox"]
 
@@ -70,7 +68,7 @@ class Outbox:
     """
 
     def __init__(
-        self, table: OutboxTable, broker: SqlBroker, *, min_age: float | timedelta = 60.0, header: str = OUTBOX_ID
+        self, table: OutboxTable, broker: SqlBroker, *, min_age: Duration = 60.0, header: str = OUTBOX_ID
     ) -> None:
         if not isinstance(table, OutboxTable):
             raise TypeError(f"table must be an OutboxTable, not {table!r}")
@@ -79,7 +77,7 @@ class Outbox:
         if not isinstance(header, str) or not header:
             raise ValueError(f"header must be a non-empty string, not {header!r}")
         self.table, self.broker, self.header = table, broker, header
-        self.min_age = span("min_age", min_age)
+        self.min_age = seconds("min_age", min_age)
         self._records = broker.database.dialect.records(table)
         self._ask = broker.database.ask
         self._publishers: dict[str, OutboxPublisher] = {}
@@ -302,9 +300,7 @@ class Outbox:
             raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
         return _NO_RECORD if found is None else self._content(found).fingerprint
 
-    async def republish(
-        self, names: str | Collection[str] | None = None, *, min_age: float | timedelta | None = None
-    ) -> int:
+    async def republish(self, names: str | Collection[str] | None = None, *, min_age: Duration | None = None) -> int:
         """Validate the table, then send every unprocessed record that is old enough, in id order.
 
         Call this at start-up and periodically, or let `run` do so. Records are read 100 at a time.
@@ -333,7 +329,7 @@ class Outbox:
         """
         given = self._publishers if names is None else [names] if isinstance(names, str) else names
         chosen = sorted({self._publisher(name).name for name in given})
-        age = self.min_age if min_age is None else span("min_age", min_age)
+        age = self.min_age if min_age is None else seconds("min_age", min_age)
         where = f"republishing from outbox table {self.table.table!r}"
         until = await self._ask(self._records.look(age), where)
         if not chosen:
@@ -468,7 +464,7 @@ class Outbox:
         await self._tracking.mark_observed()
 
     async def run(  # noqa: ASYNC128 -- it calls started
-        self, *, every: float = 60.0, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, *, every: Duration = 60.0, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Republish periodically and mark the records that `observe` collects, until cancelled.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from links.abc import Publisher
@@ -16,6 +16,7 @@ from links.sql.patience import PATIENCE
 from links.sql.table import Table
 from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.outcomes import Duration
 
 __all__ = ["SqlPublisher"]
 
@@ -38,7 +39,7 @@ class SqlPublisher(Publisher):
         headers: Mapping[str, bytes] = NO_HEADERS,
         *,
         key: str | None = None,
-        delay: float | timedelta | None = None,
+        delay: Duration | None = None,
         due: datetime | None = None,
     ) -> None:
         """Insert one message and wait for the commit.
@@ -90,7 +91,7 @@ class SqlPublisher(Publisher):
         headers: Mapping[str, bytes] = NO_HEADERS,
         *,
         key: str | None = None,
-        delay: float | timedelta | None = None,
+        delay: Duration | None = None,
         due: datetime | None = None,
     ) -> bool:
         """Insert a message with a given id, unless a row with that id exists.

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any, Final
 
 from links.errors import ConnectionBroken, LinkBroken
 from links.sql.database import Database
 from links.sql.jobs import Purge
-from links.sql.letters import span
 from links.sql.patience import PATIENCE
 from links.sql.table import Table
+from settlement.outcomes import Duration, seconds
 
 __all__ = ["purge"]
 
@@ -42,7 +41,7 @@ def _column(table: Table[Any], group: str | None, dead_since: str | None) -> str
 async def purge(
     database: Database,
     table: Table[Any],
-    older_than: float | timedelta,
+    older_than: Duration,
     *,
     group: str | None,
     dead_since: str | None,
@@ -51,7 +50,7 @@ async def purge(
 
     Cancellation: what was deleted is deleted.
     """
-    age = span("older_than", older_than)
+    age = seconds("older_than", older_than)
     by = _column(table, group, dead_since)
     deleted, after = 0, None
     while True:

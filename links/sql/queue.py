@@ -28,6 +28,7 @@ from links.sql.table import Table
 from links.sql.wakes import Wakes
 from settlement import sql
 from settlement.delivery import Delivery
+from settlement.outcomes import Duration, as_seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
 
@@ -52,7 +53,7 @@ class SqlQueue(Source[R]):
         *,
         claim: sql.ClaimForm | None,
         limit: int | None,
-        poll_interval: float,
+        poll_interval: Duration,
         custom: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         table.check_group(group)
@@ -68,7 +69,7 @@ class SqlQueue(Source[R]):
             self._refuse_more("limit", limit)
         own = check_custom(custom, form, table)
         database.dialect.check_custom(own)
-        self._poll_interval = poll_interval
+        self._poll_interval = as_seconds(poll_interval)
         self._wakes: Wakes | None = None
         self._stores = False
         """Do its rows hold the letters of another transport, whatever their bytes?"""
@@ -233,7 +234,7 @@ class SqlQueue(Source[R]):
         self,
         subscription: str,
         lost: Lost,
-        close_timeout: float,
+        close_timeout: Duration,
         policy: Policy = Policy(),
         *,
         limit: int = 1,
@@ -262,6 +263,7 @@ class SqlQueue(Source[R]):
         Cancellation:
             Claimed rows are released in a shielded scope, within `close_timeout`.
         """
+        close_timeout = as_seconds(close_timeout)
         await self._refuse_itself(subscription, policy)
         await self.broker.until_up()  # behind what takes a while: else this life may be over, or never have begun
         life = self._database.life

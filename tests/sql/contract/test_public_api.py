@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import pydoc
+from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
+import trio
 
 import links.sql
 from actors import connected
-from links.sql import OutboxTable, Table
+from links.sql import OutboxTable, SqlBroker, Table
 from settlement import Delivery, OutgoingMessage
 from tests.support.sql_variants import FORMS, Place, serving
 from tests.support.sqlite_fixtures import until
@@ -74,3 +77,41 @@ async def test_log_records_name_the_subscription(
         await until(lambda: "cannot be claimed" in caplog.text, 30)
     record = next(each for each in caplog.records if "cannot be claimed" in each.message)
     assert record.message.startswith(f"{vars(record)['subscription']}: row 1 ")
+
+
+@pytest.mark.sqlite
+def test_poll_intervals_accept_timedelta() -> None:
+    broker = SqlBroker("sqlite:///unused.db", poll_interval=timedelta(milliseconds=250))
+    assert broker.poll_interval == 0.25
+    assert broker.queue(JOBS, poll_interval=timedelta(minutes=1))._poll_interval == 60.0
+    with pytest.raises(ValueError, match="poll_interval"):
+        broker.queue(JOBS, poll_interval=timedelta(0))
+
+
+@pytest.mark.sqlite
+async def test_close_timeouts_accept_timedelta(sqlite: Place) -> None:
+    sqlite.add(b"a")
+    queue, timeout = sqlite.queue(), timedelta(seconds=30)
+    assert isinstance(queue.broker, SqlBroker)
+    with queue.broker.opened():
+        async with trio.open_nursery() as nursery:
+            await nursery.start(queue.broker.run, timeout)
+            async with queue.attach("test", lambda *_: None, timeout) as link:
+                assert len(await link.receive(limit=1)) == 1
+            nursery.cancel_scope.cancel()
+    assert sqlite.run("SELECT locked_until FROM jobs") == [(None,)]
+
+
+@pytest.mark.sqlite
+async def test_outbox_durations_accept_timedelta(sqlite: Place) -> None:
+    broker = sqlite.broker()
+    outbox = links.sql.Outbox(RECORDS, broker, min_age=timedelta(0))
+    for statement in outbox.ddl().split(";"):
+        sqlite.run(statement)
+    publisher = outbox.register("jobs", broker.publisher(sqlite.table()))
+    async with connected(broker), trio.open_nursery() as nursery:
+        await publisher.publish(b"a")
+        assert await outbox.republish(min_age=timedelta(hours=1)) == 0
+        await nursery.start(partial(outbox.run, every=timedelta(milliseconds=10)))
+        await until(lambda: len(sqlite.payloads()) >= 3, 30)
+        nursery.cancel_scope.cancel()
