@@ -24,7 +24,7 @@ _SETTLING = ("id", "token", "attempt", "now", "delay", "group")
 BINDS: Final[Mapping[str, Sequence[str]]] = MappingProxyType(
     {
         **dict.fromkeys(EVENTS, _SETTLING),
-        "claim": ("now", "group", "room", "until"),
+        "claim": ("now", "group", "limit", "until"),
         "fetch": ("id", "group"),
         "extend": ("id", "token", "attempt", "now", "group", "until"),
         "lock": ("key",),
@@ -32,8 +32,8 @@ BINDS: Final[Mapping[str, Sequence[str]]] = MappingProxyType(
     }
 )
 """By each event, what its statement may bind, each with a colon in front."""
-NAMES: Final = tuple(sorted({name for names in BINDS.values() for name in names}))
-"""All of them."""
+NAMES: Final = tuple(sorted({"room", *(name for names in BINDS.values() for name in names)}))
+"""Every parameter name, including the released alias of `limit`."""
 _NEEDS: Final = {"fetch": ("id",), "extend": ("id", "until"), "lock": ("key",), "unlock": ("key",)}
 """What it must bind, else it could not do what it is for."""
 
@@ -98,6 +98,8 @@ def _check_together(custom: Mapping[str, str], claim: ClaimForm, table: Table[An
 
 def _check_names(event: str, text: str, claim: ClaimForm) -> None:
     bound = {found["name"] for found in _PART.finditer(text) if found["name"] is not None}
+    if event == "claim":
+        bound.discard("room")  # Released name of :limit; see docs/compatibility.md.
     names, needs = BINDS[event], _NEEDS.get(event, ())
     if event == "claim" and isinstance(claim, RowLock):
         names = [name for name in names if name != "until"]
@@ -142,7 +144,7 @@ def ids_of(found: Sequence[Sequence[Any]], room: int) -> list[Any]:
             ids[key] = None
     if len(ids) > room:
         raise OperationFailed(
-            f"the custom 'claim' statement returned {len(ids)} rows, but the limit is {room}; add LIMIT :room"
+            f"the custom 'claim' statement returned {len(ids)} rows, but the limit is {room}; add LIMIT :limit"
         )
     return list(ids)
 

@@ -27,7 +27,7 @@ _WAITING = "grp = :group AND (due IS NULL OR due <= :now) AND done IS NULL"
 _LEASED = (
     "UPDATE jobs SET locked_until = :until, attempt = attempt + 1 WHERE id IN (SELECT id FROM jobs WHERE "
     + _WAITING
-    + " AND (locked_until IS NULL OR locked_until <= :now) ORDER BY id DESC LIMIT :room{}) RETURNING id"
+    + " AND (locked_until IS NULL OR locked_until <= :now) ORDER BY id DESC LIMIT :limit{}) RETURNING id"
 )
 
 
@@ -51,7 +51,7 @@ class World:
             case "lease":
                 return _LEASED.format(" FOR UPDATE SKIP LOCKED")
             case _:
-                return f"SELECT id FROM jobs WHERE {_WAITING} ORDER BY id DESC LIMIT :room FOR UPDATE SKIP LOCKED"
+                return f"SELECT id FROM jobs WHERE {_WAITING} ORDER BY id DESC LIMIT :limit FOR UPDATE SKIP LOCKED"
 
     @property
     def fetch(self) -> str:

@@ -71,7 +71,9 @@ def claimed(form: Any, session: MysqlSession, room: int, passing: Passing) -> li
     """
     _, end = session.say("START TRANSACTION", form.text(_UNTIL, lease=int(form.lease * 1_000_000)))
     until = str(end.rows[0][0])
-    names, found = asked(session, "claim", form.own["claim"], {"group": form.group, "room": room, "until": until})
+    names, found = asked(
+        session, "claim", form.own["claim"], {"group": form.group, "limit": room, "room": room, "until": until}
+    )
     if not names:
         raise OperationFailed("the custom 'claim' statement has no result set; it must return the claimed ids")
     ids = ids_of(found, room)

@@ -269,7 +269,8 @@ def _check_walk(table: Table[Any], schema: MysqlSchema, texts: Rows, here: str) 
 
 _NOTHING: Final[dict[str, Any]] = {
     "ids": [], "over": none_of([]), "held": none_of([]), "group": None, "to": None, "lease": 1, "until": None,
-    "lock": "", "micros": 1, "room": 0, "id": None, "token": None, "attempt": None, "delay": None, "key": None,
+    "lock": "", "micros": 1, "limit": 0, "room": 0, "id": None, "token": None, "attempt": None,
+    "delay": None, "key": None,
 }  # fmt: skip
 
 

@@ -109,7 +109,9 @@ class RowLockPin(MysqlPin[RowLockStatements]):
         most = room + len(passing.over)  # behind a lock they are free again, and may all stand in front
         session.say(*form.begin)
         try:
-            names, found = asked(session, "claim", form.own["claim"], {"group": form.group, "room": most})
+            names, found = asked(
+                session, "claim", form.own["claim"], {"group": form.group, "limit": most, "room": most}
+            )
             if not names:
                 raise OperationFailed("the custom 'claim' statement has no result set; it must return the claimed ids")
             ids = ids_of(found, most)

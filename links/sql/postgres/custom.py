@@ -61,7 +61,7 @@ async def claimed(
     """
     over = () if until is not None else passing.over  # behind a lock they are free again, and may all stand in front
     most = room + len(over)
-    values = {"group": form.group, "room": most, "until": until}
+    values = {"group": form.group, "limit": most, "room": most, "until": until}
     names, found = await asked(connection, "claim", form.own["claim"], values)
     if not names:
         raise OperationFailed(

@@ -247,7 +247,7 @@ async def check_key(connection: TrioConnection, table: Table[Any], schema: Postg
 
 _BOUND: dict[str, Any] = {
     "ids": [], "tokens": [], "attempts": [], "over": [], "group": None, "to": None, "lease": 1.0,
-    "room": 1, "wanted": 1, "id": None, "held": [], "until": None, "key": None,
+    "limit": 1, "room": 1, "wanted": 1, "id": None, "held": [], "until": None, "key": None,
 }  # fmt: skip
 
 

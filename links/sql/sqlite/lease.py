@@ -86,7 +86,7 @@ class SqliteLease(SqliteLooked):
     def _own_claim(self, connection: sqlite3.Connection, now: int, room: int, passing: Passing) -> list[Row]:
         """By the statements for claim and fetch. Raises `OperationFailed`."""
         until = self._lock(self._expiry(now))
-        values = {"now": self._lock(now), "group": self.group, "room": room, "until": until}
+        values = {"now": self._lock(now), "group": self.group, "limit": room, "room": room, "until": until}
         names, found = asked(connection, "claim", self.own["claim"], values)
         if not names:
             raise OperationFailed(

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.sqlite
 
 JOBS: Table[Any] = Table("jobs", id="id", payload="body", headers="head")
 FIFO: Table[Any] = Table("jobs", id="id", payload="body", group="grp", locked_until="until", fifo=True)
-CLAIM = {"claim": "SELECT id FROM jobs LIMIT :room"}
+CLAIM = {"claim": "SELECT id FROM jobs LIMIT :limit"}
 LEASING = {"claim": "UPDATE jobs SET until = :until WHERE id = 1 RETURNING id"}
 LOCK = {"lock": "SELECT mine(:key)"}
 UNLOCK = {"unlock": "SELECT free(:key)"}
@@ -45,12 +45,12 @@ KEY = AdvisoryLock("{id}")
         (
             {"claim": "SELECT :until"},
             RowLock(),
-            "custom['claim'] uses the unknown parameter :until; available parameters: now, group, room",
+            "custom['claim'] uses the unknown parameter :until; available parameters: now, group, limit",
         ),
         (
             {"claim": "SELECT :id"},
             RowLock(),
-            "custom['claim'] uses the unknown parameter :id; available parameters: now, group, room",
+            "custom['claim'] uses the unknown parameter :id; available parameters: now, group, limit",
         ),
         (
             {"claim": "SELECT 1"},
@@ -118,7 +118,7 @@ def test_ids() -> None:
     """Each once, in order; NULL is none."""
     assert ids_of([(3,), (None,), (1, "more"), (3,)], 2) == [3, 1]
     assert ids_of([(None,)], 1) == []
-    with pytest.raises(OperationFailed, match="returned 2 rows, but the limit is 1; add LIMIT :room"):
+    with pytest.raises(OperationFailed, match="returned 2 rows, but the limit is 1; add LIMIT :limit"):
         ids_of([(1,), (2,)], 1)
     with pytest.raises(OperationFailed, match=r"must return ids, not \[1\]"):
         ids_of([([1],)], 1)

@@ -341,7 +341,7 @@ async def test_a_row_that_is_not_to_be_had(world: World, what: str) -> None:
     """Not due, finished, of another group: passed over and told, and the others go on."""
     world.add(2)
     world.run(f"UPDATE jobs SET {what.format(later=world.now(60))} WHERE id = 1")
-    some = "(SELECT id FROM jobs WHERE locked_until IS NULL ORDER BY id LIMIT :room)"
+    some = "(SELECT id FROM jobs WHERE locked_until IS NULL ORDER BY id LIMIT :limit)"
     claim = (
         f"UPDATE jobs SET locked_until = :until, attempt = attempt + 1 WHERE id IN {some} RETURNING id"
         if world.leased
@@ -382,8 +382,8 @@ async def test_the_same_id_twice(world: World) -> None:
 async def test_more_than_there_is_room_for(world: World) -> None:
     """The claim fails, and says how to end the statement; nothing of it stands."""
     world.add(3)
-    claim = world.claim.replace("LIMIT :room", "")
-    why = "the custom 'claim' statement returned 3 rows, but the limit is 1; add LIMIT :room"
+    claim = world.claim.replace("LIMIT :limit", "")
+    why = "the custom 'claim' statement returned 3 rows, but the limit is 1; add LIMIT :limit"
     async with world.linked(world.queue({"claim": claim})) as link:
         if world.leased:
             with trio.fail_after(30), pytest.raises(OperationFailed, match=why):

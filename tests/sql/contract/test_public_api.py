@@ -115,3 +115,30 @@ async def test_outbox_durations_accept_timedelta(sqlite: Place) -> None:
         await nursery.start(partial(outbox.run, every=timedelta(milliseconds=10)))
         await until(lambda: len(sqlite.payloads()) >= 3, 30)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("parameter", [":limit", ":room"])
+@pytest.mark.parametrize("variant", [each for each in FORMS if "advisory" not in str(each.id)])
+async def test_custom_claim_accepts_both_names_of_the_limit(
+    variant: str, parameter: str, request: pytest.FixtureRequest
+) -> None:
+    database = Place.of(variant, 1, request).create()
+    database.add(b"a", b"b", b"c")
+    newest = f"ORDER BY id DESC LIMIT {parameter}"
+    lease = "UPDATE jobs SET locked_until = :until WHERE"
+    if not database.leased:
+        claim = f"SELECT id FROM jobs {newest} FOR UPDATE SKIP LOCKED"
+    elif database.mysql:  # has no UPDATE … RETURNING
+        database.run(
+            "CREATE PROCEDURE claim_jobs(expiry DATETIME(6), n INT) BEGIN "
+            "UPDATE jobs SET locked_until = expiry WHERE locked_until IS NULL ORDER BY id DESC LIMIT n; "
+            "SELECT id FROM jobs WHERE locked_until = expiry; END"
+        )
+        claim = f"CALL claim_jobs(:until, {parameter})"
+    else:
+        claim = f"{lease} id IN (SELECT id FROM jobs WHERE locked_until IS NULL {newest}) RETURNING id"
+    custom = {"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"}
+    queue = database.broker().queue(database.table(), custom=custom)
+    async with connected(queue.broker), queue.attach("test", lambda *_: None, 30.0, limit=2, size=2) as link:
+        with trio.fail_after(30):
+            assert {each.delivery.body for each in await link.receive(2)} == {b"b", b"c"}

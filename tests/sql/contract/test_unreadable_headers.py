@@ -116,9 +116,9 @@ async def test_with_custom_claim_and_fetch(form: str, request: pytest.FixtureReq
     place = filled(form, request, BAD, "[]", "{}")
     claim = (
         "UPDATE jobs SET locked_until = :until, attempt = attempt + 1 WHERE id IN (SELECT id FROM jobs WHERE "
-        "locked_until IS NULL OR locked_until <= :now ORDER BY id LIMIT :room) RETURNING id"
+        "locked_until IS NULL OR locked_until <= :now ORDER BY id LIMIT :limit) RETURNING id"
         if place.leased
-        else "SELECT id FROM jobs ORDER BY id LIMIT :room FOR UPDATE SKIP LOCKED"
+        else "SELECT id FROM jobs ORDER BY id LIMIT :limit FOR UPDATE SKIP LOCKED"
     )
     queue = place.broker().queue(place.table(), custom={"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"})
     async with serving(place, ack, queue=queue) as (_, ledger):
