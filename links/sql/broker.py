@@ -16,7 +16,7 @@ from links.sql.dialect import SqlLife, dialect_of
 from links.sql.publisher import SqlPublisher
 from links.sql.purge import purge
 from links.sql.queue import SqlQueue
-from links.sql.table import Table
+from links.sql.table import Table, check_table
 from settlement.outcomes import Duration, as_seconds, seconds
 from settlement.sql import ClaimForm
 
@@ -161,6 +161,7 @@ class SqlBroker(Broker):
             TypeError: `table` is not a `Table`.
             ValueError: The table has a group column.
         """
+        check_table(table)
         if table.group is not None:
             raise ValueError(
                 f"table {table.name!r} has a group column, so it cannot be registered by name; use publisher(table, "

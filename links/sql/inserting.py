@@ -15,7 +15,7 @@ import attrs
 from links.errors import PublishNotAccepted
 from links.sql.headers import dump
 from links.sql.letters import When, moment
-from links.sql.table import Table
+from links.sql.table import Table, check_table
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 from settlement.outcomes import Duration
 
@@ -82,6 +82,7 @@ def written(
     once: bool,
 ) -> Written:
     """Raises `ValueError` for what contradicts itself, `PublishNotAccepted` for what the table has no column for."""
+    check_table(table)
     table.check_group(group)
     when = moment(delay, due)
     row = _message(table, body)

@@ -73,7 +73,7 @@ class Outbox:
         if not isinstance(table, OutboxTable):
             raise TypeError(f"table must be an OutboxTable, not {table!r}")
         if not isinstance(broker, SqlBroker):
-            raise TypeError(f"broker must be a SqlBroker, not {broker!r}")
+            raise TypeError(f"broker must be a SqlBroker, not {type(broker).__name__}")
         if not isinstance(header, str) or not header:
             raise ValueError(f"header must be a non-empty string, not {header!r}")
         self.table, self.broker, self.header = table, broker, header

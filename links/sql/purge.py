@@ -8,7 +8,7 @@ from links.errors import ConnectionBroken, LinkBroken
 from links.sql.database import Database
 from links.sql.jobs import Purge
 from links.sql.patience import PATIENCE
-from links.sql.table import Table
+from links.sql.table import Table, check_table
 from settlement.outcomes import Duration, seconds
 
 __all__ = ["purge"]
@@ -50,6 +50,7 @@ async def purge(
 
     Cancellation: what was deleted is deleted.
     """
+    check_table(table)
     age = seconds("older_than", older_than)
     by = _column(table, group, dead_since)
     deleted, after = 0, None

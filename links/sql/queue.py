@@ -24,7 +24,7 @@ from links.sql.pin import PinForm
 from links.sql.pinned_link import PinnedLink
 from links.sql.publisher import SqlPublisher
 from links.sql.rows import RowReader
-from links.sql.table import Table
+from links.sql.table import Table, check_table
 from links.sql.wakes import Wakes
 from settlement import sql
 from settlement.delivery import Delivery
@@ -56,6 +56,7 @@ class SqlQueue(Source[R]):
         poll_interval: Duration,
         custom: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
+        check_table(table)
         table.check_group(group)
         self._form = form = database.dialect.form(claim, table)
         self.broker, self._database = database.broker, database

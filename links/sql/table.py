@@ -12,7 +12,7 @@ from links.sql.postgres.ddl import ddl as postgres_ddl
 from links.sql.row_class import fields_of
 from links.sql.sqlite.ddl import ddl as sqlite_ddl
 
-__all__ = ["Table", "check_roles", "split"]
+__all__ = ["Table", "check_roles", "check_table", "split"]
 
 R = TypeVar("R")
 M = TypeVar("M")
@@ -285,3 +285,12 @@ class Table(Generic[R]):
             raise ValueError(f"group must be None, not {group!r}: table {self.name!r} has no group column")
         if self.group is not None and (not isinstance(group, str) or not group):
             raise ValueError(f"group must be a non-empty string, not {group!r}: table {self.name!r} has a group column")
+
+
+def check_table(table: object) -> None:
+    """Raise `TypeError` unless `table` is a `Table`. The value is not shown, because it could be a database URL."""
+    if not isinstance(table, Table):
+        raise TypeError(
+            f"table must be a links.sql.Table, not {type(table).__name__}; describe the table and its columns, "
+            "for example Table('jobs', id='id', payload='body', locked_until='locked_until')"
+        )

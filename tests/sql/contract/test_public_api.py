@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pydoc
+import sqlite3
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -142,3 +144,27 @@ async def test_custom_claim_accepts_both_names_of_the_limit(
     async with connected(queue.broker), queue.attach("test", lambda *_: None, 30.0, limit=2, size=2) as link:
         with trio.fail_after(30):
             assert {each.delivery.body for each in await link.receive(2)} == {b"b", b"c"}
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("table", ["jobs", None, RECORDS])
+async def test_table_arguments_must_be_tables(table: Any) -> None:
+    broker = SqlBroker("sqlite:///unused.db")
+    expected = rf"table must be a links\.sql\.Table, not {type(table).__name__}; .*Table\('jobs', id="
+    with pytest.raises(TypeError, match=expected):
+        broker.queue(table)
+    with pytest.raises(TypeError, match=expected):
+        broker.table(table)
+    with pytest.raises(TypeError, match=expected):
+        await broker.purge(table, older_than=0)
+    with pytest.raises(TypeError, match=expected):
+        links.sql.insert_statement("sqlite", table, b"")
+    with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(TypeError, match=expected):
+        links.sql.insert(connection, table, b"")
+
+
+@pytest.mark.sqlite
+def test_url_passed_as_the_broker_is_not_shown() -> None:
+    url: Any = "postgresql://user:secret@localhost/shop"
+    with pytest.raises(TypeError, match=r"^broker must be a SqlBroker, not str$"):
+        links.sql.Outbox(RECORDS, url)
