@@ -61,8 +61,8 @@ def test_names_and_what_is_none(text: str, said: str) -> None:
         (
             {"ack": "SELECT :key"},
             (
-                r"custom\['ack'\] uses the unknown parameter :key; available parameters: id, token, attempt, now, delay, "
-                r"group"
+                r"custom\['ack'\] uses the unknown parameter :key; available parameters: id, token, attempt, now, "
+                r"delay, group"
             ),
         ),
     ],

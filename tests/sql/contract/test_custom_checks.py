@@ -156,5 +156,7 @@ def test_yes_and_no(answer: object, said: bool) -> None:
     [([], "0 rows"), ([(None,)], "None"), ([("t",)], "'t'"), ([(True,), (True,)], "2 rows"), ([()], "None")],
 )
 def test_neither(found: list[tuple[Any, ...]], what: str) -> None:
-    with pytest.raises(OperationFailed, match=f"'unlock' must return one row containing true or false, not {what}"):
+    with pytest.raises(
+        OperationFailed, match=f"'unlock' statement must return one row containing true or false, not {what}"
+    ):
         yes("unlock", found)

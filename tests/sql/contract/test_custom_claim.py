@@ -353,6 +353,7 @@ async def test_a_row_that_is_not_to_be_had(world: World, what: str) -> None:
     assert received.delivery.id == "2"
     assert len(world.told) == 1
     assert "row 1 skipped: the custom 'claim' statement returned the row, but it is " in world.told[0]
+    assert "not due, already finished" in world.told[0]
 
 
 @each_form

@@ -99,7 +99,7 @@ def test_it_says_what_it_does(tmp_path: Path) -> None:
     text = table.ddl("sqlite")
     queue, index, dead = text.split("\n\n")
     assert queue == (
-        "-- the queue\n"
+        "-- queue table\n"
         "CREATE TABLE IF NOT EXISTS orders (\n"
         "    -- ids are never reused, so a row can keep its id in the dead-letter table\n"
         "    id INTEGER PRIMARY KEY AUTOINCREMENT,\n"

@@ -95,6 +95,6 @@ async def test_to_amqp(tmp_path: Path) -> None:
 
 def test_what_is_no_publisher() -> None:
     with pytest.raises(
-        TypeError, match="publisher must be a Publisher, as returned by broker.publisher\\(…\\), not 'orders'"
+        TypeError, match=r"publisher must be a Publisher, as returned by broker.publisher\(…\), not 'orders'"
     ):
         forward("orders")  # type: ignore[arg-type]

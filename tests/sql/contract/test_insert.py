@@ -76,8 +76,8 @@ ROWS: Table[dict[str, Any]] = Table("orders", id="id", retry_after="due", genera
         (ROWS, {"id": 1}, {}, "column 'id' of 'orders' is listed in generated"),
         (ROWS, {"due": 1}, {"delay": 1.0}, "column 'due' of 'orders' is given twice"),
         (ROWS, {"": 1}, {}, "a column name must be a non-empty string"),
-        (ORDERS, b"", {"headers": {"a": "b"}}, "a header is a str and bytes"),
-        (ORDERS, b"", {"key": 5}, "a key is a str or None"),
+        (ORDERS, b"", {"headers": {"a": "b"}}, "the value of header 'a' must be bytes, not str"),
+        (ORDERS, b"", {"key": 5}, "the message key must be a str or None"),
     ],
 )
 def test_what_contradicts_itself_is_a_mistake(
@@ -91,7 +91,9 @@ def test_what_contradicts_itself_is_a_mistake(
 @pytest.mark.parametrize("given", [{"headers": {"secret": b"token"}}, {"key": "secret"}, {"delay": 1.0}])
 def test_what_the_table_has_no_column_for_is_not_accepted(given: dict[str, Any]) -> None:
     """As of a publisher; what was given is not in the error."""
-    with pytest.raises(PublishNotAccepted, match="table 't' has no [a-z_]+ column, which this message needs") as caught:
+    with pytest.raises(
+        PublishNotAccepted, match=r"table 't' has no [a-z_]+ column, which this message needs"
+    ) as caught:
         insert_statement("postgresql", Table("t", id="id", payload="p"), b"", **given)
     assert "secret" not in str(caught.value)
     with pytest.raises(PublishNotAccepted, match=r"column 'due' is listed in generated="):
@@ -105,7 +107,7 @@ def test_other_dialects_styles_and_connections_are_refused() -> None:
     with pytest.raises(ValueError, match="style must be 'text', 'named' or 'pyformat', not 'qmark'"):
         insert_statement("sqlite", ORDERS, b"", style="qmark")  # type: ignore[arg-type]
     with pytest.raises(
-        TypeError, match=r"must be a psycopg, PyMySQL or sqlite3 connection, not trio\.Event: .*insert_statement"
+        TypeError, match=r"must be a psycopg, PyMySQL or sqlite3 connection, not trio\.Event; .*insert_statement"
     ):
         insert(trio.Event(), ORDERS, b"")  # type: ignore[call-overload]
 
@@ -200,7 +202,7 @@ def test_what_sqlite_refuses(lite: sqlite3.Connection) -> None:
         insert(lite, ORDERS, "y", id=1)
     lite.execute("CREATE TRIGGER deaf BEFORE INSERT ON orders BEGIN SELECT RAISE(IGNORE); END")
     for once in (False, True):
-        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"):
+        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
             insert(lite, ORDERS, "y", id=2, once=once)
     assert lite.execute("SELECT 1 FROM orders").fetchall() != []
 
@@ -343,7 +345,7 @@ class TestUsersOwn:
                 insert(connection, tables.table("nowhere"), b"x")
             for once in (True, False):
                 with (
-                    pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"),
+                    pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"),
                     connection.transaction(),
                 ):
                     insert(connection, tables.table(), b"deaf", id=5, once=once)

@@ -446,7 +446,9 @@ async def test_what_was_let_go_while_it_was_being_lent_is_not_lent(autojump_cloc
             nursery.start_soon(handler)
             await trio.sleep(0.5)
             link.forget(received)
-        assert [str(error) for error in lent] == ["'jobs': delivery 1 is no longer in flight"]
+        assert [str(error) for error in lent] == [
+            "'jobs': delivery 1 is no longer in flight; use transaction(delivery) only while its handler is running"
+        ]
 
 
 async def test_what_is_lost_while_it_is_being_lent_is_not_lent(autojump_clock: MockClock) -> None:

@@ -56,7 +56,7 @@ async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) ->
     async with outbox.broker.connect():
         with pytest.raises(PublishNotAccepted, match=r"has no retry_after column|cannot store a delay"):
             await orders.send(OutgoingMessage(b"a", deliver_after=1.0))
-        with pytest.raises(PublishNotAccepted, match="a body is bytes"):
+        with pytest.raises(PublishNotAccepted, match="the message body must be bytes"):
             await orders.publish("text")  # type: ignore[arg-type]
         tables.run("ALTER TABLE outbox RENAME COLUMN payload TO other")
         with pytest.raises(PublishNotAccepted, match="payload"):
@@ -354,8 +354,8 @@ async def test_what_is_observed_is_bounded_and_marked_once(tables: RecordTables,
         outbox.observe(Told(Ended(FinalStatus.DEAD_LETTERED, 3), tuple(map(make_delivery, (2, 3, 4)))))
         assert [record.getMessage() for record in caplog.records] == [
             (
-                "outbox record 4 for 'orders' in table 'outbox': not marked as processed (too many pending updates), so "
-                "it will be republished; check that Outbox.run is running"
+                "outbox record 4 for 'orders' in table 'outbox': not marked as processed (too many pending updates), "
+                "so it will be republished; check that Outbox.run is running"
             )
         ]
         await outbox.mark_observed()

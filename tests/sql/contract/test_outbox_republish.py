@@ -74,7 +74,7 @@ async def test_a_chosen_name_alone(tables: RecordTables) -> None:
         await orders.publish(b"a")
         await others.publish(b"b")
         assert await outbox.republish(["others"]) == 1
-        with pytest.raises(ValueError, match=r"registered \('orders', 'others'\), not 'bills'"):
+        with pytest.raises(ValueError, match=r"'bills' is not registered .*names: 'orders', 'others'"):
             await outbox.republish(["bills"])
         assert await outbox.republish([]) == 0
         assert await outbox.republish("others") == 1
@@ -190,7 +190,7 @@ async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
                     )
 
         to.fail = taken
-        with pytest.raises(LinkBroken, match="after 100 record.s. because the outbox lock was lost"):
+        with pytest.raises(LinkBroken, match=r"after 100 record.s. because the outbox lock was lost"):
             await outbox.republish()
     assert len(to.letters) == 100
 
@@ -220,7 +220,7 @@ async def test_it_runs_in_the_background(tables: RecordTables, caplog: Any) -> N
             count = len(to.letters)
             await until(lambda: len(to.letters) > count)
             nursery.cancel_scope.cancel()
-    assert caplog.records[0].getMessage() == "weather"
+    assert caplog.records[0].getMessage() == "outbox republishing failed and will be retried in 0.02 s: weather"
 
 
 INSTANCE = """

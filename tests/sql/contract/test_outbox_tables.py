@@ -266,11 +266,11 @@ async def test_a_trigger_that_ignores_a_record_is_told(
     outbox, to = tables.outbox(), Sent()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
-        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"):
+        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
             await orders.publish(b"a")
     with (
         tables.connection() as connection,
-        pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"),
+        pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"),
     ):
         outbox.record(connection, "orders", b"a")
     assert to.letters == []

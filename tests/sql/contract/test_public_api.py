@@ -129,7 +129,7 @@ async def test_custom_claim_accepts_both_names_of_the_limit(
     newest = f"ORDER BY id DESC LIMIT {parameter}"
     lease = "UPDATE jobs SET locked_until = :until WHERE"
     if not database.leased:
-        claim = f"SELECT id FROM jobs {newest} FOR UPDATE SKIP LOCKED"
+        claim = f"SELECT id FROM jobs {newest} FOR UPDATE SKIP LOCKED"  # noqa: S608
     elif database.mysql:  # has no UPDATE … RETURNING
         database.run(
             "CREATE PROCEDURE claim_jobs(expiry DATETIME(6), n INT) BEGIN "
@@ -138,7 +138,7 @@ async def test_custom_claim_accepts_both_names_of_the_limit(
         )
         claim = f"CALL claim_jobs(:until, {parameter})"
     else:
-        claim = f"{lease} id IN (SELECT id FROM jobs WHERE locked_until IS NULL {newest}) RETURNING id"
+        claim = f"{lease} id IN (SELECT id FROM jobs WHERE locked_until IS NULL {newest}) RETURNING id"  # noqa: S608
     custom = {"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"}
     queue = database.broker().queue(database.table(), custom=custom)
     async with connected(queue.broker), queue.attach("test", lambda *_: None, 30.0, limit=2, size=2) as link:

@@ -239,7 +239,9 @@ async def test_what_cannot_be_purged_is_refused(make: Make) -> None:
             await broker.purge(table, older_than=-1.0)
         with pytest.raises(ValueError, match="has no group column"):
             await broker.purge(table, older_than=1.0, group="g")
-        with pytest.raises(LinkRefused, match=r"table 'jobs', after 0 rows: .*there is no column 'died_at'"):
+        with pytest.raises(
+            LinkRefused, match=r"table 'jobs' failed after deleting 0 row\(s\): .*there is no column 'died_at'"
+        ):
             await broker.purge(table, older_than=1.0, dead_since="died_at")
         world.kit.run("ALTER TABLE jobs ADD COLUMN died_at date")
         with pytest.raises(LinkRefused, match=r"column 'died_at' is .*but must be"):
@@ -274,7 +276,7 @@ async def test_a_row_that_the_database_keeps(make: Make) -> None:
     keep: Any = "keep" if isinstance(world, Lite) else b"keep"
     world.add(payload=keep, processed_at=old)
     async with opened(world) as broker:
-        with pytest.raises(OperationFailed, match=r"purge of table 'jobs', after 0 rows: .*kept"):
+        with pytest.raises(OperationFailed, match=r"purge of table 'jobs' failed after deleting 0 row\(s\): .*kept"):
             await broker.purge(world.kit.table(), older_than=1.0)
         assert len(payloads(world)) == 2
         world.kit.run("DROP TRIGGER keep" + (" ON jobs" if isinstance(world, Postgres) else ""))

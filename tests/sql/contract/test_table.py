@@ -352,10 +352,10 @@ def test_a_name_without_a_route_is_refused() -> None:
     grouped = minimal("mails", group="grp")
     broker.queue(grouped, group="mail")
     assert broker.publisher("mail").name == "mail"
-    with pytest.raises(ValueError, match=r"'jobs', 'mail'.*not 'other'"):
+    with pytest.raises(ValueError, match=r"'other' must match .*'jobs', 'mail'"):
         broker.publisher("other")
     with pytest.raises(ValueError, match="has a group column, so it cannot be registered"):
         broker.table(grouped)
     broker.queue(grouped.renamed("letters"), group="mail")
-    with pytest.raises(ValueError, match="not 'mail' with 2"):
+    with pytest.raises(ValueError, match="'mail' must match exactly one queue or table on this broker, but matches 2"):
         broker.publisher("mail")

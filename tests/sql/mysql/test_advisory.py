@@ -168,5 +168,5 @@ async def test_a_row_that_somebody_has_deleted(outcome: Ending, mysql_database: 
         tables.run("DELETE FROM jobs WHERE lane = 'a'")
         verdict = await settled(tables, link, first, outcome)
         assert type(verdict) is LeaseLost
-        assert "gone" in str(verdict)
+        assert "the row was deleted" in str(verdict)
         assert (await one(link)).delivery.body == b"b"

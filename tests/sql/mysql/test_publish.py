@@ -107,7 +107,10 @@ async def test_once_by_many_at_the_same_time(mysql_database: str) -> None:
 BAD: dict[str, tuple[str, OutgoingMessage, str]] = {
     "a key that is too long": ("", OutgoingMessage(b"x", key="k" * 101), "too long for column 'lane'"),
     "a body that is too long": ("ALTER TABLE jobs MODIFY payload VARBINARY(3)", OutgoingMessage(b"abcd"), "too long"),
-    "no text": ("ALTER TABLE jobs MODIFY payload TEXT", OutgoingMessage(b"\xff"), "'payload' is text, but the value is not valid UTF"),
+    "no text": (
+        "ALTER TABLE jobs MODIFY payload TEXT", OutgoingMessage(b"\xff"),
+        "'payload' is text, but the value is not valid UTF"
+    ),
     "no JSON": ("ALTER TABLE jobs MODIFY payload JSON", OutgoingMessage(b"{"), "payload|JSON"),
     "a check": ("ALTER TABLE jobs ADD CONSTRAINT good CHECK (payload <> 'bad')", OutgoingMessage(b"bad"), "good"),
     "a column that nothing fills": ("ALTER TABLE jobs ADD shop INT NOT NULL", OutgoingMessage(b"x"), "shop"),
@@ -130,7 +133,7 @@ async def test_what_does_not_fit_is_not_accepted(what: str, mysql_database: str)
         publisher = broker.publisher(tables.table())
         with pytest.raises(PublishNotAccepted, match=why):
             await publisher.publish(letter.body, key=letter.key)
-        number = 1 if "the database does not generate" in what else 3
+        number = 1 if "nothing fills" in what else 3
         with pytest.raises(PublishNotAccepted, match=f"message {number} of 4: .*{why}"):
             await publisher.publish_many([b"1", b"2", letter, b"3"])
     assert tables.rows() == []
@@ -147,7 +150,7 @@ async def test_a_trigger_that_refuses(mysql_database: str) -> None:
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=r"letter 8 of 20: .*no sevens"):
+        with pytest.raises(PublishNotAccepted, match=r"message 8 of 20: .*no sevens"):
             await publisher.publish_many([b"%d" % number for number in range(20)])
         with pytest.raises(PublishNotAccepted, match="no sevens"):
             await publisher.publish(b"7")
@@ -164,7 +167,7 @@ async def test_a_message_beyond_the_servers_packet(mysql_database: str) -> None:
         with trio.fail_after(60):
             with pytest.raises(PublishNotAccepted, match="max_allowed_packet"):
                 await publisher.publish(bytes(packet // 2 + 1))
-            with pytest.raises(PublishNotAccepted, match=r"letter 2 of 3: .*max_allowed_packet"):
+            with pytest.raises(PublishNotAccepted, match=r"message 2 of 3: .*max_allowed_packet"):
                 await publisher.publish_many([b"a", bytes(packet // 2 + 1), b"b"])
             assert tables.rows() == []
             await publisher.publish_many([b"x" * (packet // 8)] * 5)
@@ -220,7 +223,7 @@ async def test_one_of_many_that_a_check_refuses_is_named(place: int, mysql_datab
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=rf"'jobs', letter {place} of 2500: .*good"):
+        with pytest.raises(PublishNotAccepted, match=rf"'jobs', message {place} of 2500: .*good"):
             await publisher.publish_many([b"bad" if number == place else b"good" for number in range(1, 2501)])
         assert tables.rows() == []
         await publisher.publish_many([b"good", b"better"])
@@ -311,7 +314,7 @@ async def test_a_row_of_ones_own_columns(mysql_database: str) -> None:
         await publisher.publish(row)
         await publisher.publish_many([row, row, b"{}", b'{"big": null}', b'{"%s \\"x\\" :y": 5}'])
         for bad in (b'{"raw": "abcd"}', b'{"mood": "?"}', b'{"nope": 1}', b'{"big": "x"}', b'{"n": 123456.0}'):
-            with pytest.raises(PublishNotAccepted, match="letter 2 of 2"):
+            with pytest.raises(PublishNotAccepted, match="message 2 of 2"):
                 await publisher.publish_many([b"{}", bad])
     found = [{name: value for name, value in each.items() if name != "id"} for each in tables.rows()]
     assert found[0] == found[1] == found[2]

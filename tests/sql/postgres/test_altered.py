@@ -164,7 +164,7 @@ async def test_an_added_column_without_a_place_stays(database: str) -> None:
     [
         ("DROP TABLE dead", "dead-letter table 'dead': there is no such table"),
         ("ALTER TABLE dead RENAME TO graves", "dead-letter table 'dead': there is no such table"),
-        ("ALTER TABLE dead RENAME COLUMN body TO what", "dead-letter table 'dead': there is no column 'body'"),
+        ("ALTER TABLE dead RENAME COLUMN body TO what", "dead-letter table 'dead': there is no writable column 'body'"),
         ("ALTER TABLE dead ADD COLUMN why text NOT NULL", "column 'why' is NOT NULL without a default"),
         ("ALTER TABLE dead ALTER COLUMN lease SET NOT NULL", r"column 'lease' \(locked_until\) is NOT NULL"),
         ("ALTER TABLE jobs DROP CONSTRAINT jobs_pkey", "no single-column unique constraint"),

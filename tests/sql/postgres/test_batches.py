@@ -258,7 +258,7 @@ async def test_a_batch_lends_no_transaction(database: str) -> None:
     said: list[str] = []
 
     async def handle(batch: Sequence[Delivery[bytes]]) -> Outcome:
-        with pytest.raises(ValueError, match=r"'jobs': the rows of a batch share one transaction.* use Subscription"):
+        with pytest.raises(ValueError, match=r"'jobs': .*the rows of a batch share one transaction.* use Subscription"):
             async with links.sql.transaction(batch[0]):
                 pass
         said.append("refused")

@@ -90,7 +90,7 @@ async def test_hosts_are_tried_in_turn(database: str) -> None:
     port = urlsplit(database).port
     async with opened(database, host="127.0.0.1,127.0.0.1", port=f"1,{port}") as connection:
         assert await one(connection, "SELECT 1") == 1
-    with pytest.raises(psycopg.ProgrammingError, match="port has 3 value(s), but there are 2 hosts"):
+    with pytest.raises(psycopg.ProgrammingError, match=r"port has 3 value\(s\), but there are 2 hosts"):
         await TrioConnection.open(database, host="127.0.0.1,127.0.0.1", port="1,2,3")
 
 
@@ -117,7 +117,7 @@ async def test_connect_timeout_follows_libpq(parameter, variable, seconds, autoj
     monkeypatch.setenv("PGCONNECT_TIMEOUT", variable)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         url = f"postgresql://postgres@127.0.0.1:{mute.getsockname()[1]}/x"
-        with pytest.raises(psycopg.OperationalError, match=f"within {seconds} s"):
+        with pytest.raises(psycopg.OperationalError, match=f"timed out after {seconds} s"):
             await TrioConnection.open(url, connect_timeout=parameter)
         with pytest.raises(psycopg.ProgrammingError, match="connect_timeout"):
             await TrioConnection.open(url, connect_timeout="soon")

@@ -93,7 +93,7 @@ async def test_a_delay_that_the_table_cannot_hold_is_not_accepted(roles: dict[st
         for when in times:
             with pytest.raises(PublishNotAccepted, match="cannot store a delay"):
                 await publisher.publish(b"x", **when)
-        with pytest.raises(PublishNotAccepted, match=r"letter 2 of 2: .*cannot store a delay"):
+        with pytest.raises(PublishNotAccepted, match=r"message 2 of 2: .*cannot store a delay"):
             await publisher.publish_many([b"x", OutgoingMessage(b"y", deliver_after=1.0)])
     assert tables.rows() == []
 
@@ -216,7 +216,7 @@ async def test_a_value_that_one_row_cannot_have_many_cannot(bad: bytes, database
         publisher = broker.publisher(Table("jobs", id="id", locked_until="locked_until", generated=["id"]))
         with pytest.raises(PublishNotAccepted):
             await publisher.publish(bad)
-        with pytest.raises(PublishNotAccepted, match="letter 1 of 2"):
+        with pytest.raises(PublishNotAccepted, match="message 1 of 2"):
             await publisher.publish_many([bad, bad])
     assert tables.rows() == []
 
@@ -230,7 +230,7 @@ async def test_one_of_many_that_a_check_refuses_is_named(place: int, database: s
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=rf"'jobs', letter {place} of 2500: .*violates check"):
+        with pytest.raises(PublishNotAccepted, match=rf"'jobs', message {place} of 2500: .*violates check"):
             await publisher.publish_many(letters)
         assert tables.rows() == []
         await publisher.publish_many([b"good", b"better"])
@@ -244,7 +244,7 @@ async def test_two_of_many_that_are_the_same(database: str) -> None:
     letters = [OutgoingMessage(b"x", key=f"k{number % 30}") for number in range(40)]
     broker = tables.broker()
     async with broker.connect():
-        with pytest.raises(PublishNotAccepted, match=r"letter 31 of 40: .*duplicate key"):
+        with pytest.raises(PublishNotAccepted, match=r"message 31 of 40: .*duplicate key"):
             await broker.publisher(tables.table()).publish_many(letters)
     assert tables.rows() == []
 
@@ -258,7 +258,7 @@ async def test_what_the_commit_refuses_is_no_one_letters(database: str) -> None:
         publisher = broker.publisher(tables.table())
         with pytest.raises(PublishNotAccepted, match="duplicate key") as caught:
             await publisher.publish_many([OutgoingMessage(b"x", key="k")] * 3)
-        assert "letter" not in str(caught.value)
+        assert ", message " not in str(caught.value)
         await publisher.publish(b"y")
     assert [row["payload"] for row in tables.rows()] == [b"y"]
 
@@ -275,7 +275,7 @@ async def test_a_column_that_nothing_fills_is_not_accepted(database: str) -> Non
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(table)
-        with pytest.raises(PublishNotAccepted, match=r'letter 1 of 2: .*column "shop"'):
+        with pytest.raises(PublishNotAccepted, match=r'message 1 of 2: .*column "shop"'):
             await publisher.publish_many([b"x", b"y"])
         tables.run("ALTER TABLE jobs ALTER COLUMN shop SET DEFAULT 's'")
         await publisher.publish_many([b"x", b"y"])
@@ -324,7 +324,7 @@ async def test_a_trigger_that_ignores_one_of_many(database: str) -> None:
         publisher = broker.publisher(tables.table())
         await publisher.publish_many([b"known", b"already"])
         tables.run("CREATE TRIGGER deaf BEFORE INSERT ON jobs FOR EACH ROW EXECUTE FUNCTION deaf()")
-        with pytest.raises(PublishNotAccepted, match=r"letter 8 of 20: .*a trigger suppressed the statement"):
+        with pytest.raises(PublishNotAccepted, match=r"message 8 of 20: .*a trigger suppressed the INSERT"):
             await publisher.publish_many([b"%d" % n for n in range(20)])
     assert tables.run("SELECT count(*) FROM audit") == [(0,)]
     assert [row["payload"] for row in tables.rows()] == [b"known", b"already"]

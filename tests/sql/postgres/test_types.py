@@ -358,17 +358,17 @@ async def test_an_attempt_that_begins_elsewhere_is_refused(declared: str, databa
     [
         *((role, kind, "declare it timestamptz") for role in ("locked_until", "retry_after", "processed_at")
           for kind in ("timestamp", "date", "text", "bigint", "timetz")),
-        ("locked_until", "timestamptz(0)", "microseconds"),
-        ("locked_until", "timestamptz(5)", "microseconds"),
-        ("locked_until", "rough", "microseconds"),
+        ("locked_until", "timestamptz(0)", "microsecond precision"),
+        ("locked_until", "timestamptz(5)", "microsecond precision"),
+        ("locked_until", "rough", "microsecond precision"),
         ("locked_until", "timestamptz NOT NULL DEFAULT now()", "NOT NULL"),
         ("locked_until", "timestamptz DEFAULT now()", "default"),
         ("locked_until", "stamped", "default"),
-        ("locked_until", "timestamptz GENERATED ALWAYS AS (NULL) STORED", "GENERATED"),
+        ("locked_until", "timestamptz GENERATED ALWAYS AS (NULL) STORED", "is a generated column"),
         ("processed_at", "timestamptz DEFAULT now()", "default"),
         ("processed_at", "stamped", "default"),
         ("processed_at", "timestamptz NOT NULL", "NOT NULL"),
-        ("retry_after", "timestamptz GENERATED ALWAYS AS (NULL) STORED", "GENERATED"),
+        ("retry_after", "timestamptz GENERATED ALWAYS AS (NULL) STORED", "is a generated column"),
     ],
 )  # fmt: skip
 async def test_a_time_that_does_not_fit_is_refused(role: str, declared: str, why: str, database: str) -> None:

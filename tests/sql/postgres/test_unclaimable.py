@@ -360,7 +360,7 @@ async def test_a_letter_that_the_table_cannot_hold_is_not_accepted(kind: str, da
         for _ in range(2):
             with pytest.raises(PublishNotAccepted):
                 await publisher.publish_many([LETTERS[kind]])
-            with pytest.raises(PublishNotAccepted, match="letter 3 of 4"):
+            with pytest.raises(PublishNotAccepted, match="message 3 of 4"):
                 await publisher.publish_many([b"a", b"b", LETTERS[kind], b"c"])
         assert tables.rows() == []
         await publisher.publish_many([b"d", b"e"])
@@ -403,9 +403,9 @@ async def test_what_a_trigger_writes_elsewhere_is_not_half_accepted(database: st
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the statement"):
+        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
             await publisher.publish(b"bad")
-        with pytest.raises(PublishNotAccepted, match="letter 2 of 2"):
+        with pytest.raises(PublishNotAccepted, match="message 2 of 2"):
             await publisher.publish_many([b"good", b"bad"])
     assert (tables.rows(), tables.rows("elsewhere")) == ([], [])
 

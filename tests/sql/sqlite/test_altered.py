@@ -150,7 +150,7 @@ async def test_an_added_column_without_a_place_stays(tmp_path: Path) -> None:
     [
         ("DROP TABLE dead", "dead-letter table 'dead': there is no such table"),
         ("ALTER TABLE dead RENAME TO graves", "dead-letter table 'dead': there is no such table"),
-        ("ALTER TABLE dead RENAME COLUMN body TO what", "dead-letter table 'dead': there is no column 'body'"),
+        ("ALTER TABLE dead RENAME COLUMN body TO what", "dead-letter table 'dead': there is no writable column 'body'"),
         ("ALTER TABLE dead ADD COLUMN why TEXT NOT NULL DEFAULT ''", None),
         ("CREATE TABLE another (x)", None),
         ("CREATE INDEX whatever ON jobs (body)", None),

@@ -275,7 +275,10 @@ async def test_the_dead_letter_table_is_looked_at_by_attach(tmp_path: Path) -> N
     broker = database.broker()
     queue = broker.queue(database.table())
     async with broker.connect():
-        for name, reason in (("dread", "there is no such table; create it"), ("few", "there is no column 'headers'")):
+        for name, reason in (
+            ("dread", "there is no such table; create it"),
+            ("few", "there is no writable column 'headers'"),
+        ):
             policy = Policy(max_attempts=3, dead_letter=name)
             with pytest.raises(
                 LinkRefused, match=f"subscription 'test', table 'jobs': dead-letter table '{name}': {reason}"

@@ -176,7 +176,7 @@ async def test_a_publish_of_nothing_is_not_accepted(tmp_path: Path) -> None:
     ignore(database, "INSERT", when=full, do="INSERT INTO audit VALUES (1);")
     async with broker.connect():
         await publisher.publish(b"1")
-        with pytest.raises(PublishNotAccepted, match="letter 2 of 2: table 'jobs': no row was written"):
+        with pytest.raises(PublishNotAccepted, match="message 2 of 2: table 'jobs': no row was written"):
             await publisher.publish_many([b"2", b"3"])
         assert await publisher.publish_once(7, b"2")
         with pytest.raises(PublishNotAccepted, match="no row was written"):
@@ -199,7 +199,7 @@ async def test_publish_many_names_the_letter(poison: str, tmp_path: Path) -> Non
     letters: list[Any] = [b"1", b"2", b"3"]
     letters[2] = b"1" if poison == "constraint" else "no bytes"
     async with broker.connect():
-        with pytest.raises(PublishNotAccepted, match=r"'jobs', letter 3 of 3: "):
+        with pytest.raises(PublishNotAccepted, match=r"'jobs', message 3 of 3: "):
             await broker.publisher(database.table()).publish_many(letters)
     assert database.rows() == []
 

@@ -168,11 +168,11 @@ async def test_what_the_table_cannot_hold_is_not_accepted(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("letter", "reason"),
     [
-        (OutgoingMessage("text"), "a body is bytes, not str"),  # type: ignore[arg-type]
-        (OutgoingMessage(b"x", {"a": "b"}), "a header is a str and bytes, not str and str"),  # type: ignore[dict-item]
-        (OutgoingMessage(b"x", {("a",): b"b"}), "a header is a str and bytes, not tuple and bytes"),  # type: ignore[dict-item]
-        (OutgoingMessage(b"x", [b"a"]), "headers are a mapping of str to bytes, not list"),  # type: ignore[arg-type]
-        (OutgoingMessage(b"x", key=("k",)), "a key is a str or None, not tuple"),  # type: ignore[arg-type]
+        (OutgoingMessage("text"), "the message body must be bytes, not str"),  # type: ignore[arg-type]
+        (OutgoingMessage(b"x", {"a": "b"}), "the value of header 'a' must be bytes, not str"),  # type: ignore[dict-item]
+        (OutgoingMessage(b"x", {("a",): b"b"}), "header names must be str, not tuple"),  # type: ignore[dict-item]
+        (OutgoingMessage(b"x", [b"a"]), "headers must be a mapping of str to bytes, not list"),  # type: ignore[arg-type]
+        (OutgoingMessage(b"x", key=("k",)), "the message key must be a str or None, not tuple"),  # type: ignore[arg-type]
         (OutgoingMessage(b"x", deliver_after=float("nan")), "deliver_after must be a finite number"),
         (OutgoingMessage(b"x", key="\ud800"), "surrogates not allowed"),
     ],

@@ -325,7 +325,11 @@ async def test_a_batch_of_more_than_one_has_none(database: Database) -> None:
 
     async with open_runtime(BatchSubscription(database.queue(), handler, size=3, wait=0.1)) as runtime:
         await until(lambda: runtime.ledger("jobs").acked, 15)
-    why = "the rows of a batch share one transaction" if isinstance(database, Unleased) else "here 3 may be"
+    why = (
+        "the rows of a batch share one transaction"
+        if isinstance(database, Unleased)
+        else ("this subscription allows 3")
+    )
     assert why in str(errors[0])
 
 

@@ -99,7 +99,7 @@ async def test_a_publish_into_nothing_is_not_confirmed(how: str, tmp_path: Path)
     confirmed: list[bytes] = []
     with pytest.raises((LinkBroken, ConnectionBroken, ExceptionGroup)) as caught:
         await publish(database.broker(), database, how, confirmed)
-    assert broken(caught.value, "the file")
+    assert broken(caught.value, "a database file")
     assert confirmed == [b"first"]
 
 
@@ -107,7 +107,7 @@ async def settle(database: Database, how: str) -> None:
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(1)
         TAKEN[how](database.path)
-        with pytest.raises(ConnectionBroken, match="the file"):
+        with pytest.raises(ConnectionBroken, match="a database file"):
             await link.settle(finish(received))
         await trio.sleep_forever()
 
@@ -119,7 +119,7 @@ async def test_a_settlement_into_nothing_is_unknown(how: str, tmp_path: Path) ->
     database.add(b"a", b"b")
     with pytest.raises((LinkBroken, ConnectionBroken, ExceptionGroup)) as caught:
         await settle(database, how)
-    assert broken(caught.value, "the file")
+    assert broken(caught.value, "a database file")
 
 
 async def test_a_lasting_quiet_is_believed_and_its_end_is_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
