@@ -17,6 +17,7 @@ from links.sql.publisher import SqlPublisher
 from links.sql.purge import purge
 from links.sql.queue import SqlQueue
 from links.sql.table import Table, check_table
+from settlement.aliases import ShadowableAlias
 from settlement.outcomes import Duration, as_seconds, seconds
 from settlement.sql import ClaimForm
 
@@ -67,10 +68,14 @@ class SqlBroker(Broker):
         """The internal state that this broker's queues, publishers and outboxes share."""
         return self._database
 
+    # Released names; see docs/compatibility.md.
     @property
     def life(self) -> SqlLife:
-        """The broker's current connections, for use by the transport. Available only after it has connected."""
+        """An alias of `connection`."""
         return self._database.life
+
+    connection = ShadowableAlias[SqlLife]("life")
+    """The broker's current connections, for use by the transport. Available only after it has connected."""
 
     async def run(  # noqa: ASYNC128 -- the life calls started
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED

@@ -45,6 +45,7 @@ async def test_publishers_accept_current_and_released_keywords(sqlite: Place, ke
     publisher: Any = broker.publisher(sqlite.table())
     recording: Any = outbox.register("jobs", publisher)
     async with connected(broker):
+        assert broker.connection is broker.life
         await publisher.send(**{keyword: OutgoingMessage(b"a")})
         await publisher.publish_many(**{f"{keyword}s": [b"b"]})
         await recording.send(**{keyword: OutgoingMessage(b"c")})
