@@ -1,4 +1,8 @@
-"""Who is alive, and who talks to whom: supervised actors in trio nurseries, one file per actor."""
+"""The runtime: declare a `Subscription` and run it with `open_runtime`.
+
+Each subscription is served by four supervised actors: the link actor, the lease keeper, the delay timer and the
+dead-letter publisher. docs/architecture.md shows how they fit together.
+"""
 
 from actors.connection import connected as connected
 from actors.errors import HandlerFailed as HandlerFailed

@@ -1,11 +1,8 @@
-"""Deliveries that wait for a handler: one deque, and the workers that are parked in front of it.
+"""The deliveries that wait for a worker, and the workers that wait for a delivery.
 
-Owns neither: what is in the deque stands in `InFlight.open`, too. Hears the intake, by `put`. Tells workers, by waking
-them. It is no memory channel, since a channel wakes one task for each delivery: here one worker is woken, and wakes the
-next only while there is work left, so that handlers that never wait are all called by the first one. A link whose verbs
-should be said together has as many woken at once as there is work (`Link.spreads`).
-
-Cancelled while it waits, a worker has taken nothing.
+A memory channel would wake one task per delivery. Here each woken worker wakes the next only while work remains, so
+handlers that never block share one task switch. With `Link.spreads`, one worker is woken per delivery instead, so that
+their settlements fall into one batch.
 """
 
 from __future__ import annotations
@@ -21,45 +18,45 @@ from links.abc import Received
 
 __all__ = ["Backlog"]
 
-AT_ONCE = 2
-"""How many workers are on their way at once where each wakes the next."""
+MAX_WAKING = 2
+"""The most workers that are being woken at a time, without `Link.spreads`."""
 
 
 class Backlog:
-    """First in, first out. Unbounded, and held small by places."""
+    """A FIFO queue, bounded only by the link's in-flight limit."""
 
     def __init__(self, *, spreads: bool) -> None:
         self._ready: deque[Received[Any]] = deque()
         self._lot = trio.lowlevel.ParkingLot()
-        self._most = math.inf if spreads else AT_ONCE
+        self._max_waking = math.inf if spreads else MAX_WAKING
         self._woken = 0
-        """Workers that were woken and have not come yet. One that is woken always comes: no cancel is in between."""
+        """Workers that were unparked but have not run yet. Cancellation cannot intervene between the two."""
         self._closed = False
 
     def __len__(self) -> int:
         return len(self._ready)
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
-        """Hand these over; never waits."""
+        """Append deliveries without blocking."""
         self._ready.extend(batch)
         self._wake()
 
     def take(self) -> Received[Any] | None:
-        """The next delivery, where there is one."""
+        """Return the next delivery, or None if there is none."""
         ready = self._ready
         if not ready:
             return None
         received = ready.popleft()
-        if self._woken < self._most and ready and self._lot:
+        if self._woken < self._max_waking and ready and self._lot:
             self._wake()
         return received
 
-    def take_of(self, claim: object) -> Received[Any] | None:
-        """The next delivery, where it is of this claim."""
+    def take_from_claim(self, claim: object) -> Received[Any] | None:
+        """Return the next delivery if it belongs to `claim`."""
         return self.take() if self._ready and self._ready[0].claim is claim else None
 
-    async def until_ready(self) -> Received[Any] | None:
-        """Wait for the next delivery; None: there will be none. Cancellation: nothing was taken."""
+    async def receive(self) -> Received[Any] | None:
+        """Wait for the next delivery; return None once closed and empty. Cancellation: no delivery is taken."""
         while (received := self.take()) is None:
             if self._closed:
                 return None
@@ -67,18 +64,18 @@ class Backlog:
             self._woken -= 1
         return received
 
-    def rest(self) -> list[Received[Any]]:
-        """Take all that is left."""
+    def take_all(self) -> list[Received[Any]]:
+        """Remove and return all waiting deliveries."""
         rest = [*self._ready]
         self._ready.clear()
         return rest
 
     def close(self) -> None:
-        """Nothing more comes."""
+        """Signal that no more deliveries will arrive."""
         self._closed = True
         self._woken += len(self._lot.unpark_all())
 
     def _wake(self) -> None:
-        more = min(len(self._ready), self._most) - self._woken
+        more = min(len(self._ready), self._max_waking) - self._woken
         if more > 0:
             self._woken += len(self._lot.unpark(count=more))

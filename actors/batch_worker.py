@@ -1,8 +1,4 @@
-"""One handler slot that takes deliveries in lists.
-
-Owns, hears and tells what `actors.worker` does, and leaves as much when it is cancelled: a batch that was gathered is
-booked by the life.
-"""
+"""The worker of a `BatchSubscription`. See `actors.worker` for what all workers share."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ from actors.backlog import Backlog
 from actors.events import log
 from actors.subscription import BatchSubscription
 from actors.task_context import TaskContext
-from actors.worker import ACK, Answered, Worker
+from actors.worker import ACK, Handled, Worker
 from links.abc import Received
 from settlement.delivery import Delivery
 from settlement.outcomes import Retry, is_outcome, no_outcome
@@ -30,31 +26,31 @@ class BatchWorker(Worker):
     _subscription: BatchSubscription[Any]
 
     async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
-        """As `Worker.run`."""
+        """See `Worker.run`."""
         self._context = TaskContext()
         with wake:
             while batch := await self._gather(backlog):
                 if self._drain.requested.is_set():
-                    await self._give_back(batch)
+                    await self._release(batch)
                 else:
-                    await self._handle([received for received in batch if self._ours(received)], wake)
+                    await self._handle([received for received in batch if self._may_start(received)], wake)
 
     async def _gather(self, backlog: Backlog) -> list[Received[Any]]:
-        """A batch; empty when the backlog has ended. Cancellation: the life books what was gathered.
+        """Collect a batch, which is empty once the backlog has ended. Cancellation: the batch stays unsettled.
 
-        Those of one claim were handed over together: of another one there is nothing to wait for.
+        Deliveries of one claim arrive together, so a batch of them never waits for more.
         """
-        first = await backlog.until_ready()
+        first = await backlog.receive()
         if first is None:
             return []
         batch = [first]
         if (claim := first.claim) is not None:
-            while len(batch) < self._subscription.size and (received := backlog.take_of(claim)) is not None:
+            while len(batch) < self._subscription.size and (received := backlog.take_from_claim(claim)) is not None:
                 batch.append(received)
             return batch
         with trio.move_on_after(self._subscription.wait):
             while len(batch) < self._subscription.size:
-                received = backlog.take() or await backlog.until_ready()
+                received = backlog.take() or await backlog.receive()
                 if received is None:
                     break
                 batch.append(received)
@@ -62,50 +58,49 @@ class BatchWorker(Worker):
 
     async def _handle(self, batch: list[Received[Any]], wake: trio.MemorySendChannel[None]) -> None:
         readable: list[tuple[Received[Any], Delivery[Any]]] = []
-        spoiled: list[Answered] = []
+        undecodable: list[Handled] = []
         for received in batch:
-            delivery = self._decoded(received)
-            if isinstance(delivery, Answered):
-                spoiled.append(delivery)
+            delivery = self._decode(received)
+            if isinstance(delivery, Handled):
+                undecodable.append(delivery)
             else:
                 readable.append((received, delivery))
-        if spoiled and not (readable and spoiled[0].received.claim is not None):  # of one claim all is said together
-            await self._carry_out(spoiled, wake)
-            spoiled = []
-            if self._drain.requested.is_set():  # it began meanwhile
-                await self._give_back([received for received, _ in readable])
+        if undecodable and not (readable and undecodable[0].received.claim is not None):  # a claim settles as a whole
+            await self._apply_outcomes(undecodable, wake)
+            undecodable = []
+            if self._drain.requested.is_set():  # the drain began during the settlement
+                await self._release([received for received, _ in readable])
                 return
-            readable = [(received, delivery) for received, delivery in readable if self._ours(received)]
+            readable = [(received, delivery) for received, delivery in readable if self._may_start(received)]
         if not readable:
             return
         held = [received for received, _ in readable]
         called = await self._call(self._subscription.handler, [delivery for _, delivery in readable], held)
         if called is None:
-            await self._give_back(held)  # cancelled, by one lost lease it may be: the others go back at once
-            await self._carry_out(spoiled, wake)
+            await self._release(held)  # one lost lease cancels the batch, so release the others now
+            await self._apply_outcomes(undecodable, wake)
             return
         result, failure = called
-        await self._carry_out([*spoiled, *self._endings(held, result, failure)], wake)
+        await self._apply_outcomes([*undecodable, *self._outcomes(held, result, failure)], wake)
 
-    def _endings(self, held: list[Received[Any]], result: object, failure: Exception | None) -> list[Answered]:
-        """One ending for each element; a failure is answered for those that it is about. Raises as a worker."""
-        # C-7.5
-        results = [None] * len(held) if failure is not None else self._each(result, len(held))
-        odd = [n for n, each in enumerate(results) if not (each is None or is_outcome(each))]
-        failed = dict.fromkeys(range(len(held)) if failure is not None else odd)
-        endings = [
-            Answered(received, cast("Ending", each or ACK)) for received, each in zip(held, results, strict=True)
+    def _outcomes(self, held: list[Received[Any]], result: object, failure: Exception | None) -> list[Handled]:
+        """Return an outcome per delivery, asking the policy about those that failed. Raises `HandlerFailed`."""
+        results = [None] * len(held) if failure is not None else self._per_delivery(result, len(held))
+        invalid = [n for n, each in enumerate(results) if not (each is None or is_outcome(each))]
+        failed = dict.fromkeys(range(len(held)) if failure is not None else invalid)
+        outcomes = [
+            Handled(received, cast("Ending", each or ACK)) for received, each in zip(held, results, strict=True)
         ]
         if failed:
             name = self._subscription.name
-            error = failure if failure is not None else no_outcome(results[odd[0]], name)
+            error = failure if failure is not None else no_outcome(results[invalid[0]], name)
             deliveries = [held[n].delivery for n in failed]
-            answers = self._answered_by(self._policy.failed, deliveries, error)
+            answers = self._apply_policy(self._policy.failed, deliveries, error)
             for n, answer in zip(failed, answers, strict=True):
-                endings[n] = Answered(held[n], answer, error)
-        return endings
+                outcomes[n] = Handled(held[n], answer, error)
+        return outcomes
 
-    def _each(self, result: object, count: int) -> Sequence[object]:
+    def _per_delivery(self, result: object, count: int) -> Sequence[object]:
         if not isinstance(result, Sequence) or isinstance(result, str | bytes):
             return [result] * count
         results = cast("Sequence[object]", result)

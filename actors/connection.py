@@ -1,7 +1,7 @@
-"""The supervised connection of one broker: one life after the other, until everybody who used it has ended.
+"""The supervised connection of one broker.
 
-Owns the broker's being open. Hears nobody. Tells the start-up. It runs in a shield of its own, so that a cancellation
-from outside reaches the links first; its owner sets the deadline in its `finally`. Then the life ends with its goodbye.
+The connection runs shielded, so that cancelled links can still use it to release their deliveries. Its owner bounds the
+shield by calling `Connection.finish` in a `finally` block.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import attrs
 import trio
 
-from actors.drain import HURRY, Drain
+from actors.drain import DRAIN_RETRY_DELAY, Drain
 from actors.events import EventDispatcher
 from actors.startup import StartUp
 from actors.supervisor import Supervisor
@@ -27,9 +27,8 @@ __all__ = ["Connection", "connected"]
 class Connection:
     """Keeps one broker connected.
 
-    `close_timeout`: seconds that a life has to close; `dependents`: who waits for it; `broke`: hears, after
-    start-up, why it
-    is gone, and why it does not come back.
+    `dependents` names the subscriptions that consume from the broker. `on_failure` is called with each connection
+    failure after start-up.
     """
 
     def __init__(
@@ -37,60 +36,59 @@ class Connection:
         broker: Broker,
         close_timeout: float,
         drain: Drain,
-        tell: EventDispatcher,
+        dispatch: EventDispatcher,
         dependents: tuple[str, ...] = (),
         *,
-        broke: Callable[[LinkError], None] | None = None,
+        on_failure: Callable[[LinkError], None] | None = None,
     ) -> None:
         self.broker = broker
-        self._goodbye = close_timeout
+        self._close_timeout = close_timeout
         self._drain = drain
         self._dependents = dependents
-        self._broke = broke
-        self._supervisor = Supervisor(broker.name, tell)
+        self._on_failure = on_failure
+        self._supervisor = Supervisor(broker.name, dispatch)
         self._shield = trio.CancelScope(shield=True)
-        self._lives = trio.CancelScope()
+        self._scope = trio.CancelScope()
 
     async def run(self, startup: StartUp, needed: Callable[[], bool]) -> None:
-        """Until `finish`. After a break during a drain the next life comes only while `needed()`.
+        """Run until `finish`. During a drain, reconnect only while `needed()` is true. Raises `LinkGaveUp`.
 
-        Raises `LinkGaveUp`, and bugs. A cancellation from outside is not heard before `finish`.
+        Cancellation: deferred until `finish`.
         """
-        # DESIGN 4
         broker = self.broker
 
-        async def life(attached: Callable[[], None], worked: Callable[[], None]) -> None:
+        async def session(attached: Callable[[], None], progressed: Callable[[], None]) -> None:
             def started() -> None:
                 attached()
-                worked()  # a connection has done its work when it stands
+                progressed()  # connecting is all the progress that a connection has to make
                 startup.attached(broker)
 
-            await broker.run(self._goodbye, task_status=_Started(started))
+            await broker.run(self._close_timeout, task_status=_Started(started))
 
         async def failed(error: LinkError) -> None:
             if not startup.gate.is_set():
                 for dependent in self._dependents:
                     startup.failed(dependent)
                 if isinstance(error, LinkRefused):
-                    startup.refused(broker, self._named(error))
-                    await trio.sleep_forever()  # the start-up raises it, when everybody was heard
+                    startup.refused(broker, self._with_dependents(error))
+                    await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
                 startup.failed(broker)
-            elif self._broke is not None:
-                self._broke(error)
+            elif self._on_failure is not None:
+                self._on_failure(error)
 
         async def pause(delay: float) -> bool:
             if await self._drain.unless_requested(delay):
                 return True
-            await trio.sleep(min(delay, HURRY))  # there is little time left
-            while not needed():  # noqa: ASYNC110 -- what subscriptions still have to publish
-                await trio.sleep(HURRY)
+            await trio.sleep(min(delay, DRAIN_RETRY_DELAY))  # there is little time left
+            while not needed():  # noqa: ASYNC110 -- polls whether any subscription still has to publish
+                await trio.sleep(DRAIN_RETRY_DELAY)
             return True
 
-        with self._shield, self._lives:
-            await self._supervisor.run(life, failed=failed, pause=pause)
+        with self._shield, self._scope:
+            await self._supervisor.run(session, failed=failed, pause=pause)
 
-    def _named(self, error: LinkRefused) -> LinkRefused:
-        """The refusal, with the subscriptions that wait for this broker."""
+    def _with_dependents(self, error: LinkRefused) -> LinkRefused:
+        """Add the names of the dependent subscriptions to a refusal."""
         if not self._dependents:
             return error
         named = LinkRefused(f"{error} (needed by {', '.join(self._dependents)})")
@@ -98,8 +96,8 @@ class Connection:
         return named
 
     def finish(self, deadline: float) -> None:
-        """Everybody who used it has ended: close it, by `deadline`."""
-        self._lives.cancel()
+        """Close the connection by `deadline`. Call this after all its users have ended."""
+        self._scope.cancel()
         self._shield.deadline = min(self._shield.deadline, deadline)
 
 
@@ -116,17 +114,23 @@ class _Started:
 @keyword_aliases(close_timeout="goodbye")
 @asynccontextmanager
 async def connected(broker: Broker, *, close_timeout: float = 5.0) -> AsyncGenerator[None, None]:
-    """Keep a broker connected for the block, through weather: for publishers that no runtime reaches.
+    """Keep a broker connected during the block, reconnecting after transient failures.
 
-    Entered when it is connected; a runtime inside shares the connection and does not close it. Raises `LinkRefused`
-    where the broker says no at first, `LinkGaveUp` after too much weather (the block is cancelled then), `RuntimeError`
-    where somebody keeps that broker open already. An exception of the block leaves bare.
-
-    Cancellation: the connection is closed within `close_timeout`.
+    Use this to publish on a broker that no subscription uses. The block is entered once the broker is connected. A
+    runtime opened inside it shares the connection and leaves it open. An exception from the block is not wrapped in a
+    group.
 
     Args:
         broker: A broker of any transport.
-        close_timeout: Seconds above 0 that closing may take; 5 by default.
+        close_timeout: The time allowed for closing the connection; greater than 0.
+
+    Raises:
+        LinkRefused: The broker refused the first connection, for example because of a wrong password.
+        LinkGaveUp: The connection failed too often or for too long. The block is cancelled.
+        RuntimeError: The broker is already open, or the caller is not running under trio.
+
+    Cancellation:
+        The connection is closed within `close_timeout`.
     """
     connection = Connection(broker, close_timeout, Drain(0.0, close_timeout), EventDispatcher(()))
     startup = StartUp([broker])

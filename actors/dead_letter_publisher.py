@@ -40,7 +40,7 @@ class DeadLetterPublisher:
         publisher = self._publisher(step)
         failure: Exception | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_tell, publisher, slow)
+            nursery.start_soon(_dispatch, publisher, slow)
             try:
                 await publisher.send(step.letter)
             except Exception as error:  # noqa: BLE001 -- leaves bare, below
@@ -59,7 +59,7 @@ class DeadLetterPublisher:
         return self._publishers[name]
 
 
-async def _tell(publisher: Publisher, slow: Callable[[str], None]) -> None:
+async def _dispatch(publisher: Publisher, slow: Callable[[str], None]) -> None:
     """Until cancelled: it was called when somebody has waited for long."""
     waited = 0.0
     while True:

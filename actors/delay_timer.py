@@ -20,11 +20,11 @@ import attrs
 import trio
 
 from actors.dead_letter_publisher import PUBLISH_FAILED, DeadLetterPublisher
-from actors.drain import HURRY, Drain
+from actors.drain import DRAIN_RETRY_DELAY, Drain
 from actors.events import log
 from actors.messages import Republish
 from actors.recorder import LedgerRecorder
-from actors.restart_policy import MOST, backoff
+from actors.restart_policy import MAX_BACKOFF, backoff
 from settlement.delivery import name_of
 from settlement.plans import Publish, Step, Wait
 
@@ -44,10 +44,10 @@ class _Copy:
 class DelayTimer:
     """The delay timer and its publishers."""
 
-    def __init__(self, room: int, letterbox: DeadLetterPublisher, books: LedgerRecorder, drain: Drain) -> None:
+    def __init__(self, room: int, letterbox: DeadLetterPublisher, recorder: LedgerRecorder, drain: Drain) -> None:
         self._room = trio.Semaphore(room)
         self._letterbox = letterbox
-        self._books = books
+        self._recorder = recorder
         self._drain = drain
         self._owed, self._heard = trio.open_memory_channel[Republish](math.inf)
         self._due: list[tuple[float, int, _Copy]] = []
@@ -72,10 +72,10 @@ class DelayTimer:
         """Give room back."""
         self._room.release()
 
-    def owe(self, owed: Republish) -> None:
+    def republish(self, owed: Republish) -> None:
         """Take a copy over, into room that was reserved; never waits."""
         self._waiting.add(owed)
-        self._books.owed()
+        self._recorder.copy_pending()
         if self._finished.is_set():  # the life's own end took longer than the goodbye
             self._waiting.remove(owed)
             self._lose(1)
@@ -102,7 +102,7 @@ class DelayTimer:
             return
         self._early = True
         if self._waiting:
-            log.warning("%s: publishing %d copies before their time", self._books.subscription, len(self._waiting))
+            log.warning("%s: publishing %d copies before their time", self._recorder.subscription, len(self._waiting))
             # in order of time; also those that failed: the backoff may be longer than what is left
             self._due = [(0.0, n, copy) for n, (_, _, copy) in enumerate(sorted(self._due), -len(self._due))]
         self._wake()
@@ -126,8 +126,8 @@ class DelayTimer:
                 self._lose(lost)
 
     def _lose(self, count: int) -> None:
-        log.error("%s: %d copies are lost: the goodbye ended first", self._books.subscription, count)
-        self._books.lost(count)
+        log.error("%s: %d copies are lost: the goodbye ended first", self._recorder.subscription, count)
+        self._recorder.copies_lost(count)
 
     async def _end_of_grace(self) -> None:
         await self._drain.grace_over.wait()
@@ -172,20 +172,20 @@ class DelayTimer:
         assert isinstance(step, Publish)  # noqa: S101 -- `_walk` took the others
         what = f"copies to {name_of(step.to)}"
         try:
-            await self._letterbox.post(step, partial(self._books.degrade, what, who=self))
+            await self._letterbox.post(step, partial(self._recorder.degrade, what, reporter=self))
         except PUBLISH_FAILED as error:
             copy.failures += 1
-            self._books.degrade(what, error, self)
-            wait = backoff(copy.failures, random.random(), most=HURRY if self._early else MOST)  # noqa: S311
+            self._recorder.degrade(what, error, self)
+            wait = backoff(copy.failures, random.random(), maximum=DRAIN_RETRY_DELAY if self._early else MAX_BACKOFF)  # noqa: S311
             heapq.heappush(self._due, (trio.current_time() + wait, next(self._order), copy))
         else:
-            self._books.recover(what)
+            self._recorder.recover(what)
             copy.steps = copy.steps[1:]
             if copy.steps:
                 self._walk(copy)
             else:
                 self._waiting.remove(copy.owed)
-                self._books.published()
+                self._recorder.copy_published()
                 self._room.release()
         self._wake()
 

@@ -1,4 +1,4 @@
-"""What leaves a runtime when it fails. Everything else that leaves it is a bug of ours, under its own type."""
+"""The errors that stop a running runtime. An unexpected exception in the library propagates under its own type."""
 
 from __future__ import annotations
 
@@ -10,9 +10,13 @@ __all__ = ["HandlerFailed", "LinkGaveUp", "ObserverFailed"]
 
 
 class HandlerFailed(Exception):
-    """A handler, a decoder or a policy's function failed and the answer was `FailFast`; its error is `__cause__`.
+    """A handler or decoder failed and the policy chose `FailFast`, or a policy function itself failed.
 
-    The delivery was left unsettled: the broker brings it back.
+    The original exception is `__cause__`. The delivery is left unsettled, so the broker redelivers it.
+
+    Attributes:
+        subscription: The subscription's name.
+        delivery: The delivery that was being processed.
     """
 
     def __init__(self, subscription: str, delivery: Delivery[Any], *, advice: str | None = None) -> None:
@@ -26,7 +30,12 @@ class HandlerFailed(Exception):
 
 
 class LinkGaveUp(Exception):
-    """A supervisor has seen too much bad weather; the last break is `__cause__`."""
+    """A link or connection failed too often or for too long. The last failure is `__cause__`.
+
+    Attributes:
+        name: The name of the subscription or broker.
+        why: The restart limit that was exceeded, and the last failure.
+    """
 
     def __init__(self, name: str, why: str) -> None:
         super().__init__(f"{name} gave up: {why}")
@@ -35,7 +44,12 @@ class LinkGaveUp(Exception):
 
 
 class ObserverFailed(Exception):
-    """An observer raised; its error is `__cause__`. An observer that may fail catches what it expects itself."""
+    """An observer raised an exception, which is `__cause__`.
+
+    Attributes:
+        observer: The function that raised.
+        event: The event that it was called with.
+    """
 
     def __init__(self, observer: object, event: object) -> None:
         super().__init__(f"observer {observer!r} failed at {type(event).__name__}")

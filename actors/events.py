@@ -1,6 +1,7 @@
-"""What an observer is told: facts, in the past tense, by a plain synchronous call in the task that learned of them.
+"""The events that the runtime passes to observers.
 
-The ledger is a fold over `Recorded` alone, so an observer that keeps its own ledger ends with the same books.
+Observers are called synchronously, in the task where the event occurs. The `Recorded` events alone are enough to
+rebuild a subscription's ledger.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ __all__ = [
 
 @attrs.frozen
 class Attached:
-    """A link was attached, or a connection made.
+    """A link was attached, or a broker was connected.
 
     Attributes:
-        name: The subscription's, or the broker's.
+        name: The name of the subscription or broker.
     """
 
     name: str
@@ -54,12 +55,12 @@ class Attached:
 
 @attrs.frozen
 class Disconnected:
-    """A life ended in bad weather; the next one starts after `delay` seconds (None: when the connection is back).
+    """A link or connection failed and will be restarted.
 
     Attributes:
-        name: The subscription's, or the broker's.
-        error: What ended the life.
-        delay: Seconds until the next life, 0 or more; None: it starts when the connection is back.
+        name: The name of the subscription or broker.
+        error: The failure.
+        delay: Seconds until the restart, or None if a link is waiting for its broker to reconnect.
     """
 
     name: str
@@ -69,12 +70,12 @@ class Disconnected:
 
 @attrs.frozen
 class Recorded:
-    """An entry of a subscription's ledger, and the deliveries that it is about (none for copies).
+    """An entry was added to a subscription's ledger.
 
     Attributes:
-        subscription: Its name.
-        entry: How many were taken over, or ended in which line, or what became of copies.
-        deliveries: Those that the entry is about; empty for copies.
+        subscription: The subscription's name.
+        entry: Deliveries received, deliveries that reached a final status, or a change in the retry copies.
+        deliveries: The deliveries that the entry counts; empty for retry copies.
     """
 
     subscription: str
@@ -84,13 +85,13 @@ class Recorded:
 
 @attrs.frozen
 class HandlerRaised:
-    """A handler or decoder raised, and the policy answered.
+    """A handler or decoder raised an exception. A failed batch produces one event per delivery.
 
     Attributes:
-        subscription: Its name.
-        delivery: Of a batch: one event for each.
-        error: What was raised, a `trio.TooSlowError` where `within` was over.
-        answer: What the policy answered.
+        subscription: The subscription's name.
+        delivery: The delivery that was being processed.
+        error: The exception; `trio.TooSlowError` if the handler exceeded `within`.
+        answer: The policy's response, before the retry limit is applied.
     """
 
     subscription: str
@@ -101,12 +102,12 @@ class HandlerRaised:
 
 @attrs.frozen
 class NoticeIssued:
-    """A plan carried a notice: the cap was reached, a delay cannot be kept, …
+    """An outcome could not be applied as given, for example because the retry limit was reached.
 
     Attributes:
-        subscription: Its name.
-        delivery: The one it is about.
-        notice: One of `settlement.plans`; `str(notice)` is its log line.
+        subscription: The subscription's name.
+        delivery: The affected delivery.
+        notice: A notice from `settlement.plans`; `str(notice)` describes it.
     """
 
     subscription: str
@@ -116,14 +117,13 @@ class NoticeIssued:
 
 @attrs.frozen
 class GivenUp:
-    """A delivery will not be tried again: it is dropped or dead-lettered. Told when that was decided.
+    """A delivery is about to be dropped or dead-lettered. The settlement itself follows this event.
 
     Attributes:
-        subscription: Its name.
-        delivery: The one it is about.
+        subscription: The subscription's name.
+        delivery: The affected delivery.
         line: `FinalStatus.DROPPED` or `FinalStatus.DEAD_LETTERED`.
-        why: The reason of `Drop(reason)`, else type and text of the failure that led here; empty where there was
-            neither.
+        why: The type and text of the exception that caused it, otherwise the reason given to `Drop`. May be empty.
     """
 
     subscription: str
@@ -134,11 +134,11 @@ class GivenUp:
 
 @attrs.frozen
 class Degraded:
-    """A subscription works on, but something it needs does not: a closed dead letter, a refused copy or attach.
+    """Something that a subscription needs is failing, such as its link or dead-letter queue. The runtime retries.
 
     Attributes:
-        subscription: Its name.
-        why: What does not work, and the reason.
+        subscription: The subscription's name.
+        why: The failing operation and its error.
     """
 
     subscription: str
@@ -147,10 +147,10 @@ class Degraded:
 
 @attrs.frozen
 class Recovered:
-    """What was degraded works again.
+    """An operation reported by `Degraded` is no longer failing. `Runtime.statistics` lists any that still are.
 
     Attributes:
-        subscription: Its name; `Runtime.statistics` says what is still degraded.
+        subscription: The subscription's name.
     """
 
     subscription: str
@@ -168,7 +168,7 @@ Observer: TypeAlias = Callable[[Event], None]
 
 
 class EventDispatcher:
-    """Tells every observer. One that raises fails the runtime, but not who told: the books are kept to the end."""
+    """Calls every observer. An observer's exception is raised by `until_failed`, so it cannot interrupt the ledger."""
 
     def __init__(self, observers: tuple[Observer, ...]) -> None:
         for observer in observers:
@@ -178,7 +178,7 @@ class EventDispatcher:
                 raise TypeError(f"an observer is a plain function of an event, but {problem}")
         self.observers = observers
         self.failure: ObserverFailed | None = None
-        """The first."""
+        """The first failure of any observer."""
         self._failed = trio.Event()
 
     def __bool__(self) -> bool:
@@ -196,14 +196,14 @@ class EventDispatcher:
                     self._failed.set()
 
     async def until_failed(self) -> NoReturn:
-        """Raise `ObserverFailed` when an observer has raised. Cancellation: nothing was done."""
+        """Wait until an observer raises, then raise `ObserverFailed`. Cancellation: no effect."""
         await self._failed.wait()
         assert self.failure is not None  # noqa: S101 -- it is set before the event
         raise self.failure
 
 
 def ids(deliveries: Iterable[Delivery[Any]]) -> str:
-    """A few ids for a log line."""
+    """Format the first few delivery ids for a log line."""
     names = [delivery.id for delivery in deliveries]
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")  # noqa: PLR2004
 

@@ -1,9 +1,7 @@
-"""What one life of a link has in flight: each delivery that was received and has not ended, and the places for them.
+"""The deliveries of one link session that have no final status yet, and the capacity that they occupy.
 
-Owns `open`, the places and the reserved room among the copies. Told by plain calls, in the tick in which something
-became true; whoever learns that a verb was said (and proved, where the link proves) removes the delivery here. What is
-still open when the life ends is booked by `close`, so that no delivery is without a line. Nothing here waits but
-`place`, `hold` and `reserve`; cancelled there, nothing was taken.
+The actors of a session share this table and update it synchronously, so cancellation cannot come between an event and
+its ledger entry. `InFlight.close` records whatever remains when the session ends.
 """
 
 from __future__ import annotations
@@ -25,164 +23,169 @@ _GONE: Any = object()
 
 
 class Holder(Protocol):
-    """Who works on a delivery: a worker, or a before-step task."""
+    """The component that is currently processing a delivery."""
 
     def cancel(self, received: Received[Any]) -> bool:
-        """Stop the work on this one; False: its verb is ordered already."""
+        """Stop processing the delivery. Return False if its settlement was already submitted."""
         ...
 
 
 class InFlight:
-    """The deliveries of one life. `rest`: the line of what nothing is said for."""
+    """The in-flight table. `default_status` is the final status of a delivery that is never settled."""
 
     def __init__(
-        self, limit: int, books: LedgerRecorder, copies: DelayTimer, rest: FinalStatus, held: int | None = None
+        self,
+        limit: int,
+        recorder: LedgerRecorder,
+        timer: DelayTimer,
+        default_status: FinalStatus,
+        held: int | None = None,
     ) -> None:
         self.limit = limit
         self.taken = 0
         self.open: dict[Received[Any], Holder | Settlement | None] = {}
-        """Where each one is: None waits for a handler, a holder works on it, a settlement is with the link."""
-        self.rest = rest
-        self.proves = False
-        """As `Link.proves`."""
+        """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""
+        self.default_status = default_status
+        self.needs_confirmation = False
+        """The value of `Link.proves`."""
         self.forget: Callable[[Received[Any]], None]
-        """As `Link.forget`."""
-        self._books = books
-        self._copies = copies
+        """The link's `forget` method."""
+        self._recorder = recorder
+        self._timer = timer
         self._reserved: set[Received[Any]] = set()
-        self._room_to_hold = None if held is None else trio.Semaphore(held)
+        self._hold_capacity = None if held is None else trio.Semaphore(held)
         self._held: set[Received[Any]] = set()
         self._parked: trio.Event | None = None
         self._awaited: dict[Received[Any], trio.Event] = {}
 
-    # --- places
+    # --- slots
 
     def take(self, batch: Sequence[Received[Any]]) -> None:
-        """The link handed these over."""
+        """Add deliveries that the link has just received."""
         self.taken += len(batch)
         self.open.update(dict.fromkeys(batch))
-        self._books.took(batch)
+        self._recorder.received(batch)
 
-    async def place(self) -> int:
-        """Wait until there is a free place; how many there are. Cancellation: nothing was done."""
+    async def wait_for_slots(self) -> int:
+        """Wait for a free slot, and return the number of free slots. Cancellation: no effect."""
         while self.taken >= self.limit:
             self._parked = trio.Event()
             await self._parked.wait()
         return self.limit - self.taken
 
     def free(self, batch: Sequence[Received[Any]]) -> None:
-        """Nobody here works on these any more: their places return. Called once for each delivery."""
+        """Free the slots of deliveries that are no longer being processed. Call this once per delivery."""
         self.taken -= len(batch)
         if self._parked is not None:
             self._parked.set()
             self._parked = None
         if self._awaited:
             for received in batch:
-                self.free_slot(received)
+                self.unblock_worker(received)
 
-    def free_slot(self, received: Received[Any]) -> None:
-        """The worker that waits for this one may go on, whether or not its place returns."""
+    def unblock_worker(self, received: Received[Any]) -> None:
+        """Let the worker that waits for this delivery continue, even if the delivery keeps its slot."""
         if (event := self._awaited.pop(received, None)) is not None:
             event.set()
 
-    def slot(self, received: Received[Any]) -> trio.Event:
-        """Set by `free` or `free_slot`, which is still to come."""
+    def unblocked(self, received: Received[Any]) -> trio.Event:
+        """Return an event that a later `free` or `unblock_worker` of this delivery sets."""
         event = self._awaited[received] = trio.Event()
         return event
 
-    # --- ends
+    # --- final statuses
 
-    def ended(self, line: FinalStatus, batch: Sequence[Received[Any]]) -> None:
-        """These have ended in `line`."""
+    def ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
+        """Record the final status of these deliveries."""
         for received in batch:
             del self.open[received]
-        self._books.ended(line, batch)
+        self._recorder.ended(status, batch)
 
-    def proved(self, line: FinalStatus, batch: Sequence[Received[Any]]) -> None:
-        """These have ended in `line`, but for those that the other side took back before it saw what was said."""
+    def confirm(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
+        """Record confirmed settlements, except for deliveries that the broker revoked before confirming."""
         take = self.open.pop
-        self._books.ended(line, [received for received in batch if take(received, _GONE) is not _GONE])
+        self._recorder.ended(status, [received for received in batch if take(received, _GONE) is not _GONE])
 
-    def leave(self, received: Received[Any], line: FinalStatus | None = None) -> None:
-        """Nothing is said for this one (it ends in `line`, else in `rest`), and nobody here works on it any more."""
+    def abandon(self, received: Received[Any], status: FinalStatus | None = None) -> None:
+        """End a delivery without settling it, and free all the capacity that it holds."""
         if received in self.open:
-            self._unsaid(self.rest if line is None else line, received)
+            self._end_without_settlement(self.default_status if status is None else status, received)
         self.release(received)
         self.end_hold(received)
         self.free([received])
 
-    def lose(self, line: FinalStatus, received: Received[Any]) -> bool:
-        """Somebody learned that it is no longer ours. Who works on it is stopped, and frees the place.
+    def lose(self, status: FinalStatus, received: Received[Any]) -> bool:
+        """End a delivery that the broker has revoked, and cancel its holder, which then frees the slot.
 
-        False where nothing changes: it has ended already, or its settlement is on the wire and the verdict decides.
+        Return False if the delivery has already ended, or if the reply to its settlement will decide its status.
         """
         if received not in self.open:
             return False
         holder = self.open[received]
         if isinstance(holder, Settlement):
-            if self.proves:  # said, not proved: the other side took it back before it saw that
-                self.ended(line, [received])
-            return self.proves
-        self._unsaid(line, received)
+            if self.needs_confirmation:  # sent, but revoked before it was confirmed
+                self.ended(status, [received])
+            return self.needs_confirmation
+        self._end_without_settlement(status, received)
         if holder is not None:
             holder.cancel(received)
         return True
 
-    def lapse(self, received: Received[Any]) -> bool:
-        """The lease of one that is open is at its end by our clock: the work on it is stopped, and it is superseded.
+    def expire(self, received: Received[Any]) -> bool:
+        """Supersede a delivery whose lease has expired by the local clock, and cancel its holder.
 
-        False where its verb is ordered already: it is said all the same, and the token judges.
+        Return False if its settlement was already submitted. The broker then decides whether the lease still holds.
         """
         holder = self.open[received]
         if holder is not None and (isinstance(holder, Settlement) or not holder.cancel(received)):
             return False
-        self._unsaid(FinalStatus.SUPERSEDED, received)
+        self._end_without_settlement(FinalStatus.SUPERSEDED, received)
         return True
 
-    def _unsaid(self, line: FinalStatus, received: Received[Any]) -> None:
-        self.ended(line, [received])
+    def _end_without_settlement(self, status: FinalStatus, received: Received[Any]) -> None:
+        self.ended(status, [received])
         self.forget(received)
 
-    # --- those that wait before their verb
+    # --- deliveries held unsettled during a delay
 
     async def hold(self, received: Received[Any]) -> None:
-        """Wait for room among the held, where it is bounded. Cancellation: no room was taken."""
-        if self._room_to_hold is not None:
-            await self._room_to_hold.acquire()
+        """Reserve capacity to hold a delivery, if the source limits that. Cancellation: nothing is reserved."""
+        if self._hold_capacity is not None:
+            await self._hold_capacity.acquire()
             self._held.add(received)
 
     def end_hold(self, received: Received[Any]) -> None:
-        """Its wait is over: give the room back, if there is one for this delivery."""
-        if received in self._held and self._room_to_hold is not None:
+        """Release the capacity that `hold` reserved, if any."""
+        if received in self._held and self._hold_capacity is not None:
             self._held.remove(received)
-            self._room_to_hold.release()
+            self._hold_capacity.release()
 
-    # --- copies
+    # --- retry copies
 
     async def reserve(self, received: Received[Any]) -> None:
-        """Wait for room among the copies. Cancellation: no room was taken."""
-        await self._copies.reserve()
+        """Reserve capacity for a retry copy. Cancellation: nothing is reserved."""
+        await self._timer.reserve()
         self._reserved.add(received)
 
     def release(self, received: Received[Any]) -> None:
-        """Give the room back, if there is one for this delivery: no copy is owed."""
+        """Release the capacity that `reserve` reserved, if any."""
         if received in self._reserved:
             self._reserved.remove(received)
-            self._copies.release()
+            self._timer.release()
 
-    def owe(self, settlement: Settlement) -> None:
-        """The verb was said, or may have been: hand the copy over into the room that was taken for it."""
+    def republish(self, settlement: Settlement) -> None:
+        """Send the retry copy to the delay timer, because the original has been settled or may have been."""
         self._reserved.remove(settlement.received)
-        self._copies.owe(Republish(settlement.received.delivery, settlement.plan.after))
+        self._timer.republish(Republish(settlement.received.delivery, settlement.plan.after))
 
     def close(self) -> None:
-        """The life is over: book what is open. What was with the link is unknown, and its copy goes out."""
-        with_link = [settlement for settlement in self.open.values() if isinstance(settlement, Settlement)]
-        for settlement in with_link:
+        """Record all remaining deliveries. Unanswered settlements are unknown, so their retry copies are published."""
+        sent = [settlement for settlement in self.open.values() if isinstance(settlement, Settlement)]
+        for settlement in sent:
             if settlement.plan.after and settlement.received in self._reserved:
-                # else it was said, and its copy is owed already
-                self.owe(settlement)
+                # without a reservation, the copy is already with the delay timer
+                self.republish(settlement)
         for received in list(self._reserved):
             self.release(received)
-        self.ended(FinalStatus.UNKNOWN, [settlement.received for settlement in with_link])
-        self.ended(self.rest, list(self.open))
+        self.ended(FinalStatus.UNKNOWN, [settlement.received for settlement in sent])
+        self.ended(self.default_status, list(self.open))

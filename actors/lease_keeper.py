@@ -96,7 +96,7 @@ class LeaseKeeper:
     def _sweep(self) -> None:
         """Stop the work on what has come to its end."""
         for received in filter(self.expired, self._held()):
-            if self._in_flight.lapse(received):
+            if self._in_flight.expire(received):
                 self._log(received)
 
     def _log(self, received: Received[Any]) -> None:

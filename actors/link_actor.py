@@ -26,7 +26,7 @@ from actors.drain import Drain
 from actors.events import log
 from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
-from actors.messages import Said
+from actors.messages import AwaitingConfirmation
 from actors.pre_settlement import PreSettlement
 from actors.recorder import LedgerRecorder
 from actors.restart_policy import backoff
@@ -40,11 +40,11 @@ from settlement.plans import Plan
 
 __all__ = ["LinkActor"]
 
-CALLS = 5
-"""So many failed calls of `receive` in a row end the life: then the supervisor reckons with the weather."""
+MAX_RECEIVE_FAILURES = 5
+"""Consecutive `receive` failures after which the link closes and its restart policy applies."""
 
-SETTLED_IN = 60.0
-"""Seconds after which a link works that had nothing to do."""
+HEALTHY_AFTER = 60.0
+"""Seconds after which an idle link counts as healthy."""
 
 
 @attrs.define(eq=False)
@@ -53,17 +53,17 @@ class LinkActor:
 
     Attributes:
         subscription: What the user declared.
-        books: Where every delivery ends.
+        recorder: Where every delivery ends.
         letterbox: Where letters go.
-        copies: What is owed when this life is over.
+        timer: What is owed when this life is over.
         drain: When to take nothing more.
         in_flight: What is in hand; once attached.
     """
 
     subscription: AnySubscription
-    books: LedgerRecorder
+    recorder: LedgerRecorder
     letterbox: DeadLetterPublisher
-    copies: DelayTimer
+    timer: DelayTimer
     drain: Drain
     in_flight: InFlight = attrs.field(init=False)
     _size: int = attrs.field(default=1, init=False)
@@ -78,10 +78,10 @@ class LinkActor:
     def __attrs_post_init__(self) -> None:
         source, subscription = self.subscription.source, self.subscription
         self._size = subscription.size if isinstance(subscription, BatchSubscription) else 1
-        rest = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
+        default_status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
         self.in_flight = InFlight(
-            source.limit(subscription.concurrency, self._size), self.books, self.copies, rest, held
+            source.limit(subscription.concurrency, self._size), self.recorder, self.timer, default_status, held
         )
         if source.lease is not None:
             self._keeper = LeaseKeeper(subscription.name, source.lease, source.renewal, self.in_flight)
@@ -91,91 +91,91 @@ class LinkActor:
         """Does a delivery walk steps before its verb? (A drain has cut its waits short: it publishes.)"""
         return bool(self._walks)
 
-    async def run(self, attached: Callable[[], None], worked: Callable[[], None], gate: trio.Event) -> None:
-        """Attach, report it, wait for the gate, then work until drained. Raises what ends the life.
+    async def run(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> None:
+        """Attach, wait for `gate`, then process deliveries until drained. Raises the link's errors and `HandlerFailed`.
 
-        `worked` is called when the link has done one thing, or has stood for a minute with nothing to do.
+        Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds.
         """
         name, source = self.subscription.name, self.subscription.source
         async with attach(
             source,
             name,
             self._lost,
-            self.drain.exit,
+            self.drain.step_timeout,
             self.subscription.policy,
             limit=self.in_flight.limit,
             size=self._size,
         ) as self._link:
-            self.in_flight.proves, self.in_flight.forget = self._link.proves, self._link.forget
-            self._link.degraded = partial(self.books.heard, self._link)
+            self.in_flight.needs_confirmation, self.in_flight.forget = self._link.proves, self._link.forget
+            self._link.degraded = partial(self.recorder.link_degraded, self._link)
             attached()
             await gate.wait()
             try:
-                async with trio.open_nursery() as beside:
-                    beside.start_soon(self._hear_the_drain)
-                    beside.start_soon(self._link.until_broken)
-                    beside.start_soon(_settle_in, worked)
+                async with trio.open_nursery() as background:
+                    background.start_soon(self._watch_drain)
+                    background.start_soon(self._link.until_broken)
+                    background.start_soon(_report_idle_progress, progressed)
                     if self._keeper is not None:
-                        beside.start_soon(self._keeper.run, self._link)
-                    await self._work(worked)
-                    beside.cancel_scope.cancel()
+                        background.start_soon(self._keeper.run, self._link)
+                    await self._work(progressed)
+                    background.cancel_scope.cancel()
             finally:
                 self.in_flight.close()
-                self.books.left(self._link)
+                self.recorder.link_closed(self._link)
 
-    async def _work(self, worked: Callable[[], None]) -> None:
+    async def _work(self, progressed: Callable[[], None]) -> None:
         subscription, concurrency = self.subscription, self.subscription.concurrency
-        make = BatchWorker if isinstance(subscription, BatchSubscription) else SingleWorker
+        worker_class = BatchWorker if isinstance(subscription, BatchSubscription) else SingleWorker
         backlog = Backlog(spreads=self._link.spreads)
         waking, wakes = trio.open_memory_channel[None](math.inf)
-        saying, said = trio.open_memory_channel[Said](math.inf)
+        saying, said = trio.open_memory_channel[AwaitingConfirmation](math.inf)
         self._settler = Settler(
             self._link,
             self.in_flight,
-            self.books,
+            self.recorder,
             self.drain,
             saying,
-            alone=concurrency == 1 or subscription.source.settles is SettlementMode.ALONE,
+            inline=concurrency == 1 or subscription.source.settles is SettlementMode.ALONE,
             serial=concurrency == 1,
         )
-        tools = WorkerContext(
+        context = WorkerContext(
             subscription,
-            self.books,
+            self.recorder,
             self.in_flight,
             self._keeper,
             self._settler,
             self.drain,
             self._walk,
-            self._give_back,
+            self._release,
         )
         # receive ends are closed when every task is gone, so that no hand-over meets a broken channel
         with wakes, said:
             async with trio.open_nursery() as self._nursery:
                 with waking:
                     for _ in range(concurrency):
-                        worker = make(tools)
+                        worker = worker_class(context)
                         self._workers.append(worker)
                         self._nursery.start_soon(worker.run, backlog, waking.clone())
                 self._nursery.start_soon(self._settler.run, wakes.clone())
                 if self._link.proves:
                     self._nursery.start_soon(Confirmer(self._link, self.in_flight).run, said.clone())
-                await self._take(backlog, worked)
+                await self._receive(backlog, progressed)
 
-    async def _take(self, backlog: Backlog, worked: Callable[[], None]) -> None:
-        """The intake: until the drain. Cancellation: the link has given back what it took; nothing is here."""
+    async def _receive(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
+        """Fill the backlog until a drain begins. Cancellation: the link releases a partly received batch."""
         link, in_flight = self._link, self.in_flight
         failures = 0
         try:
             with self._intake:
                 while True:
-                    room = await in_flight.place()
-                    if self.drain.requested.is_set():  # the drain itself has freed this place
+                    free_slots = await in_flight.wait_for_slots()
+                    if self.drain.requested.is_set():  # the drain itself freed this slot
                         break
                     try:
-                        batch = await link.receive(room)
+                        batch = await link.receive(free_slots)
                     except OperationFailed as error:
                         failures += 1
-                        if failures >= CALLS:
+                        if failures >= MAX_RECEIVE_FAILURES:
                             raise LinkBroken(f"{failures} calls in a row failed, at last: {error}") from error
                         log.warning("%s: %s; trying again", self.subscription.name, error)
                         await trio.sleep(backoff(failures, 0.5))
@@ -183,32 +183,30 @@ class LinkActor:
                     failures = 0
                     in_flight.take(batch)
                     backlog.put(batch)
-                    worked()
+                    progressed()
             link.stop()
-            await self._give_back(backlog.rest())
+            await self._release(backlog.take_all())
         finally:
             backlog.close()
 
-    async def _give_back(self, unsettled: Sequence[Received[Any]]) -> None:
-        """Nothing is said for these, and they shall go back now: a drain has come before their handler, or their batch
-        was cancelled. Cancellation: they go back with the link's goodbye.
-        """
-        ours = [received for received in unsettled if received in self.in_flight.open]
-        self.in_flight.ended(self.in_flight.rest, ours)
-        if ours:
+    async def _release(self, unsettled: Sequence[Received[Any]]) -> None:
+        """Return deliveries to the broker unsettled. Cancellation: they return when the link closes."""
+        still_open = [received for received in unsettled if received in self.in_flight.open]
+        self.in_flight.ended(self.in_flight.default_status, still_open)
+        if still_open:
             with trio.move_on_after(self.drain.close_timeout):
                 try:
-                    await self._link.give_back(ours)
+                    await self._link.give_back(still_open)
                 except OperationFailed as error:
                     name = self.subscription.name
-                    log.warning("%s: %d deliveries were not given back: %s", name, len(ours), error)
+                    log.warning("%s: %d deliveries were not given back: %s", name, len(still_open), error)
         self.in_flight.free(unsettled)
 
     def _walk(self, received: Received[Any], plan: Plan[Any], wake: trio.MemorySendChannel[None]) -> None:
         """Start the before-steps of a delivery, which hold it from now on."""
         self._link.undo(received)
         steps = PreSettlement(
-            received, plan, self.in_flight, self._keeper, self._settler, self.letterbox, self.books, self.drain
+            received, plan, self.in_flight, self._keeper, self._settler, self.letterbox, self.recorder, self.drain
         )
         if received in self.in_flight.open:
             self.in_flight.open[received] = steps
@@ -223,11 +221,11 @@ class LinkActor:
         finally:
             self._walks.remove(steps)
 
-    def _lost(self, received: Received[Any], line: FinalStatus = FinalStatus.UNSETTLED) -> None:
-        """As `links.abc.Lost`."""
-        self.in_flight.lose(line, received)
+    def _lost(self, received: Received[Any], status: FinalStatus = FinalStatus.UNSETTLED) -> None:
+        """See `links.abc.Lost`."""
+        self.in_flight.lose(status, received)
 
-    async def _hear_the_drain(self) -> None:
+    async def _watch_drain(self) -> None:
         await self.drain.requested.wait()
         self._intake.cancel()
         await self.drain.grace_over.wait()
@@ -237,6 +235,6 @@ class LinkActor:
             steps.last_try()
 
 
-async def _settle_in(worked: Callable[[], None]) -> None:
-    await trio.sleep(SETTLED_IN)
-    worked()
+async def _report_idle_progress(progressed: Callable[[], None]) -> None:
+    await trio.sleep(HEALTHY_AFTER)
+    progressed()

@@ -11,9 +11,9 @@ from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.plans import Step
 
-__all__ = ["Republish", "Said"]
+__all__ = ["AwaitingConfirmation", "Republish"]
 
-Said: TypeAlias = dict[FinalStatus, list[Received[Any]]]
+AwaitingConfirmation: TypeAlias = dict[FinalStatus, list[Received[Any]]]
 """Verbs that were said, by the line in which their deliveries end once that is proved (settler → prover)."""
 
 

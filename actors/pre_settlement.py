@@ -16,7 +16,7 @@ import attrs
 import trio
 
 from actors.dead_letter_publisher import PUBLISH_FAILED, DeadLetterPublisher
-from actors.drain import HURRY, Drain
+from actors.drain import DRAIN_RETRY_DELAY, Drain
 from actors.events import log
 from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
@@ -42,7 +42,7 @@ class PreSettlement:
         keeper: Keeps its lease; None: there is none.
         settler: Says its verb.
         letterbox: Takes its letters.
-        books: Hear what is degraded.
+        recorder: Hear what is degraded.
         drain: Cuts a wait short.
         scope: Cancelled where the delivery is no longer ours.
     """
@@ -53,7 +53,7 @@ class PreSettlement:
     keeper: LeaseKeeper | None
     settler: Settler
     letterbox: DeadLetterPublisher
-    books: LedgerRecorder
+    recorder: LedgerRecorder
     drain: Drain
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _ordered: bool = attrs.field(default=False, init=False)
@@ -76,13 +76,13 @@ class PreSettlement:
                     await self.in_flight.reserve(self.received)
             self._ordered = plan is not None and not self.scope.cancel_called
             if plan is None or not self._ordered:
-                self.in_flight.leave(
+                self.in_flight.abandon(
                     self.received, FinalStatus.SUPERSEDED
                 )  # nobody but the keeper and the link cancels it
-            elif self.settler.alone:
-                await self.settler.say([Settlement(self.received, plan)])
+            elif self.settler.inline:
+                await self.settler.settle([Settlement(self.received, plan)])
             else:
-                self.settler.order(Settlement(self.received, plan), wake)
+                self.settler.submit(Settlement(self.received, plan), wake)
 
     async def _walk(self) -> Plan[Any] | None:
         """The plan whose verb is to be said; None where the lease has lapsed before a letter was published."""
@@ -109,33 +109,33 @@ class PreSettlement:
                     if last:
                         self.last_try()
                     try:
-                        await self.letterbox.post(step, partial(self.books.degrade, what, who=self))
+                        await self.letterbox.post(step, partial(self.recorder.degrade, what, reporter=self))
                     except PUBLISH_FAILED as failed:
                         error = failed
                     else:
-                        self.books.recover(what)
+                        self.recorder.recover(what)
                         return True
                 if last or self._trying.deadline < math.inf:  # it became the last one while it ran
                     log.warning(
                         "%s: delivery %s: %s failed until the drain's end, retried instead: %s",
-                        *(self.books.subscription, self.received.delivery.id, what, error),
+                        *(self.recorder.subscription, self.received.delivery.id, what, error),
                     )
                     return False
                 failures += 1
-                self.books.degrade(what, error, self)
+                self.recorder.degrade(what, error, self)
                 await self._back_off(failures)
                 if self._expired():
                     self.scope.cancel()
                     await trio.lowlevel.checkpoint_if_cancelled()
         finally:
-            self.books.ceased(what, self)
+            self.recorder.withdraw(what, self)
 
     async def _back_off(self, failures: int) -> None:
         """Wait for the next try; a drain makes it come soon, the end of grace makes it the last."""
         delay = backoff(failures, random.random())  # noqa: S311
         if await self.drain.unless_requested(delay):
             return
-        await self.drain.unless_grace_over(min(delay, HURRY))
+        await self.drain.unless_grace_over(min(delay, DRAIN_RETRY_DELAY))
 
     def last_try(self) -> None:
         """The grace is over: what is being tried is the last try, with half of the goodbye for it."""

@@ -1,7 +1,6 @@
-"""The books of one subscription: one place where its ledger is written, its observers told, its log lines made.
+"""Keeps a subscription's ledger and degraded state, and reports changes to the log and the observers.
 
-Owns the ledger and the *degraded* marks. Hears everybody, by plain calls that never wait, so that no cancellation can
-come between a fact and its entry. Tells the observers.
+Every method is synchronous, so cancellation cannot come between an event and its entry.
 """
 
 from __future__ import annotations
@@ -20,118 +19,114 @@ from settlement.policy import Answer, Ending
 
 
 class LedgerRecorder:
-    """Entries go in here, in the same tick in which somebody learned of them."""
+    """The only writer of one subscription's ledger."""
 
-    def __init__(self, subscription: str, tell: EventDispatcher) -> None:
+    def __init__(self, subscription: str, dispatch: EventDispatcher) -> None:
         self.subscription = subscription
         self.ledger = Ledger()
         self.degraded: dict[str, str] = {}
-        """What does not work, and the latest reason."""
-        self._troubled: dict[str, set[object]] = {}
-        """Who has trouble with it."""
-        self._tell = tell
-        self._unsayable: set[str] = set()
+        """The latest error of each failing operation."""
+        self._reporters: dict[str, set[object]] = {}
+        """The components that have reported each failing operation."""
+        self._dispatch = dispatch
+        self._warned_outcomes: set[str] = set()
 
-    def took(self, received: Sequence[Received[Any]]) -> None:
-        """These were taken over from the link."""
+    def received(self, received: Sequence[Received[Any]]) -> None:
+        """Record deliveries as received."""
         self._enter(Took(len(received)), received)
 
-    def ended(self, line: FinalStatus, received: Sequence[Received[Any]]) -> None:
-        """These ended in `line`."""
+    def ended(self, status: FinalStatus, received: Sequence[Received[Any]]) -> None:
+        """Record the final status of deliveries."""
         if received:
-            self._enter(Ended(line, len(received)), received)
+            self._enter(Ended(status, len(received)), received)
 
-    def owed(self) -> None:
-        """One copy must be published."""
+    def copy_pending(self) -> None:
+        """Record that a retry copy must be published."""
         self._enter(CopiesOwed(), ())
 
-    def published(self) -> None:
-        """One copy was confirmed."""
+    def copy_published(self) -> None:
+        """Record that the broker confirmed a retry copy."""
         self._enter(CopiesPublished(), ())
 
-    def lost(self, count: int) -> None:
-        """The goodbye ended before these copies were confirmed."""
+    def copies_lost(self, count: int) -> None:
+        """Record retry copies that were still unconfirmed when the close timeout expired."""
         self._enter(CopiesLost(count), ())
 
     def _enter(self, entry: Entry, received: Sequence[Received[Any]]) -> None:
         self.ledger.enter(entry)
-        if self._tell:
-            self._tell(Recorded(self.subscription, entry, tuple([each.delivery for each in received])))
+        if self._dispatch:
+            self._dispatch(Recorded(self.subscription, entry, tuple([each.delivery for each in received])))
 
-    def erred(self, delivery: Delivery[Any], error: Exception, answer: Answer) -> None:
-        """A handler or decoder failed, and the policy has answered."""
-        if self._tell:
-            self._tell(HandlerRaised(self.subscription, delivery, error, answer))
+    def handler_raised(self, delivery: Delivery[Any], error: Exception, answer: Answer) -> None:
+        """Report a handler's or decoder's exception, and the policy's response, to the observers."""
+        if self._dispatch:
+            self._dispatch(HandlerRaised(self.subscription, delivery, error, answer))
 
     def decided(self, delivery: Delivery[Any], plan: Plan[Any], ending: Ending, cause: Exception | None) -> None:
-        """Where a plan carries a notice, or ends the tries of a delivery: one log line, and events.
-
-        `cause`: the failure that was answered. *Unsayable* is one warning per outcome.
-        """
-        # DESIGN 6, Runtime
-        why = ending.reason if isinstance(ending, Drop) else ""
+        """Log and report a plan that has a notice, or that drops or dead-letters the delivery."""
+        reason = ending.reason if isinstance(ending, Drop) else ""
         if cause is not None:
-            why = f"{type(cause).__name__}: {cause}"
+            reason = f"{type(cause).__name__}: {cause}"
         given_up = plan.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
         if plan.notice is None and not given_up:
             return
-        said = plan.line.value if plan.notice is None else str(plan.notice)
-        if given_up and why:
-            said += f" ({why})"
-        log.log(self._level(plan), "%s: delivery %s: %s", self.subscription, delivery.id, said)
-        if self._tell:
+        text = plan.line.value if plan.notice is None else str(plan.notice)
+        if given_up and reason:
+            text += f" ({reason})"
+        log.log(self._level(plan), "%s: delivery %s: %s", self.subscription, delivery.id, text)
+        if self._dispatch:
             if plan.notice is not None:
-                self._tell(NoticeIssued(self.subscription, delivery, plan.notice))
+                self._dispatch(NoticeIssued(self.subscription, delivery, plan.notice))
             if given_up:
-                self._tell(GivenUp(self.subscription, delivery, plan.line, why))
+                self._dispatch(GivenUp(self.subscription, delivery, plan.line, reason))
 
     def _level(self, plan: Plan[Any]) -> int:
         match plan.notice:
             case DelayBeyondLease():
                 return logging.ERROR
-            case Unsayable(outcome) if outcome in self._unsayable:
+            case Unsayable(outcome) if outcome in self._warned_outcomes:
                 return logging.DEBUG
             case Unsayable(outcome):
-                self._unsayable.add(outcome)
+                self._warned_outcomes.add(outcome)
                 return logging.WARNING
             case None:
                 return logging.INFO if plan.line is FinalStatus.DROPPED else logging.WARNING
             case _:
                 return logging.WARNING
 
-    def degrade(self, what: str, why: object, who: object) -> None:
-        """`what` does not work for `who` now; a warning when that begins."""
-        began = what not in self.degraded
-        self.degraded[what] = str(why)
-        self._troubled.setdefault(what, set()).add(who)
-        if began:
-            log.warning("%s is degraded: %s: %s", self.subscription, what, why)
-            if self._tell:
-                self._tell(Degraded(self.subscription, f"{what}: {why}"))
+    def degrade(self, operation: str, reason: object, reporter: object) -> None:
+        """Mark `operation` as failing for `reporter`, and warn if it was not failing before."""
+        is_new = operation not in self.degraded
+        self.degraded[operation] = str(reason)
+        self._reporters.setdefault(operation, set()).add(reporter)
+        if is_new:
+            log.warning("%s is degraded: %s: %s", self.subscription, operation, reason)
+            if self._dispatch:
+                self._dispatch(Degraded(self.subscription, f"{operation}: {reason}"))
 
-    def ceased(self, what: str, who: object) -> None:
-        """`who` has no trouble with it any more, or tries no more; the mark goes with the last one."""
-        if what in self._troubled:
-            self._troubled[what].discard(who)
-            if not self._troubled[what]:
-                self.recover(what)
+    def withdraw(self, operation: str, reporter: object) -> None:
+        """Withdraw the report of `reporter`. The operation recovers when no report remains."""
+        if operation in self._reporters:
+            self._reporters[operation].discard(reporter)
+            if not self._reporters[operation]:
+                self.recover(operation)
 
-    def recover(self, what: str) -> None:
-        """`what` works again, for everybody."""
-        self._troubled.pop(what, None)
-        if self.degraded.pop(what, None) is not None:
-            log.warning("%s: %s works again", self.subscription, what)
-            if self._tell:
-                self._tell(Recovered(self.subscription))
+    def recover(self, operation: str) -> None:
+        """Mark `operation` as working for all reporters."""
+        self._reporters.pop(operation, None)
+        if self.degraded.pop(operation, None) is not None:
+            log.warning("%s: %s works again", self.subscription, operation)
+            if self._dispatch:
+                self._dispatch(Recovered(self.subscription))
 
-    def heard(self, link: object, what: str, why: str | None) -> None:
-        """A link says that `what` does not work now, or (`why` is None) that it works again."""
-        if why is None:
-            self.recover(what)
+    def link_degraded(self, link: object, operation: str, reason: str | None) -> None:
+        """Implement `Link.degraded`: a `reason` of None means that `operation` has recovered."""
+        if reason is None:
+            self.recover(operation)
         else:
-            self.degrade(what, why, link)
+            self.degrade(operation, reason, link)
 
-    def left(self, link: object) -> None:
-        """This link's life has ended, and with it what it had trouble with."""
-        for what in [what for what, troubled in self._troubled.items() if link in troubled]:
-            self.ceased(what, link)
+    def link_closed(self, link: object) -> None:
+        """Withdraw every report of a link whose session has ended."""
+        for operation in [operation for operation, reporters in self._reporters.items() if link in reporters]:
+            self.withdraw(operation, link)

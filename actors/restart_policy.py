@@ -1,8 +1,8 @@
-"""When a supervisor starts the next life, and when it gives up loudly. Pure: time and dice are arguments.
+"""Decides when a supervisor restarts a session and when it gives up. Time and jitter are arguments.
 
-*Flapping*: more than `intensity` lives that had attached and done one thing broke within `period`. *Outage*: attempts
-that never attach, or attach and get no call through (a full disk, a server that answers nothing), go on with capped and
-jittered backoff, until `patience` has passed since the last life that did better.
+There are two limits. *Flapping*: more than `intensity` sessions made progress and then failed within `period`.
+*Outage*: no session made progress for `outage_timeout`, whether it failed to attach or attached to a server that does
+not respond.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from typing import TypeAlias
 
 import attrs
 
-__all__ = ["MOST", "Decision", "GiveUp", "Restart", "RestartPolicy", "backoff"]
+__all__ = ["MAX_BACKOFF", "Decision", "GiveUp", "Restart", "RestartPolicy", "backoff"]
 
-MOST = 30.0
-"""Seconds between two tries, at most."""
+MAX_BACKOFF = 30.0
+"""The longest wait between retries, in seconds."""
 
 
 @attrs.frozen
 class Restart:
-    """Start the next life after `delay` seconds.
+    """Start another session.
 
     Attributes:
-        delay: 0 or more.
+        delay: Seconds to wait first.
     """
 
     delay: float
@@ -31,10 +31,10 @@ class Restart:
 
 @attrs.frozen
 class GiveUp:
-    """Too much of it.
+    """Stop restarting.
 
     Attributes:
-        why: In words.
+        why: The limit that was exceeded.
     """
 
     why: str
@@ -43,72 +43,71 @@ class GiveUp:
 Decision: TypeAlias = Restart | GiveUp
 
 
-def backoff(failures: int, dice: float, *, first: float = 0.1, most: float = MOST) -> float:
-    """Seconds to wait after so many failures in a row (1 or more): doubled each time, at most `most`.
+def backoff(failures: int, jitter: float, *, first: float = 0.1, maximum: float = MAX_BACKOFF) -> float:
+    """Return the seconds to wait after consecutive `failures` (1 or more), doubling from `first` to `maximum`.
 
-    `dice` in [0, 1) spreads it over the upper half, so that many clients do not come back at once.
+    `jitter`, in [0, 1), picks a point in the upper half of that time, so that clients do not all retry at once.
     """
-    return min(most, first * 2.0 ** min(failures - 1, 30)) * (0.5 + dice / 2)
+    return min(maximum, first * 2.0 ** min(failures - 1, 30)) * (0.5 + jitter / 2)
 
 
 @attrs.define
 class RestartPolicy:
-    """The history of one supervised thing. Times are seconds on one clock that never goes back.
+    """The failure history of one link or connection. Times are seconds on a monotonic clock.
 
     Attributes:
-        started: When it was first tried.
-        intensity: So many breaks within `period` are borne.
-        period: Seconds.
-        patience: Seconds without a life that did better.
+        started: The time of the first attempt.
+        intensity: The number of failures tolerated within `period`.
+        period: The window for `intensity`.
+        outage_timeout: The longest time without progress.
     """
 
     started: float
     intensity: int = 5
     period: float = 60.0
-    patience: float = 600.0
-    _breaks: deque[float] = attrs.field(factory=deque[float], init=False)
+    outage_timeout: float = 600.0
+    _failure_times: deque[float] = attrs.field(factory=deque[float], init=False)
     _failures: int = attrs.field(default=0, init=False)
-    _well: float = attrs.field(init=False)
-    """When all was well, the last time."""
+    _last_healthy: float = attrs.field(init=False)
     _attached: bool = attrs.field(default=False, init=False)
-    _worked: bool = attrs.field(default=False, init=False)
+    _progressed: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._well = self.started
+        self._last_healthy = self.started
 
     def attached(self) -> None:
-        """The present life has attached."""
+        """Note that the current session has attached."""
         self._attached = True
 
-    def worked(self) -> None:
-        """The present life has done one thing, or has stood long enough with nothing to do."""
-        self._worked = True
+    def progressed(self) -> None:
+        """Note that the current session has received a delivery, or has been idle without failing."""
+        self._progressed = True
 
-    def excuse(self, now: float) -> None:
-        """The present life ended with its connection, which does not count."""
+    def connection_lost(self, now: float) -> None:
+        """Note that the current session ended with its connection, which does not count against the link."""
         if self._attached:
-            self._well = now
-        self._attached = self._worked = False
+            self._last_healthy = now
+        self._attached = self._progressed = False
 
-    def excused(self, seconds: float) -> None:
-        """For so long nothing could be attempted: there was no connection."""
-        self._well += seconds
+    def exclude_time(self, seconds: float) -> None:
+        """Leave time spent waiting for a connection out of the outage."""
+        self._last_healthy += seconds
 
-    def broke(self, now: float, *, dice: float) -> Decision:
-        """The present life ended in bad weather."""
-        attached, worked = self._attached, self._worked
-        self._attached = self._worked = False
-        if worked:
-            self._well = now
+    def failed(self, now: float, *, jitter: float) -> Decision:
+        """Note that the current session failed, and decide what follows."""
+        attached, progressed = self._attached, self._progressed
+        self._attached = self._progressed = False
+        if progressed:
+            self._last_healthy = now
             self._failures = 0
-            self._breaks.append(now)
-            while self._breaks[0] < now - self.period:
-                self._breaks.popleft()
-            if len(self._breaks) > self.intensity:
-                return GiveUp(f"{len(self._breaks)} breaks within {self.period:g} s (flapping)")
-            return Restart(backoff(len(self._breaks), dice))
-        if now - self._well > self.patience:
+            self._failure_times.append(now)
+            while self._failure_times[0] < now - self.period:
+                self._failure_times.popleft()
+            if len(self._failure_times) > self.intensity:
+                return GiveUp(f"{len(self._failure_times)} breaks within {self.period:g} s (flapping)")
+            return Restart(backoff(len(self._failure_times), jitter))
+        if now - self._last_healthy > self.outage_timeout:
             what = "nothing got through" if attached else "not attached"
-            return GiveUp(f"{what} for {now - self._well:.0f} s (outage)")
+            return GiveUp(f"{what} for {now - self._last_healthy:.0f} s (outage)")
         self._failures += 1
-        return Restart(backoff(self._failures, dice))
+        return Restart(backoff(self._failures, jitter))

@@ -1,7 +1,6 @@
-"""One subscription at work: its copies, which outlive lives, and beside them the supervised link.
+"""The actors of one subscription: the supervised link actor, and the delay timer, which outlives link sessions.
 
-Owns the books, the copies and the current life. Hears the drain. Tells the start-up. A cancellation reaches the life
-first; then the copies get one goodbye.
+Cancellation ends the link session first. The delay timer then has one close timeout to publish its retry copies.
 """
 
 from __future__ import annotations
@@ -28,21 +27,21 @@ from settlement.ledger import Ledger
 
 __all__ = ["RunningSubscription", "Statistics"]
 
-STANDS: Final = 60.0
-"""Seconds after which a connection is tried again that a link has found broken, and that stands all the same."""
+RECONNECT_WAIT: Final = 60.0
+"""Seconds after which a link tries the same connection again, if only the link found it broken."""
 
 
 @renamed_field("in_hand", "in_flight")
 @attrs.frozen
 class Statistics:
-    """What one subscription is doing now.
+    """A snapshot of one subscription's state.
 
     Attributes:
-        attached: Is there a link?
-        degraded: What does not work, in words; empty when all is well.
-        in_flight: Deliveries received and not ended.
-        waiting: Copies owed and not published.
-        restarts: Lives of the link after the first.
+        attached: Whether the link is attached.
+        degraded: A description of each failing operation; empty if there is none.
+        in_flight: Deliveries that were received and have no final status yet.
+        waiting: Retry copies that this process has yet to publish.
+        restarts: How often the link has been restarted.
     """
 
     attached: bool
@@ -60,36 +59,36 @@ class Statistics:
 class RunningSubscription:
     """The runtime's side of a `Subscription`."""
 
-    def __init__(self, subscription: AnySubscription, drain: Drain, tell: EventDispatcher) -> None:
+    def __init__(self, subscription: AnySubscription, drain: Drain, dispatch: EventDispatcher) -> None:
         self.subscription = subscription
         self.source = subscription.source
         self.drain = drain
-        self.tell = tell
-        self.books = LedgerRecorder(subscription.name, tell)
+        self.dispatch = dispatch
+        self.recorder = LedgerRecorder(subscription.name, dispatch)
         self.letterbox = DeadLetterPublisher(self.source.broker)
-        self.copies = DelayTimer(self.source.copies, self.letterbox, self.books, drain)
-        self._supervisor = Supervisor(subscription.name, tell)
-        self._life: LinkActor | None = None
-        self._links = trio.CancelScope()
-        self._mute = False
-        """The last life attached, and broke before it had done one thing: attaching again proves nothing."""
+        self.timer = DelayTimer(self.source.copies, self.letterbox, self.recorder, drain)
+        self._supervisor = Supervisor(subscription.name, dispatch)
+        self._link_actor: LinkActor | None = None
+        self._link_scope = trio.CancelScope()
+        self._stalled = False
+        """The last session attached but made no progress, so attaching again does not show recovery."""
 
     async def run(self, startup: StartUp) -> None:
-        """Until drained. Raises `LinkGaveUp`, `HandlerFailed`, and bugs."""
+        """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
         self._warn_of_default_drop()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.copies.run)
+            nursery.start_soon(self.timer.run)
             try:
-                with self._links:
-                    async with trio.open_nursery() as beside:
-                        beside.start_soon(self._stop_attaching)
+                with self._link_scope:
+                    async with trio.open_nursery() as background:
+                        background.start_soon(self._stop_attaching)
                         await self._supervise(startup)
-                        beside.cancel_scope.cancel()
-                self.copies.close()
-                await self.copies.finished()
+                        background.cancel_scope.cancel()
+                self.timer.close()
+                await self.timer.finished()
             finally:
-                self.copies.close()
-                self.copies.finish(trio.current_time() + self.drain.close_timeout)
+                self.timer.close()
+                self.timer.finish(trio.current_time() + self.drain.close_timeout)
 
     def _warn_of_default_drop(self) -> None:
         subscription = self.subscription
@@ -104,89 +103,89 @@ class RunningSubscription:
 
     async def _supervise(self, startup: StartUp) -> None:
         name, broker = self.subscription.name, self.source.broker
-        seen = over = 0
+        current_connection = broken_connection = 0
 
         async def reconnected() -> None:
-            if broker.presence is not ConnectionState.UP and not startup.tries(broker):
-                startup.failed(name)  # somebody else keeps that broker, and it is between two lives
-            with trio.move_on_after(STANDS):
-                await broker.until_up(after=over)
+            if broker.presence is not ConnectionState.UP and not startup.includes(broker):
+                startup.failed(name)  # the broker was opened outside this runtime and is reconnecting
+            with trio.move_on_after(RECONNECT_WAIT):
+                await broker.until_up(after=broken_connection)
                 return
             await broker.until_up()
 
-        async def life(attached: Callable[[], None], worked: Callable[[], None]) -> None:
-            nonlocal seen
-            seen = broker.lives
-            mute, self._mute = self._mute, False
+        async def session(attached: Callable[[], None], progressed: Callable[[], None]) -> None:
+            nonlocal current_connection
+            current_connection = broker.lives
+            stalled, self._stalled = self._stalled, False
 
-            def attached_now() -> None:
-                nonlocal over
-                over = 0  # that connection stands after all, or is another one
-                if not mute:
-                    self.books.recover("the link")
-                self._mute = True
+            def on_attached() -> None:
+                nonlocal broken_connection
+                broken_connection = 0  # the connection works after all, or has been replaced
+                if not stalled:
+                    self.recorder.recover("the link")
+                self._stalled = True
                 attached()
                 startup.attached(name)
 
-            def worked_now() -> None:
-                if self._mute:
-                    self._mute = False
-                    worked()
-                    self.books.recover("the link")
+            def on_progress() -> None:
+                if self._stalled:
+                    self._stalled = False
+                    progressed()
+                    self.recorder.recover("the link")
 
-            self._life = LinkActor(self.subscription, self.books, self.letterbox, self.copies, self.drain)
+            self._link_actor = LinkActor(self.subscription, self.recorder, self.letterbox, self.timer, self.drain)
             try:
-                await self._life.run(attached_now, worked_now, startup.gate)
+                await self._link_actor.run(on_attached, on_progress, startup.gate)
             finally:
-                self._life = None
+                self._link_actor = None
 
         async def failed(error: LinkError) -> None:
-            nonlocal over
+            nonlocal broken_connection
             if isinstance(error, ConnectionBroken):
-                over = seen
-                self._mute = False  # that says nothing of the link
+                broken_connection = current_connection
+                self._stalled = False  # the link was not at fault
             if not startup.gate.is_set():
                 if isinstance(error, LinkRefused):
                     startup.refused(name, error)
-                    await trio.sleep_forever()  # the start-up raises it, when everybody was heard
+                    await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
                 startup.failed(name)
-            self.books.degrade("the link", error, self)
+            self.recorder.degrade("the link", error, self)
 
-        await self._supervisor.run(life, failed=failed, pause=self.drain.unless_requested, reconnected=reconnected)
+        await self._supervisor.run(session, failed=failed, pause=self.drain.unless_requested, reconnected=reconnected)
 
     async def _stop_attaching(self) -> None:
-        """A drain does not wait for a link that is not there: it has nothing in hand."""
+        """End the attempts to attach when a drain begins: a detached link has nothing to finish."""
         await self.drain.requested.wait()
         if not self._supervisor.attached:
-            self._links.cancel()
+            self._link_scope.cancel()
 
     @property
     def publishing(self) -> bool:
-        """Is there something that must be published yet: a copy that is owed, a dead letter before its verb?"""
-        return self.copies.waiting > 0 or (self._life is not None and self._life.publishing)
+        """Whether a retry copy or a dead letter has yet to be published."""
+        return self.timer.waiting > 0 or (self._link_actor is not None and self._link_actor.publishing)
 
     def stop(self) -> None:
-        """Grace and goodbye are over: the life ends now. Copies that it leaves behind get as long as its exit."""
+        """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""
         now = trio.current_time()
-        self.copies.finish(now if self._life is None else now + self.drain.exit)
-        self._links.cancel()
+        self.timer.finish(now if self._link_actor is None else now + self.drain.step_timeout)
+        self._link_scope.cancel()
 
     @property
     def ledger(self) -> Ledger:
-        """The books as they stand."""
-        return self.books.ledger.snapshot(in_flight=self._in_hand, waiting=self.copies.waiting)
+        """A snapshot of the ledger."""
+        return self.recorder.ledger.snapshot(in_flight=self._in_flight_count, waiting=self.timer.waiting)
 
     @property
     def statistics(self) -> Statistics:
-        """What it is doing."""
+        """A snapshot of the subscription's state."""
         return Statistics(
             attached=self._supervisor.attached,
-            degraded=tuple(f"{what}: {why}" for what, why in self.books.degraded.items()),
-            in_flight=self._in_hand,
-            waiting=self.copies.waiting,
+            degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.items()),
+            in_flight=self._in_flight_count,
+            waiting=self.timer.waiting,
             restarts=self._supervisor.restarts,
         )
 
     @property
-    def _in_hand(self) -> int:
-        return 0 if self._life is None else len(self._life.in_flight.open)
+    def _in_flight_count(self) -> int:
+        return 0 if self._link_actor is None else len(self._link_actor.in_flight.open)

@@ -1,7 +1,6 @@
-"""The runtime: brokers ⊃ { supervised connections · subscriptions }, the drain, and what leaves when it fails.
+"""The root of the actor tree: it opens the brokers, runs the subscriptions and times the drain.
 
-Owns every connection it opened and every running. Hears `drain`. A cancellation from outside reaches the lives first,
-then the copies, then the connections: 2 × `close_timeout` in all.
+Cancellation ends the links first, then the delay timers, then the connections, within twice `close_timeout`.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from actors.drain import Drain
 from actors.events import DrainStarted, EventDispatcher, Observer, log
 from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
-from actors.stored_delay_relay import Forwarding, forwardings
+from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import Broker, Publisher
 from links.errors import LinkError
@@ -29,23 +28,28 @@ __all__ = ["Runtime", "open_runtime"]
 
 
 class Runtime:
-    """Runs subscriptions until it is drained, cancelled, or fails. For one `run`; see `open_runtime` for a block.
+    """Runs subscriptions until it is drained, is cancelled or fails.
 
-    Constructing one does no I/O. Raises `ValueError` for no subscription, two of one name, and times out of range;
-    `TypeError` for what is no subscription, and for an observer that is no plain function.
+    Most programs use `open_runtime`. Create a `Runtime` to start it in a nursery of your own, with `await
+    nursery.start(runtime.run)`. Creating one does no I/O, and it can run only once.
+
+    For each table that holds `Stored` delays, the runtime adds a subscription that publishes the due rows. It is named
+    after the table, as in `delays (stored)`, and has its own ledger and statistics.
 
     Args:
-        *subscriptions: 1 or more, each with a name of its own.
-        grace: Seconds, 0 or more, that a drain gives to what is in hand; 15 by default.
-        close_timeout: Seconds above 0 for last tries and copies together, and once more for the exits; 5 by default.
-        observers: Plain functions of an event (`actors.events`), called where it was learned; one that raises ends the
-            runtime with `ObserverFailed`.
-
-    Where delayed copies of a source are stored in a queue table (`Stored`), the runtime forwards what is due there by a
-    subscription of its own, named after the table: `delays (stored)`; with a ledger and statistics like any other.
+        *subscriptions: One or more subscriptions with distinct names.
+        grace: The time that a drain allows running handlers before cancelling them.
+        close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
+            closing links and connections; greater than 0.
+        observers: Synchronous functions that are called with each event from `actors.events`. If one raises, the
+            runtime stops with `ObserverFailed`.
 
     Attributes:
-        block: Set by `open_runtime`: a block that is cancelled where the run fails.
+        block: The scope to cancel if the runtime fails; set by `open_runtime`.
+
+    Raises:
+        ValueError: There is no subscription, two have the same name, or a duration is out of range.
+        TypeError: An argument is not a subscription, or an observer is not a synchronous function of one argument.
     """
 
     @keyword_aliases(close_timeout="goodbye")
@@ -59,7 +63,7 @@ class Runtime:
         if not subscriptions:
             raise ValueError("a runtime needs 1 subscription or more")
         self._drain = Drain(grace, close_timeout)
-        self._tell = EventDispatcher(tuple(observers))
+        self._dispatch = EventDispatcher(tuple(observers))
         self._subscriptions: dict[str, RunningSubscription] = {}
         for subscription in subscriptions:
             if not isinstance(subscription, Subscription | BatchSubscription):
@@ -67,68 +71,95 @@ class Runtime:
             if subscription.name in self._subscriptions:
                 raise ValueError(f"two subscriptions are named {subscription.name!r}: give one a name= of its own")
             self._add(subscription)
-        for forwarding in forwardings(subscriptions):
-            self._add(forwarding)
+        for relay in relay_subscriptions(subscriptions):
+            self._add(relay)
         self._ran = False
-        self._home: trio.lowlevel.TrioToken | None = None
-        """The `trio.run` that it runs in."""
+        self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
         self.block: trio.CancelScope | None = None
 
     def _add(self, subscription: AnySubscription) -> None:
-        running = RunningSubscription(subscription, self._drain, self._tell)
-        if isinstance(subscription.handler, Forwarding):
-            subscription.handler.books = running.books
+        running = RunningSubscription(subscription, self._drain, self._dispatch)
+        if isinstance(subscription.handler, StoredDelayRelay):
+            subscription.handler.recorder = running.recorder
         self._subscriptions[subscription.name] = running
 
     def drain(self) -> None:
-        """Begin a graceful stop: nothing more is taken, what is in hand is finished within `grace`. Idempotent.
+        """Start a graceful shutdown: stop receiving, and allow running handlers the grace period to finish.
 
-        From another thread it is carried into the loop, and begins there a moment later.
+        Returns at once; `finished` waits for the end. It is safe to call this repeatedly and from any thread.
         """
-        if self._home is None or _in(self._home):
+        if self._trio_token is None or _runs_in(self._trio_token):
             self._begin_drain()
         else:
             with contextlib.suppress(trio.RunFinishedError):  # nothing is left to drain
-                self._home.run_sync_soon(self._begin_drain, idempotent=True)
+                self._trio_token.run_sync_soon(self._begin_drain, idempotent=True)
 
     def _begin_drain(self) -> None:
         if not self._drain.requested.is_set():
             self._drain.requested.set()
-            self._tell(DrainStarted())
+            self._dispatch(DrainStarted())
 
     @property
     def draining(self) -> bool:
-        """Was `drain` called?"""
+        """Whether a drain has started."""
         return self._drain.requested.is_set()
 
     async def finished(self) -> None:
-        """Wait until `run` has ended, well or not. Cancellation: nothing was done."""
+        """Wait until the runtime has stopped, for whatever reason.
+
+        Cancellation:
+            Only the wait is cancelled.
+        """
         await self._finished.wait()
 
     def ledger(self, name: str) -> Ledger:
-        """The books of a subscription as they stand; `KeyError` for a name that no subscription has."""
+        """Take a snapshot of a subscription's ledger. This also works after the runtime has stopped.
+
+        Args:
+            name: The subscription's name, which defaults to the name of its source.
+
+        Returns:
+            The counts since the runtime started.
+
+        Raises:
+            KeyError: No subscription has this name.
+        """
         if name not in self._subscriptions:
             raise KeyError(f"no subscription is named {name!r}; there are: {', '.join(self._subscriptions)}")
         return self._subscriptions[name].ledger
 
     def statistics(self) -> dict[str, Statistics]:
-        """What each subscription is doing, by name."""
+        """Take a snapshot of the state of every subscription.
+
+        Returns:
+            The statistics by subscription name.
+        """
         return {name: running.statistics for name, running in self._subscriptions.items()}
 
     async def run(  # noqa: ASYNC128 -- `_run` calls started
         self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Run until drained; reports started when every link is attached, or when a drain came before that.
+        """Run the subscriptions until the runtime is drained.
 
-        Raises a refusal at start-up bare, several as one `ExceptionGroup`; everything else as one flat group.
+        Args:
+            task_status: Notified when every link is attached, or when a drain starts before that.
 
-        Cancellation: every delivery in hand is left unsettled, waiting copies get one goodbye, then it is closed.
+        Raises:
+            LinkRefused: A broker refused a connection or link at start-up. Several refusals form an `ExceptionGroup`.
+            LinkGaveUp: A broker stayed unreachable at start-up.
+            ExceptionGroup: The runtime failed after start-up. The group is flat and normally holds `HandlerFailed`,
+                `LinkGaveUp` or `ObserverFailed`.
+            RuntimeError: The runtime has already run, or the caller is not running under trio.
+
+        Cancellation:
+            Deliveries in flight are left unsettled. Waiting retry copies are published early, within `close_timeout`,
+            and then the connections are closed.
         """
         if self._ran:
             raise RuntimeError("a Runtime runs once: make another")
         self._ran = True
-        self._home = trio.lowlevel.current_trio_token()
+        self._trio_token = trio.lowlevel.current_trio_token()
         startup: StartUp | None = None
         failed = True
         try:
@@ -138,12 +169,12 @@ class Runtime:
                     opened.enter_context(connection.broker.opened())
                 startup = StartUp([*self._subscriptions, *(connection.broker for connection in connections)])
                 await self._run(connections, startup, task_status.started)
-            if self._tell.failure is not None:  # at the very end
-                raise ExceptionGroup("an observer failed", [self._tell.failure])
+            if self._dispatch.failure is not None:  # an observer failed during the shutdown
+                raise ExceptionGroup("an observer failed", [self._dispatch.failure])
             failed = False
         except BaseExceptionGroup as group:
             started = startup is not None and startup.gate.is_set()
-            raise_bare(flat(group, bare=not started))
+            raise_bare(_flatten(group, bare=not started))
         finally:
             if failed and self.block is not None:
                 self.block.cancel()
@@ -154,27 +185,27 @@ class Runtime:
             for connection in connections:
                 outer.start_soon(connection.run, startup, self._publishing)
             try:
-                async with trio.open_nursery() as clock:
-                    clock.start_soon(self._tell.until_failed)
+                async with trio.open_nursery() as watchers:
+                    watchers.start_soon(self._dispatch.until_failed)
                     async with trio.open_nursery() as nursery:
                         starting = trio.CancelScope()
-                        clock.start_soon(self._hear_the_drain, startup, starting)
+                        watchers.start_soon(self._watch_drain, startup, starting)
                         for running in self._subscriptions.values():
                             nursery.start_soon(running.run, startup)
                         with starting:
                             await startup.complete()
                         started()
-                        if starting.cancel_called:  # drained, and nothing was taken yet
+                        if starting.cancel_called:  # drained before any delivery was received
                             nursery.cancel_scope.cancel()
                         else:
                             log.info("running: %s", ", ".join(self._subscriptions))
-                    clock.cancel_scope.cancel()
+                    watchers.cancel_scope.cancel()
             finally:
-                deadline = trio.current_time() + self._drain.exit
+                deadline = trio.current_time() + self._drain.step_timeout
                 for connection in connections:
                     connection.finish(deadline)
 
-    async def _hear_the_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
+    async def _watch_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
         drain = self._drain
         await drain.requested.wait()
         log.info("draining: %s", ", ".join(self._subscriptions))
@@ -188,45 +219,44 @@ class Runtime:
             running.stop()
 
     def _degrade(self, names: tuple[str, ...], error: LinkError) -> None:
-        """Why these have no link: what their connection said last, such as a login that is refused now."""
+        """Mark these subscriptions as degraded by their connection's latest error."""
         for name in names:
             running = self._subscriptions[name]
-            running.books.degrade("the link", error, running)
+            running.recorder.degrade("the link", error, running)
 
     def _publishing(self) -> bool:
         return any(running.publishing for running in self._subscriptions.values())
 
     def _connections(self) -> list[Connection]:
-        """The brokers that the subscriptions reach and nobody else keeps open."""
-        # DESIGN 2
+        """Create a connection for each broker that the subscriptions need and that is not open yet."""
         dependents: dict[Broker, list[str]] = {}
         for name, running in self._subscriptions.items():
             dependents.setdefault(running.source.broker, []).append(name)
         for running in self._subscriptions.values():
             for broker in running.source.brokers():
                 dependents.setdefault(broker, [])
-            if isinstance(letter_to := running.subscription.policy.dead_letter, Publisher):
-                dependents.setdefault(letter_to.broker, [])
+            if isinstance(destination := running.subscription.policy.dead_letter, Publisher):
+                dependents.setdefault(destination.broker, [])
         return [
             Connection(
                 broker,
-                self._drain.exit,
+                self._drain.step_timeout,
                 self._drain,
-                self._tell,
+                self._dispatch,
                 tuple(names),
-                broke=partial(self._degrade, tuple(names)),
+                on_failure=partial(self._degrade, tuple(names)),
             )
             for broker, names in dependents.items()
             if not broker.is_open
         ]
 
 
-def _in(home: trio.lowlevel.TrioToken) -> bool:
-    return trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is home
+def _runs_in(token: trio.lowlevel.TrioToken) -> bool:
+    return trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is token
 
 
-def flat(group: BaseException, *, bare: bool = False) -> BaseException:
-    """The leaves as one flat group, with `Cancelled` at most once; alone, `Cancelled` (or `bare`) as it is."""
+def _flatten(group: BaseException, *, bare: bool = False) -> BaseException:
+    """Flatten a group, keeping at most one `Cancelled`. Unwrap a lone `Cancelled`, and with `bare` any lone error."""
     found = leaves(group)
     errors = [leaf for leaf in found if not isinstance(leaf, trio.Cancelled)]
     cancelled = [leaf for leaf in found if isinstance(leaf, trio.Cancelled)]
@@ -242,24 +272,29 @@ def flat(group: BaseException, *, bare: bool = False) -> BaseException:
 async def open_runtime(
     *subscriptions: AnySubscription, grace: float = 15.0, close_timeout: float = 5.0, observers: Iterable[Observer] = ()
 ) -> AsyncGenerator[Runtime, None]:
-    """Run subscriptions beside a block: entered when every link is attached, drained when the block ends normally.
+    """Run subscriptions in the background of an `async with` block.
 
-    A block that raises or is cancelled drops everything: deliveries in hand are left unsettled. When the runtime
-    fails, the block is cancelled; it is not cancelled by a drain.
-
-    Raises as `Runtime` and `Runtime.run`: a refusal at start-up bare, several as one `ExceptionGroup`, later failures
-    as one flat group; an exception of the block alone leaves bare.
-
-    Cancellation: as `Runtime.run`.
+    The block is entered when every link is attached. Leaving it normally drains the runtime. If the runtime fails, the
+    block is cancelled; a drain does not cancel it. An exception from the block cancels the runtime and, unless the
+    runtime failed too, is not wrapped in a group.
 
     Args:
-        *subscriptions: 1 or more, each with a name of its own.
-        grace: Seconds, 0 or more, that a drain gives to what is in hand; 15 by default.
-        close_timeout: Seconds above 0 for last tries and copies together, and once more for the exits; 5 by default.
-        observers: Plain functions of an event (`actors.events`), called where it was learned.
+        *subscriptions: One or more subscriptions with distinct names.
+        grace: The time that a drain allows running handlers before cancelling them.
+        close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
+            closing links and connections; greater than 0.
+        observers: Synchronous functions that are called with each event from `actors.events`.
 
     Yields:
-        The `Runtime`, which is running.
+        The running `Runtime`.
+
+    Raises:
+        LinkRefused: A broker refused a connection or link at start-up. Several refusals form an `ExceptionGroup`.
+        ExceptionGroup: The runtime failed after start-up. See `Runtime` and `Runtime.run` for all errors.
+
+    Cancellation:
+        Deliveries in flight are left unsettled. Waiting retry copies are published early, within `close_timeout`, and
+        then the connections are closed.
     """
     runtime = Runtime(*subscriptions, grace=grace, close_timeout=close_timeout, observers=observers)
     try:
@@ -270,4 +305,4 @@ async def open_runtime(
             runtime.drain()
     except BaseExceptionGroup as group:
         only = alone(group)
-        raise_bare(flat(group) if only is group else only)
+        raise_bare(_flatten(group) if only is group else only)

@@ -18,7 +18,7 @@ import trio
 from actors.drain import Drain
 from actors.events import log
 from actors.in_flight import InFlight
-from actors.messages import Said
+from actors.messages import AwaitingConfirmation
 from actors.recorder import LedgerRecorder
 from actors.settlement_retrier import SettlementRetrier
 from links.abc import Link, Settlement
@@ -27,7 +27,7 @@ from settlement.ledger import FinalStatus
 
 __all__ = ["Settler"]
 
-_LINES: dict[type[SettlementError], FinalStatus] = {
+_STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
     LeaseLost: FinalStatus.SUPERSEDED,
     AlreadySettled: FinalStatus.REFUSED,
 }
@@ -43,24 +43,24 @@ class Settler:
         self,
         link: Link[Any],
         in_flight: InFlight,
-        books: LedgerRecorder,
+        recorder: LedgerRecorder,
         drain: Drain,
-        said: trio.MemorySendChannel[Said],
+        sent: trio.MemorySendChannel[AwaitingConfirmation],
         *,
-        alone: bool,
+        inline: bool,
         serial: bool,
     ) -> None:
-        self.alone = alone
+        self.inline = inline
         self._link = link
         self._in_flight = in_flight
-        self._books = books
-        self._said = said
+        self._recorder = recorder
+        self._confirmer = sent
         self._serial = serial
         self._ready: list[Settlement] = []
         """Ordered, and not taken yet: behind the first one a wake is in the channel."""
-        self._repeater = SettlementRetrier(self.say, in_flight, books, drain)
+        self._retrier = SettlementRetrier(self.settle, in_flight, recorder, drain)
 
-    def order(self, settlement: Settlement, wake: trio.MemorySendChannel[None]) -> None:
+    def submit(self, settlement: Settlement, wake: trio.MemorySendChannel[None]) -> None:
         """Have this verb said with all that is ready then; never waits. `wake`: the caller's own end of the channel."""
         if not self._ready:
             wake.send_nowait(None)
@@ -68,79 +68,79 @@ class Settler:
 
     async def run(self, wakes: trio.MemoryReceiveChannel[None]) -> None:
         """Until the last sender has closed, and nothing waits to be said again. Raises what ends the life."""
-        with wakes, self._said:
+        with wakes, self._confirmer:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._repeater.run)
+                nursery.start_soon(self._retrier.run)
                 async for _ in wakes:
                     ready, self._ready = self._ready, []
-                    await self.say(ready)
-                self._repeater.close()
+                    await self.settle(ready)
+                self._retrier.close()
 
-    async def say(self, settlements: Sequence[Settlement]) -> None:
-        """Say these, book the verdicts, return the places. Raises and is cancelled as `run`."""
-        # where everything around is cancelled nothing is said, whatever the handlers answered (DESIGN 3.5)
+    async def settle(self, settlements: Sequence[Settlement]) -> None:
+        """Send settlements, record the verdicts and free the slots. Raises the link's errors."""
+        # a cancelled session sends nothing, even if its handlers have returned outcomes
         await trio.lowlevel.checkpoint_if_cancelled()
         in_flight, opened = self._in_flight, self._in_flight.open
-        spoken: list[Settlement] = []
-        ended: Said = {}
+        outgoing: list[Settlement] = []
+        ended: AwaitingConfirmation = {}
         for settlement in settlements:
             received = settlement.received
             if received not in opened:  # superseded while it waited here
-                in_flight.leave(received)
+                in_flight.abandon(received)
             elif settlement.plan.verb is None:
                 self._link.let_go(received)
                 self._done(settlement, ended)
             else:
                 opened[received] = settlement
-                spoken.append(settlement)
-        said: Said = {} if in_flight.proves else ended
-        if spoken:
-            verdicts = await self._link.settle(spoken)
+                outgoing.append(settlement)
+        sent: AwaitingConfirmation = {} if in_flight.needs_confirmation else ended
+        if outgoing:
+            verdicts = await self._link.settle(outgoing)
             if self._serial:
                 await self._link.flush()
             if any(verdicts):
-                for settlement, verdict in zip(spoken, verdicts, strict=True):
+                for settlement, verdict in zip(outgoing, verdicts, strict=True):
                     if verdict is None:
-                        self._done(settlement, said)
+                        self._done(settlement, sent)
                     else:
-                        self._not_said(settlement, verdict, ended)
+                        self._failed(settlement, verdict, ended)
             else:
-                self._all_done(spoken, said)
-        for line, batch in ended.items():
-            in_flight.ended(line, batch)
+                self._all_done(outgoing, sent)
+        for status, batch in ended.items():
+            in_flight.ended(status, batch)
             in_flight.free(batch)
-        if said and said is not ended:
-            for batch in said.values():
+        if sent and sent is not ended:
+            for batch in sent.values():
                 in_flight.free(batch)
-            self._said.send_nowait(said)
+            self._confirmer.send_nowait(sent)
 
-    def _all_done(self, settlements: Sequence[Settlement], lines: Said) -> None:
-        """As `_done`, for many that are mostly of one plan."""
+    def _all_done(self, settlements: Sequence[Settlement], by_status: AwaitingConfirmation) -> None:
+        """Call `_done` for each settlement, with a fast path for a batch that shares one plan."""
         plan = settlements[0].plan
         if not plan.after and all(settlement.plan is plan for settlement in settlements):
-            lines.setdefault(plan.line, []).extend([settlement.received for settlement in settlements])
+            by_status.setdefault(plan.line, []).extend([settlement.received for settlement in settlements])
         else:
             for settlement in settlements:
-                self._done(settlement, lines)
+                self._done(settlement, by_status)
 
-    def _done(self, settlement: Settlement, lines: Said) -> None:
-        lines.setdefault(settlement.plan.line, []).append(settlement.received)
+    def _done(self, settlement: Settlement, by_status: AwaitingConfirmation) -> None:
+        by_status.setdefault(settlement.plan.line, []).append(settlement.received)
         if settlement.plan.after:
-            self._in_flight.owe(settlement)
+            self._in_flight.republish(settlement)
 
-    def _not_said(self, settlement: Settlement, verdict: SettlementError, lines: Said) -> None:
+    def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: AwaitingConfirmation) -> None:
         delivery = settlement.received.delivery
-        which = f"{self._books.subscription}: delivery {delivery.id} of {delivery.source}"
+        which = f"{self._recorder.subscription}: delivery {delivery.id} of {delivery.source}"
         if isinstance(verdict, NotApplied):
-            wait = self._repeater.add(settlement, verdict)
+            wait = self._retrier.add(settlement, verdict)
             log.warning("%s: not applied, %s again in %g s: %s", which, settlement.plan.verb, wait, verdict)
             return
         if isinstance(verdict, SettlementUnknown):
-            line = FinalStatus.UNKNOWN
+            status = FinalStatus.UNKNOWN
             if settlement.plan.after:
-                self._in_flight.owe(settlement)
+                self._in_flight.republish(settlement)
         else:
-            line = _LINES.get(type(verdict), self._in_flight.rest)
+            status = _STATUS_OF_VERDICT.get(type(verdict), self._in_flight.default_status)
             self._in_flight.release(settlement.received)
-        lines.setdefault(line, []).append(settlement.received)
-        log.warning("%s: %s is %s: %s", which, settlement.plan.verb, line.value, verdict)
+        by_status.setdefault(status, []).append(settlement.received)
+        log.warning("%s: %s is %s: %s", which, settlement.plan.verb, status.value, verdict)

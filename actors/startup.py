@@ -1,10 +1,7 @@
-"""The start of a runtime: every subscription is tried, none takes a delivery before all are attached.
+"""Coordinates start-up: no subscription receives a delivery until all are attached.
 
-Owns who has reported what. Hears plain calls of the supervised links and connections. Tells them by the gate, or the
-runtime by raising what was refused, once everybody has attached, been refused, or failed its first attempt. Cancelled,
-the gate stays shut.
+Refusals are collected until every link and connection has made one attempt, so that they are raised together.
 """
-# DESIGN 2
 
 from __future__ import annotations
 
@@ -18,37 +15,39 @@ __all__ = ["StartUp"]
 
 
 class StartUp:
-    """One per runtime. Who is tried: a subscription by its name, a broker by itself (their names may be the same)."""
+    """The start-up of one runtime. A participant is a subscription's name or a broker object, so the two cannot
+    clash.
+    """
 
-    def __init__(self, tried: Iterable[Hashable]) -> None:
+    def __init__(self, participants: Iterable[Hashable]) -> None:
         self.gate = trio.Event()
-        """Set when all are attached: deliveries may be taken, a refusal is weather from now on."""
-        self._tried = frozenset(tried)
-        self._unheard = set(self._tried)
-        self._unattached = set(self._tried)
+        """Set when all participants are attached. From then on a refusal counts as a transient failure."""
+        self._participants = frozenset(participants)
+        self._unreported = set(self._participants)
+        self._unattached = set(self._participants)
         self._refusals: dict[Hashable, LinkRefused] = {}
         self._changed = trio.Event()
 
-    def tries(self, who: Hashable) -> bool:
-        """Is this one tried here? A broker that somebody else keeps open is not."""
-        return who in self._tried
+    def includes(self, participant: Hashable) -> bool:
+        """Return whether start-up waits for `participant`. It does not for a broker that was already open."""
+        return participant in self._participants
 
-    def attached(self, who: Hashable) -> None:
-        """A link was attached, or a connection made."""
-        self._unattached.discard(who)
-        self._heard(who)
+    def attached(self, participant: Hashable) -> None:
+        """Report that a link was attached or a broker connected."""
+        self._unattached.discard(participant)
+        self._reported(participant)
 
-    def refused(self, who: Hashable, error: LinkRefused) -> None:
-        """They said no."""
-        self._refusals.setdefault(who, error)
-        self._heard(who)
+    def refused(self, participant: Hashable, error: LinkRefused) -> None:
+        """Report that the broker refused a link or connection."""
+        self._refusals.setdefault(participant, error)
+        self._reported(participant)
 
-    def failed(self, who: Hashable) -> None:
-        """The first attempt failed, or cannot be made for want of a connection; others follow."""
-        self._heard(who)
+    def failed(self, participant: Hashable) -> None:
+        """Report an attempt that failed, or that lacks a connection, and will be repeated."""
+        self._reported(participant)
 
-    def _heard(self, who: Hashable) -> None:
-        self._unheard.discard(who)
+    def _reported(self, participant: Hashable) -> None:
+        self._unreported.discard(participant)
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
@@ -57,7 +56,7 @@ class StartUp:
 
         Cancellation: the gate stays shut.
         """
-        while self._unheard or (self._unattached and not self._refusals):
+        while self._unreported or (self._unattached and not self._refusals):
             await self._changed.wait()
         refusals = list(self._refusals.values())
         if len(refusals) == 1:

@@ -1,8 +1,7 @@
-"""What waits in a store (`Stored`) is published when it is due: by a subscription of the runtime's own on that store.
+"""Publishes `Stored` retry copies when they are due.
 
-Owns no task: it is the handler of that subscription, so leases, a drain and weather are as of any other. Hears its
-workers. Tells the books, and the broker that letters go to. Cancelled, a letter was published or not, and its row is
-left unsettled: it comes again.
+The relay is the handler of an ordinary subscription on the delay table, so it shares leases, draining and supervision
+with every other subscription.
 """
 
 from __future__ import annotations
@@ -23,67 +22,66 @@ from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy
 
-__all__ = ["Forwarding", "forwardings"]
+__all__ = ["StoredDelayRelay", "relay_subscriptions"]
 
-AT_ONCE: Final = 8
-"""How many rows are published at the same time."""
-LEAST: Final = 1.0
-MOST: Final = 60.0
-"""Seconds until a row is tried again, doubled from the one to the other."""
-
-
-def _later(delivery: Delivery[Any], error: Exception | None = None) -> RetryAfter:  # noqa: ARG001 -- of a policy
-    """Never dropped, never a dead letter: a row that cannot be published waits for whoever mends that."""
-    return RetryAfter(backoff(delivery.attempt, random.random(), first=LEAST, most=MOST))  # noqa: S311
+CONCURRENCY: Final = 8
+FIRST_DELAY: Final = 1.0
+MAX_DELAY: Final = 60.0
+"""The wait before a row is retried doubles from `FIRST_DELAY` to this many seconds."""
 
 
-_POLICY: Final = Policy(on_error=_later, on_undecodable=_later)
+def _retry_later(delivery: Delivery[Any], error: Exception | None = None) -> RetryAfter:  # noqa: ARG001 -- `on_error`
+    """Retry without limit: the row is the only copy of its message."""
+    return RetryAfter(backoff(delivery.attempt, random.random(), first=FIRST_DELAY, maximum=MAX_DELAY))  # noqa: S311
 
 
-class Forwarding:
-    """The handler. `source`: any of those that have this store.
+_POLICY: Final = Policy(on_error=_retry_later, on_undecodable=_retry_later)
+
+
+class StoredDelayRelay:
+    """The handler that publishes the rows of one delay table.
 
     Attributes:
-        source: It says what a row is published as.
-        books: Of its own subscription, set when there are any; they hear what is degraded.
+        source: Any source that uses the table. It converts rows to messages.
+        recorder: The recorder of the relay's subscription; set by the runtime.
     """
 
-    books: LedgerRecorder
+    recorder: LedgerRecorder
 
     def __init__(self, source: Source[Any]) -> None:
         self.source = source
         self._letterbox = DeadLetterPublisher(source.broker)
 
     async def __call__(self, delivery: Delivery[Any]) -> Ack | RetryAfter:
-        """Publish one row; finished when that is confirmed, else put back for a while.
+        """Publish one row, and acknowledge it once the broker has confirmed.
 
-        Where there is no connection it is put back too, so that another process may publish it. Raises `ValueError`
-        for a row that is no stored copy or belongs to another broker; the policy puts it back and logs the error.
+        Without a connection the row is retried later, so that another process can publish it. Raises `ValueError` for a
+        row that is not a stored copy or belongs to another broker; the policy logs that and retries.
 
-        Cancellation: it was published or not.
+        Cancellation: the row stays unsettled, and its message may be published twice.
         """
         step = self.source.forwarded(delivery)
-        what = f"forwarding to {name_of(step.to)}"
-        degraded = partial(self.books.degrade, what, who=self)
+        operation = f"forwarding to {name_of(step.to)}"
+        degraded = partial(self.recorder.degrade, operation, reporter=self)
         broker = self.source.broker
         try:
             with trio.move_on_after(SLOW) as waiting:
                 await broker.until_up()
             if waiting.cancelled_caught:
                 degraded(f"{broker.name} is {broker.presence.value}")
-                return _later(delivery)
+                return _retry_later(delivery)
             await self._letterbox.post(step, degraded)
         except PUBLISH_FAILED as error:
             degraded(error)
-            return _later(delivery)
-        self.books.recover(what)
+            return _retry_later(delivery)
+        self.recorder.recover(operation)
         return Ack()
 
 
-def forwardings(subscriptions: Collection[AnySubscription]) -> list[Subscription[Any]]:
-    """One subscription for each place where copies of these are stored, with a `Forwarding` as its handler.
+def relay_subscriptions(subscriptions: Collection[AnySubscription]) -> list[Subscription[Any]]:
+    """Create a relay subscription for each delay table that these subscriptions use.
 
-    Raises `ValueError` where two brokers would share one: its subscription can publish to only one of them.
+    Raises `ValueError` if two brokers share a table, because its relay can publish to only one of them.
     """
     taken = {subscription.name for subscription in subscriptions}
     found: dict[Hashable, Subscription[Any]] = {}
@@ -92,11 +90,11 @@ def forwardings(subscriptions: Collection[AnySubscription]) -> list[Subscription
         if not isinstance(store, Source):  # None, or an older transport's own attribute of this name
             continue
         if (other := found.get(store.place)) is None:
-            name = _free(f"{store.name} (stored)", taken)
+            name = _unused_name(f"{store.name} (stored)", taken)
             taken.add(name)
-            handler = Forwarding(source)
-            found[store.place] = Subscription(store, handler, name=name, policy=_POLICY, concurrency=AT_ONCE)
-        elif isinstance(other.handler, Forwarding) and other.handler.source.broker is not source.broker:
+            handler = StoredDelayRelay(source)
+            found[store.place] = Subscription(store, handler, name=name, policy=_POLICY, concurrency=CONCURRENCY)
+        elif isinstance(other.handler, StoredDelayRelay) and other.handler.source.broker is not source.broker:
             raise ValueError(
                 f"{other.handler.source!r} and {source!r} store their copies in one place, {store.name!r} on "
                 f"{store.broker.name}, and forward them by two brokers: give each a table or a group of its own"
@@ -104,8 +102,8 @@ def forwardings(subscriptions: Collection[AnySubscription]) -> list[Subscription
     return list(found.values())
 
 
-def _free(name: str, taken: set[str]) -> str:
-    """The name, or one with a number where another has it."""
+def _unused_name(name: str, taken: set[str]) -> str:
+    """Return `name`, with a number appended if it is taken."""
     number = 1
     free = name
     while free in taken:

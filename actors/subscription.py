@@ -1,4 +1,4 @@
-"""What a user declares: a source, a handler, and what shall become of what goes wrong. Values; they do no I/O."""
+"""Subscriptions: immutable declarations of a source, its handler and its failure policy."""
 
 from __future__ import annotations
 
@@ -27,29 +27,28 @@ M = TypeVar("M")
 
 @attrs.frozen(init=False, eq=False)
 class Subscription(Generic[T]):
-    """One source, and the handler that gets its deliveries one by one.
-
-    Constructing one does no I/O. Raises `TypeError` for a handler that is neither an async function nor declared to
-    return an awaitable (a plain function would act, and answer nothing), and for what is no source, decoder or policy;
-    `ValueError` for an empty name, a `concurrency` below 1, a `within` not above 0, half a cap where the transport
-    needs both halves, and a `dead_letter` that is neither a name nor a publisher. An async decoder, and a handler or
-    decoder that does not accept one positional argument, are a `TypeError` too.
+    """A source, and a handler that is called with one delivery at a time. Creating one does no I/O.
 
     Each call of the handler, the decoder or a function of the policy starts with the context variables that were set
     when the runtime was opened. Values that a call sets are discarded when it ends.
 
+    Raises:
+        TypeError: The handler is neither async nor annotated to return an awaitable, the decoder is async, either one
+            cannot be called with one argument, or `source` or `policy` has the wrong type.
+        ValueError: A name or number is out of range, or the transport cannot apply the policy. For example, some
+            transports need `max_attempts` and `dead_letter` together.
+
     Attributes:
-        source: A queue, topic or table of a broker; what it hands out is decoded.
-        handler: An async function of a `Delivery`; it returns an outcome, or None for `Ack()`.
-        name: For logs, errors and `Runtime.ledger`, 1 character or more; by default the source's.
-        decode: Makes a message of what the source hands out (bytes, or a row); called once per delivery, before the
-            handler. None: the handler gets what the source hands out. What it raises is answered by
-            `Policy.on_undecodable`. If it returns a coroutine, the runtime stops and the delivery stays unsettled.
-        policy: The cap, the dead letter and the answers to failures; `Policy()` by default.
-        concurrency: Handlers running at once, 1 or more; at 1, the default, deliveries are handled and settled in
-            arrival order.
-        within: Seconds above 0 for one call of the handler; longer is a `trio.TooSlowError`, a failure like any other.
-            None, the default: no limit.
+        source: A broker's queue, topic, table or subscription.
+        handler: An async function that takes a `Delivery` and returns an outcome. None means `Ack()`.
+        name: The name used in logs, errors and `Runtime.ledger`. Defaults to the source's name.
+        decode: A synchronous function that converts the body or row into `Delivery.message`. If it raises,
+            `Policy.on_undecodable` applies. If it returns a coroutine, the runtime stops and the delivery stays
+            unsettled.
+        policy: The retry limit, the dead-letter destination and the response to exceptions.
+        concurrency: The number of handlers that run at once. At 1, deliveries are handled and settled in arrival order.
+        within: A time limit for each handler call, or None. A call that exceeds it is cancelled, and the policy handles
+            a `trio.TooSlowError`.
     """
 
     source: Source[Any]
@@ -100,41 +99,43 @@ class Subscription(Generic[T]):
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
             handler,
-            _checked(source, handler, decode, name, policy),
+            _validate(source, handler, decode, name, policy),
             decode,
             policy,
             positive("concurrency", concurrency),
             None if within is None else seconds("within", within, zero=False),
         )
-        source.limit(concurrency)  # which may refuse so many
+        source.limit(concurrency)  # raises if the source cannot serve this concurrency
 
 
 @attrs.frozen(init=False, eq=False)
 class BatchSubscription(Generic[T]):
-    """One source, and the handler that gets its deliveries in lists of 1 to `size`.
+    """A source, and a handler that is called with lists of deliveries. Creating one does no I/O.
 
-    The handler returns one outcome for all, or a sequence with one for each in order; an element without one is
-    retried, with an error logged. A message that cannot be decoded is taken out and settled alone. A failure of the
-    handler is answered for each element. Raises `ValueError` and `TypeError` as `Subscription`.
+    The handler returns one outcome for the whole batch, or a sequence with one outcome per delivery. If the sequence is
+    too short, an error is logged and the remaining deliveries are retried. If the handler raises, the policy applies to
+    each delivery. Undecodable messages are left out of the batch.
+
+    Raises:
+        TypeError: As for `Subscription`.
+        ValueError: As for `Subscription`.
 
     Attributes:
-        source: A queue, topic or table of a broker.
-        handler: An async function of a list of deliveries; see above.
-        size: Deliveries in a batch, at most; 1 or more.
-        wait: Seconds, 0 or more, 0.01 by default, after its first delivery when a batch that is not full is handed out.
-        name: For logs, errors and `Runtime.ledger`; by default the source's.
-        decode: As of a `Subscription`: called once per delivery.
-        policy: The cap, the dead letter and the answers to failures; `Policy()` by default.
-        concurrency: Batches that are handled at once, 1 or more; 1 by default.
-        within: Seconds above 0 for one call of the handler; None, the default: no limit.
+        source: A broker's queue, topic, table or subscription.
+        handler: An async function that takes a list of deliveries.
+        size: The largest number of deliveries in a batch.
+        wait: How long to wait for a batch to fill after its first delivery.
+        name: The name used in logs, errors and `Runtime.ledger`. Defaults to the source's name.
+        decode: A synchronous function that is called for each delivery, as for `Subscription`.
+        policy: The retry limit, the dead-letter destination and the response to exceptions.
+        concurrency: The number of batches that are handled at once.
+        within: A time limit for each handler call, or None.
     """
-
-    # C-7.4; C-7.5; C-7.6
 
     source: Source[Any]
     handler: Callable[[list[Delivery[T]]], Awaitable[Outcome | Sequence[Outcome | None] | None]]
     size: int
-    wait: float  # C-7.7
+    wait: float
     name: str
     decode: Callable[[Any], T] | None
     policy: Policy
@@ -189,22 +190,22 @@ class BatchSubscription(Generic[T]):
             handler,
             positive("size", size),
             seconds("wait", wait),
-            _checked(source, handler, decode, name, policy),
+            _validate(source, handler, decode, name, policy),
             decode,
             policy,
             positive("concurrency", concurrency),
             None if within is None else seconds("within", within, zero=False),
         )
-        source.limit(concurrency, size)  # which may refuse so many
+        source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]
 
 
 def check_handler(name: str, handler: object) -> None:
-    """Raise `TypeError` for what is no async function, nor a callable that is declared to return an awaitable.
+    """Raise `TypeError` unless `handler` takes one argument and is async or annotated to return an awaitable.
 
-    A plain function is refused before it is called: called once for each delivery, it would act, and answer nothing.
+    A synchronous function is refused up front, because each call would have its side effects and then count as failed.
     """
     if not callable(handler):
         raise TypeError(f"{name}: handler must be an async function, not {handler!r}")
@@ -232,7 +233,7 @@ def _is_async(handler: Callable[..., object]) -> bool:
 
 
 def _is_awaitable(declared: object) -> bool:
-    """Is this annotation, a text it may be, one of an awaitable?"""
+    """Return whether an annotation, which may be a string, names an awaitable."""
     if isinstance(declared, str):
         return re.search(r"\b(Awaitable|Coroutine)\b", declared) is not None
     origin = typing.get_origin(declared) or declared
@@ -243,7 +244,7 @@ def _name_of(handler: object) -> str:
     return getattr(handler, "__qualname__", None) or repr(handler)
 
 
-def _checked(source: Source[Any], handler: object, decode: object, name: str | None, policy: Policy) -> str:
+def _validate(source: Source[Any], handler: object, decode: object, name: str | None, policy: Policy) -> str:
     if not isinstance(source, Source):
         raise TypeError(f"source must be a queue, topic or subscription of a broker, not {source!r}")
     check_handler(source.name, handler)

@@ -1,4 +1,4 @@
-"""For tests of handlers, without a broker and without a clock."""
+"""Helpers for testing a handler without a broker."""
 
 from __future__ import annotations
 
@@ -24,16 +24,19 @@ def make_delivery(
     id: str = "1",  # noqa: A002 -- the delivery's own name for it
     key: str | None = None,
 ) -> Delivery[T]:
-    """A delivery as a first one would be, with what the test wants to be different.
+    """Build a delivery for a test.
 
     Args:
-        message: What a decoder would have made of the body.
-        body: Bytes; none by default.
-        headers: Text names to bytes; none by default.
-        attempt: 1 or more; 1 by default. `redelivery_count` is one less.
-        source: The queue's name.
-        id: The broker's name for it.
-        key: The ordering or partition key; None by default.
+        message: The decoded message, which the handler reads as `Delivery.message`.
+        body: The raw body. It is not derived from `message`.
+        headers: Header names and their values as bytes.
+        attempt: The attempt number, starting at 1. `redelivery_count` is one less.
+        source: The name of the queue.
+        id: The delivery id.
+        key: The ordering or partition key.
+
+    Returns:
+        A delivery that belongs to no broker.
     """
     return Delivery(
         body=body,
@@ -48,19 +51,22 @@ def make_delivery(
 
 
 async def run_once(handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], delivery: Delivery[T]) -> Outcome:
-    """Call a handler once and return its outcome as the runtime reads it: None is `Ack()`.
+    """Call a handler once and check its result as the runtime would.
 
-    No policy answers and no time limit holds: it raises what the handler raises, and `TypeError` where that is no async
-    function, or returns what is no outcome. A handler of a batch is called by hand.
-
-    Cancellation: the handler's own.
+    No policy or time limit applies, so the handler's exceptions propagate. Call a batch handler directly instead.
 
     Args:
-        handler: As of a `Subscription`.
-        delivery: What it gets; `make_delivery` makes one.
+        handler: The handler of a `Subscription`.
+        delivery: Its argument, usually from `make_delivery`.
 
     Returns:
-        `Ack()`, `Retry()`, `RetryAfter(delay)` or `Drop(reason)`.
+        The handler's outcome, with None converted to `Ack()`.
+
+    Raises:
+        TypeError: The handler is not async, or did not return an outcome.
+
+    Cancellation:
+        The handler is cancelled.
     """
     name = getattr(handler, "__qualname__", repr(handler))
     check_handler(name, handler)

@@ -1,12 +1,10 @@
-"""One handler slot: asks the handler, has the outcome decided, orders the verb.
+"""Workers: each takes deliveries from the backlog, calls the handler, and passes on the plan for its outcome.
 
-Owns the cancel scope in which handlers run: the end of grace cancels it, a lost lease, or a link that says that its
-delivery is somebody else's. Where verbs are said together, one scope serves one delivery after the other, since a scope
-costs more than all else here; who cancels a delivery cancels it only while it is the worker's current one, and the
-worker goes on in a new scope. Hears received deliveries from the backlog, one at a time, and parks only when that is
-empty. Tells the settler by `order`; where a plan has steps before its verb, a before-step task; where it has steps
-after, it takes room among the copies first. Cancelled from outside, it says nothing: the delivery is left unsettled,
-and the life books it.
+A handler runs in a cancel scope that the end of the grace period, a lost lease or a revoked delivery can cancel. A
+scope costs more than the rest of the dispatch, so consecutive deliveries share one where possible. It is cancelled only
+on behalf of the current delivery, and the worker then continues in a new scope.
+
+Cancellation: the handler has no outcome, so its delivery stays unsettled.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ from settlement.outcomes import Ack, is_outcome, no_outcome
 from settlement.plans import Plan, Wait
 from settlement.policy import Answer, Ending, FailFast
 
-__all__ = ["Answered", "SingleWorker", "Worker", "WorkerContext"]
+__all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
 
 ACK = Ack()
 
@@ -48,38 +46,38 @@ _BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures)
 
 @attrs.frozen
 class WorkerContext:
-    """What a life gives to its workers.
+    """The parts of a link session that its workers use.
 
     Attributes:
-        subscription: What the user declared.
-        books: Hear failures.
-        in_flight: Holds the places.
-        keeper: Keeps leases; None: there are none.
-        settler: Says verbs.
-        drain: When handlers are cancelled.
-        walk: Start the steps before a verb.
-        give_back: These shall go back now, nothing is said for them.
+        subscription: The user's declaration.
+        recorder: Reports failures and decisions.
+        in_flight: The session's deliveries.
+        keeper: The lease keeper, if the source has leases.
+        settler: Sends settlements.
+        drain: The shutdown state.
+        walk: Starts the steps that precede a settlement.
+        release: Returns deliveries to the broker unsettled.
     """
 
     subscription: AnySubscription
-    books: LedgerRecorder
+    recorder: LedgerRecorder
     in_flight: InFlight
     keeper: LeaseKeeper | None
     settler: Settler
     drain: Drain
     walk: Callable[[Received[Any], Plan[Any], trio.MemorySendChannel[None]], None]
-    give_back: Callable[[Sequence[Received[Any]]], Awaitable[None]]
+    release: Callable[[Sequence[Received[Any]]], Awaitable[None]]
 
 
 @attrs.define(eq=False)
-class Answered:
-    """A delivery that was answered, by its handler or by the policy.
+class Handled:
+    """A delivery with the outcome that its handler or the policy chose.
 
     Attributes:
-        received: Which one.
-        ending: The answer.
-        cause: The failure that the policy answered.
-        plan: Where it was decided already.
+        received: The delivery.
+        ending: The outcome.
+        cause: The exception, if the policy chose the outcome.
+        plan: The plan for the outcome, if already computed.
     """
 
     received: Received[Any]
@@ -89,42 +87,42 @@ class Answered:
 
 
 class Worker:
-    """What single and batch workers share: from an ending to a settlement."""
+    """The base of single and batch workers."""
 
     _context: TaskContext
     """Set by `run`, in the worker's own task."""
 
-    def __init__(self, tools: WorkerContext) -> None:
-        self._subscription = tools.subscription
-        self._source = tools.subscription.source
-        self._policy = tools.subscription.policy
-        self._books = tools.books
-        self._in_flight = tools.in_flight
-        self._keeper = tools.keeper
-        self._settler = tools.settler
-        self._drain = tools.drain
-        self._walk = tools.walk
-        self._give_back = tools.give_back
-        self._serial = tools.subscription.concurrency == 1
+    def __init__(self, context: WorkerContext) -> None:
+        self._subscription = context.subscription
+        self._source = context.subscription.source
+        self._policy = context.subscription.policy
+        self._recorder = context.recorder
+        self._in_flight = context.in_flight
+        self._keeper = context.keeper
+        self._settler = context.settler
+        self._drain = context.drain
+        self._walk = context.walk
+        self._release = context.release
+        self._serial = context.subscription.concurrency == 1
         self._scope: trio.CancelScope | None = None
         self._current: Sequence[Received[Any]] = ()
-        """What the handler works on in that scope."""
+        """The deliveries being processed in that scope."""
         self._cancelled = False
-        """The present scope was cancelled."""
+        """Whether that scope was cancelled."""
 
     async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
-        """Until the backlog has ended. Raises `HandlerFailed`, and where verbs are said alone what ends the life."""
+        """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors if it settles inline."""
         raise NotImplementedError
 
     def cancel(self, received: Received[Any]) -> bool:
-        """As `Holder.cancel`: only while it is the current one."""
+        """See `Holder.cancel`."""
         if received not in self._current:
             return False
         self.stop()
         return True
 
     def stop(self) -> None:
-        """Cancel what runs now: the grace is over."""
+        """Cancel the current handler call."""
         self._cancelled = True
         if self._scope is not None:
             self._scope.cancel()
@@ -136,15 +134,15 @@ class Worker:
             scope.cancel()
         return scope
 
-    def _ours(self, received: Received[Any]) -> bool:
-        """Asked before a handler starts: is it still ours? Else its place returns."""
+    def _may_start(self, received: Received[Any]) -> bool:
+        """Return whether the handler may start. If the delivery was revoked or its lease expired, abandon it."""
         if received in self._in_flight.open and (self._keeper is None or not self._keeper.expired(received)):
             return True
-        self._in_flight.leave(received, FinalStatus.SUPERSEDED)
+        self._in_flight.abandon(received, FinalStatus.SUPERSEDED)
         return False
 
-    def _decoded(self, received: Received[Any]) -> Delivery[Any] | Answered:
-        """The delivery for the handler, or the answer to its being undecodable. Raises `HandlerFailed`."""
+    def _decode(self, received: Received[Any]) -> Delivery[Any] | Handled:
+        """Return the decoded delivery, or the policy's outcome if decoding fails. Raises `HandlerFailed`."""
         delivery, decode = received.delivery, self._subscription.decode
         error = received.unreadable
         if error is None:
@@ -152,7 +150,7 @@ class Worker:
                 return delivery
             try:
                 message = copy_context().run(decode, delivery.message)
-            except Exception as failure:  # noqa: BLE001 -- a decoder may raise anything; the policy answers (C-6.3)
+            except Exception as failure:  # noqa: BLE001 -- the policy handles any exception
                 error = failure
             else:
                 if type(message) is not CoroutineType:
@@ -160,10 +158,10 @@ class Worker:
                 message.close()  # the message is not at fault, so the policy gets no chance to drop it
                 error = TypeError("decode returned a coroutine instead of a message")
                 raise HandlerFailed(self._subscription.name, delivery, advice=_ASYNC_DECODER) from error
-        answer = self._answered_by(self._policy.undecodable, [delivery], error, "cannot be decoded", _UNDECODABLE)[0]
-        return Answered(received, answer, error)
+        answer = self._apply_policy(self._policy.undecodable, [delivery], error, "cannot be decoded", _UNDECODABLE)[0]
+        return Handled(received, answer, error)
 
-    def _answered_by(
+    def _apply_policy(
         self,
         policy: Callable[[Delivery[Any], Exception], Answer],
         deliveries: Sequence[Delivery[Any]],
@@ -171,9 +169,8 @@ class Worker:
         what: str = "failed",
         advice: str | None = None,
     ) -> list[Ending]:
-        """The policy's answer for each of these: one failure, one traceback in the log.
-
-        Raises `HandlerFailed` from the failure where an answer is `FailFast`.
+        """Return the policy's outcome for each delivery, and log the error once. Raises `HandlerFailed` on
+        `FailFast`.
         """
         name = self._subscription.name
         answers: list[Ending] = []
@@ -182,7 +179,7 @@ class Worker:
                 answer = copy_context().run(policy, delivery, error)
             except Exception as failure:
                 raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from failure
-            self._books.erred(delivery, error, answer)
+            self._recorder.handler_raised(delivery, error, answer)
             if isinstance(answer, FailFast):
                 raise HandlerFailed(name, delivery, advice=advice) from error
             answers.append(answer)
@@ -190,94 +187,92 @@ class Worker:
         log.error("%s: delivery %s %s, answered %s", name, ids(deliveries), what, said, exc_info=error)
         return answers
 
-    async def _carry_out(self, batch: Sequence[Answered], wake: trio.MemorySendChannel[None]) -> None:
-        """Have these endings decided, and order what is to be said: by one call where verbs are said alone.
+    async def _apply_outcomes(self, batch: Sequence[Handled], wake: trio.MemorySendChannel[None]) -> None:
+        """Compute the plan for each outcome and pass it on.
 
-        At concurrency 1 it waits until each verb was said, or its delivery is held. Cancellation: what was
-        not ordered is unsettled; what was is with the settler.
+        At concurrency 1, wait until each delivery is settled or held, to preserve order. Cancellation: deliveries whose
+        settlement was not sent stay unsettled.
         """
-        # DESIGN 3.1
-        alone: list[Settlement] = []
-        slots: list[trio.Event] = []
-        for answered in batch:
-            received = answered.received
-            plan = self._decide(answered)
+        inline: list[Settlement] = []
+        unblocked: list[trio.Event] = []
+        for handled in batch:
+            received = handled.received
+            plan = self._decide(handled)
             if plan.before:
                 waits = isinstance(plan.before[0], Wait)
-                if waits and not await self._has_room(received, self._in_flight.hold):
+                if waits and not await self._reserve(received, self._in_flight.hold):
                     continue
                 self._walk(received, plan, wake)
                 if self._serial and not waits:
-                    slots.append(self._in_flight.slot(received))
+                    unblocked.append(self._in_flight.unblocked(received))
                 continue
             if plan.after:
-                if alone:  # the copies of these may be what the room waits for
-                    await self._settler.say(alone)
-                    alone = []
-                if not await self._has_room(received, self._in_flight.reserve):
+                if inline:  # their reservations may use up the capacity that this one needs
+                    await self._settler.settle(inline)
+                    inline = []
+                if not await self._reserve(received, self._in_flight.reserve):
                     continue
             settlement = Settlement(received, plan)
-            if self._settler.alone:
-                alone.append(settlement)
+            if self._settler.inline:
+                inline.append(settlement)
             else:
-                self._settler.order(settlement, wake)
-        if alone:
-            await self._settler.say(alone)
-        for slot in slots:
-            await slot.wait()
+                self._settler.submit(settlement, wake)
+        if inline:
+            await self._settler.settle(inline)
+        for event in unblocked:
+            await event.wait()
         if self._context.changed():  # by user code that settling has called, such as a log filter
             await self._context.restore()
 
-    def _decide(self, answered: Answered) -> Plan[Any]:
-        delivery = answered.received.delivery
-        plan = answered.plan or self._source.decide(answered.ending, delivery, self._policy)
+    def _decide(self, handled: Handled) -> Plan[Any]:
+        delivery = handled.received.delivery
+        plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
         if not plan.plain:
-            self._books.decided(delivery, plan, answered.ending, answered.cause)
+            self._recorder.decided(delivery, plan, handled.ending, handled.cause)
         return plan
 
-    async def _has_room(self, received: Received[Any], take: Callable[[Received[Any]], Awaitable[None]]) -> bool:
-        """Take room, in the delivery's scope: the end of grace leaves it unsettled."""
-        # DESIGN 3.7
+    async def _reserve(self, received: Received[Any], take: Callable[[Received[Any]], Awaitable[None]]) -> bool:
+        """Wait for capacity. Abandon the delivery and return False if it is revoked or the grace period ends."""
         self._current = (received,)
         with self._new_scope() as scope:
             await take(received)
         self._current = ()
         if scope.cancelled_caught:
-            self._in_flight.leave(received)
+            self._in_flight.abandon(received)
             return False
         return True
 
     async def _call(
         self, handler: Callable[[Any], Awaitable[object]], argument: Any, batch: Sequence[Received[Any]]
     ) -> tuple[object, Exception | None] | None:
-        """Call the handler in a scope of its own: what it returned, and its failure; None where nothing counts."""
+        """Call the handler in a new scope. Return its result and exception, or None if it was cancelled."""
         called: tuple[object, Exception | None] | None = None
         self._current = batch
         with self._new_scope():
-            called = await self._answered(handler, argument, batch)
+            called = await self._invoke(handler, argument, batch)
         self._current = ()
-        return await self._counts(called, batch)
+        return await self._unless_cancelled(called, batch)
 
-    async def _answered(
+    async def _invoke(
         self, handler: Callable[[Any], Awaitable[object]], argument: Any, batch: Sequence[Received[Any]]
     ) -> tuple[object, Exception | None]:
-        """What the handler returned, and its failure. Cancellation: an error of the handler beside it is logged."""
+        """Return the handler's result and exception. Cancellation: an exception raised along with it is logged."""
         for received in batch:
             self._in_flight.open[received] = self
             received.started = True
         try:
             try:
-                return await self._in_time(handler)(argument), None
+                return await self._with_time_limit(handler)(argument), None
             finally:
                 if self._context.changed():
                     await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
-        except Exception as error:  # noqa: BLE001 -- a handler may raise anything; the policy answers (C-1.3)
+        except Exception as error:  # noqa: BLE001 -- the policy handles any exception
             return None, error
         except BaseExceptionGroup as group:
             self._raise_rest(group, batch)
 
-    def _in_time(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
-        """The handler, which fails when it takes too long."""
+    def _with_time_limit(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
+        """Wrap the handler in the subscription's time limit."""
         name, within = self._subscription.name, self._subscription.within
         if within is None:
             return handler
@@ -290,32 +285,28 @@ class Worker:
         return limited
 
     def _raise_rest(self, group: BaseExceptionGroup[BaseException], batch: Sequence[Received[Any]]) -> NoReturn:
-        """A handler has failed while it was cancelled: log the failure, raise the rest."""
+        """Log the errors of a cancelled handler, and raise the rest of the group."""
         errors, rest = group.split(Exception)
-        self._log_late(batch, errors)
-        raise_bare(cast("BaseException", rest))  # never empty: else the group were an Exception
+        self._log_error_after_cancellation(batch, errors)
+        raise_bare(cast("BaseException", rest))  # not None, or the group would be an Exception
 
-    async def _counts(
+    async def _unless_cancelled(
         self, called: tuple[object, Exception | None] | None, batch: Sequence[Received[Any]]
     ) -> tuple[object, Exception | None] | None:
-        """What was answered, asked when the scope has closed. None where it was cancelled.
-
-        A handler that swallowed `Cancelled` has answered nothing. Cancellation: the same.
-        """
-        # DESIGN 3.5
+        """Return `called`, or None if its scope was cancelled: a handler that swallows `Cancelled` has no outcome."""
         failure = None if called is None else called[1]
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
         except trio.Cancelled:
-            self._log_late(batch, failure)
+            self._log_error_after_cancellation(batch, failure)
             raise
         if self._cancelled:
-            self._log_late(batch, failure)
+            self._log_error_after_cancellation(batch, failure)
             return None
         return called
 
-    def _log_late(self, batch: Sequence[Received[Any]], error: BaseException | None) -> None:
-        """A handler failed although it was cancelled: no failure that a policy answers, and no secret either."""
+    def _log_error_after_cancellation(self, batch: Sequence[Received[Any]], error: BaseException | None) -> None:
+        """Log the exception of a cancelled handler, to which the policy does not apply."""
         if error is not None:
             which = ids(received.delivery for received in batch)
             log.error("%s: delivery %s failed while it was cancelled", self._subscription.name, which, exc_info=error)
@@ -326,34 +317,34 @@ class SingleWorker(Worker):
 
     _subscription: Subscription[Any]
 
-    def __init__(self, tools: WorkerContext) -> None:
-        super().__init__(tools)
-        self._handler = self._in_time(self._subscription.handler)
+    def __init__(self, context: WorkerContext) -> None:
+        super().__init__(context)
+        self._handler = self._with_time_limit(self._subscription.handler)
 
     async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
-        """As `Worker.run`."""
+        """See `Worker.run`."""
         self._context = TaskContext()
         with wake:
-            received = await backlog.until_ready()
+            received = await backlog.receive()
             while received is not None:
                 following: Received[Any] | None = None
                 if self._drain.requested.is_set():
-                    await self._give_back([received])
-                elif self._ours(received):
+                    await self._release([received])
+                elif self._may_start(received):
                     following = await self._handle(received, backlog, wake)
-                received = following or backlog.take() or await backlog.until_ready()
+                received = following or backlog.take() or await backlog.receive()
 
     async def _handle(
         self, received: Received[Any], backlog: Backlog, wake: trio.MemorySendChannel[None]
     ) -> Received[Any] | None:
-        """Handle this one, and in the same scope those after it, while a settlement is all that each of them needs.
+        """Handle this delivery, and further ones in the same scope for as long as each needs only a settlement.
 
-        Returns a delivery that was taken and not begun.
+        Return the delivery, if any, that was taken from the backlog but not started.
         """
-        handler, together, drain = self._handler, not self._settler.alone, self._drain.requested
+        handler, batched, drain = self._handler, not self._settler.inline, self._drain.requested
         opened, decide, policy, keeper = self._in_flight.open, self._source.decide, self._policy, self._keeper
         undecoded = self._subscription.decode is None
-        delivery = self._decoded(received)
+        delivery = self._decode(received)
         called: tuple[object, Exception | None] | None = None
         plan: Plan[Any] | None = None
         with self._new_scope():
@@ -368,34 +359,34 @@ class SingleWorker(Worker):
                     finally:
                         if self._context.changed():
                             await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
-                except Exception as error:  # noqa: BLE001 -- a handler may raise anything; the policy answers (C-1.3)
+                except Exception as error:  # noqa: BLE001 -- the policy handles any exception
                     called = None, error
                     break
                 except BaseExceptionGroup as group:
                     self._raise_rest(group, self._current)
                 called = result, None
-                await trio.lowlevel.checkpoint_if_cancelled()  # who swallowed `Cancelled` has answered nothing
+                await trio.lowlevel.checkpoint_if_cancelled()  # in case the handler swallowed `Cancelled`
                 ending = ACK if result is None else result
                 if not is_outcome(ending):
                     break
                 plan = decide(ending, received.delivery, policy)
-                if not (together and plan.plain):
+                if not (batched and plan.plain):
                     break
-                self._settler.order(Settlement(received, plan), wake)
+                self._settler.submit(Settlement(received, plan), wake)
                 self._current = ()
-                following = backlog.take() or await backlog.until_ready()
+                following = backlog.take() or await backlog.receive()
                 if following is None or drain.is_set():
                     return following
                 if following not in opened or (keeper is not None and keeper.expired(following)):
-                    return following  # `_ours` says no, and what becomes of it
+                    return following  # `_may_start` abandons it
                 received = following
-                usual = undecoded and received.unreadable is None
-                delivery = received.delivery if usual else self._decoded(received)
-        if isinstance(delivery, Answered):
-            await self._carry_out([delivery], wake)
-        elif self._current:  # else the grace ended while it waited for the next one
+                ready = undecoded and received.unreadable is None
+                delivery = received.delivery if ready else self._decode(received)
+        if isinstance(delivery, Handled):
+            await self._apply_outcomes([delivery], wake)
+        elif self._current:  # otherwise the grace period ended while the worker was idle
             self._current = ()
-            await self._finish(received, await self._counts(called, [received]), plan, wake)
+            await self._finish(received, await self._unless_cancelled(called, [received]), plan, wake)
         return None
 
     async def _finish(
@@ -406,14 +397,14 @@ class SingleWorker(Worker):
         wake: trio.MemorySendChannel[None],
     ) -> None:
         if called is None:
-            self._in_flight.leave(received)
+            self._in_flight.abandon(received)
             return
         result, failure = called
         if failure is None and result is not None and not is_outcome(result):
             failure = no_outcome(result, self._subscription.name)
         if failure is None:
-            answered = Answered(received, cast("Ending", result or ACK), None, plan)
+            handled = Handled(received, cast("Ending", result or ACK), None, plan)
         else:
-            (answer,) = self._answered_by(self._policy.failed, [received.delivery], failure)
-            answered = Answered(received, answer, failure)
-        await self._carry_out([answered], wake)
+            (answer,) = self._apply_policy(self._policy.failed, [received.delivery], failure)
+            handled = Handled(received, answer, failure)
+        await self._apply_outcomes([handled], wake)

@@ -26,7 +26,7 @@ def some(count: int) -> list[Received[bytes]]:
 
 
 async def work(backlog: Backlog, name: int, taken: list[tuple[int, str]], *, pause: bool) -> None:
-    while (received := backlog.take() or await backlog.until_ready()) is not None:
+    while (received := backlog.take() or await backlog.receive()) is not None:
         taken.append((name, received.delivery.id))
         if pause:
             await trio.sleep(1.0)
@@ -63,7 +63,7 @@ async def test_one_worker_wakes_the_next(autojump_clock: trio.testing.MockClock)
         backlog, begun = Backlog(spreads=spreads), list[int]()
 
         async def worker(name: int, backlog: Backlog = backlog, begun: list[int] = begun) -> None:
-            while await backlog.until_ready() is not None:
+            while await backlog.receive() is not None:
                 begun.append(name)
                 while backlog.take() is not None:
                     pass
@@ -119,8 +119,8 @@ async def test_the_rest_is_given_back_and_nobody_waits_for_ever(autojump_clock: 
     """After `close` a worker that comes gets None, now and later."""
     backlog = Backlog(spreads=False)
     backlog.put(some(5))
-    assert len(backlog.rest()) == 5
+    assert len(backlog.take_all()) == 5
     backlog.close()
-    assert await backlog.until_ready() is None
-    assert await backlog.until_ready() is None
+    assert await backlog.receive() is None
+    assert await backlog.receive() is None
     assert backlog.take() is None

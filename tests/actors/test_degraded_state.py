@@ -22,9 +22,9 @@ def test_a_mark_stays_until_the_last_one_has_no_trouble() -> None:
     books.degrade("publishing to dead", "full", one := object())
     books.degrade("publishing to dead", "full still", other := object())
 
-    books.ceased("publishing to dead", one)
+    books.withdraw("publishing to dead", one)
     assert books.degraded == {"publishing to dead": "full still"}
-    books.ceased("publishing to dead", other)
+    books.withdraw("publishing to dead", other)
     assert books.degraded == {}
     assert [type(event) for event in told] == [Degraded, Recovered]
 
@@ -71,8 +71,8 @@ async def test_one_that_blocks_costs_the_others_no_lease(autojump_clock: Clock) 
 def test_time_without_a_connection_spends_no_patience(without: float, decision: type[object]) -> None:
     """`excused` seconds count for nobody: a link that could not be tried was not refused (DESIGN 4)."""
     history = RestartPolicy(0.0)
-    history.excused(without)
-    assert isinstance(history.broke(650.0, dice=0.5), decision)
+    history.exclude_time(without)
+    assert isinstance(history.failed(650.0, jitter=0.5), decision)
 
 
 @pytest.mark.parametrize(("attached", "decision"), [(True, Restart), (False, GiveUp)])
@@ -81,5 +81,5 @@ def test_a_life_that_ended_with_its_connection_was_well_until_then(attached: boo
     history = RestartPolicy(0.0)
     if attached:
         history.attached()
-    history.excuse(500.0)
-    assert isinstance(history.broke(1000.0, dice=0.5), decision)
+    history.connection_lost(500.0)
+    assert isinstance(history.failed(1000.0, jitter=0.5), decision)

@@ -56,7 +56,7 @@ async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_i
     in_flight = InFlight(
         1, books, DelayTimer(0, DeadLetterPublisher(StageBroker()), books, drain), FinalStatus.UNSETTLED
     )
-    in_flight.proves = proves
+    in_flight.needs_confirmation = proves
     received = Received(make_delivery(b""))
     in_flight.take([received])
     in_flight.open[received] = Settlement(received, Plan(FinalStatus.ACKED, "accept"))

@@ -6,12 +6,12 @@ from actors.restart_policy import Decision, GiveUp, Restart, RestartPolicy, back
 
 
 @pytest.mark.parametrize(
-    ("failures", "least", "most"), [(1, 0.05, 0.1), (2, 0.1, 0.2), (5, 0.8, 1.6), (20, 15.0, 30.0)]
+    ("failures", "least", "maximum"), [(1, 0.05, 0.1), (2, 0.1, 0.2), (5, 0.8, 1.6), (20, 15.0, 30.0)]
 )
-def test_backoff_doubles_and_is_capped(failures: int, least: float, most: float) -> None:
+def test_backoff_doubles_and_is_capped(failures: int, least: float, maximum: float) -> None:
     """DESIGN 4: backoff doubles, stays below its cap, and the dice spread it over the upper half."""
     assert backoff(failures, 0.0) == pytest.approx(least)
-    assert backoff(failures, 1.0) == pytest.approx(most)
+    assert backoff(failures, 1.0) == pytest.approx(maximum)
 
 
 def test_backoff_of_very_many_failures_is_finite() -> None:
@@ -19,11 +19,11 @@ def test_backoff_of_very_many_failures_is_finite() -> None:
     assert backoff(10**9, 0.5) == pytest.approx(22.5)
 
 
-def a_life(history: RestartPolicy, broke: float) -> Decision:
+def a_life(history: RestartPolicy, failed: float) -> Decision:
     """One that attached, did one thing, and broke."""
     history.attached()
-    history.worked()
-    return history.broke(broke, dice=0.5)
+    history.progressed()
+    return history.failed(failed, jitter=0.5)
 
 
 def test_flapping_gives_up_at_the_sixth_break_within_the_period() -> None:
@@ -46,7 +46,7 @@ def test_an_outage_gives_up_after_its_patience() -> None:
     """DESIGN 4: attempts that never attach go on for `patience` (600 s), with backoff of at most 30 s."""
     history = RestartPolicy(0.0)
     now, tries = 0.0, 0
-    while isinstance(decision := history.broke(now, dice=0.999), Restart):
+    while isinstance(decision := history.failed(now, jitter=0.999), Restart):
         assert decision.delay <= 30.0
         now, tries = now + decision.delay, tries + 1
     assert 600.0 < now <= 630.0
@@ -58,17 +58,17 @@ def test_patience_begins_when_the_last_life_ended() -> None:
     """DESIGN 4: `patience` counts since last attached; a life of a day spends nothing of it."""
     history = RestartPolicy(0.0)
     assert isinstance(a_life(history, 86_400.0), Restart)
-    assert isinstance(history.broke(86_999.0, dice=0.5), Restart)
-    assert isinstance(history.broke(87_001.0, dice=0.5), GiveUp)
+    assert isinstance(history.failed(86_999.0, jitter=0.5), Restart)
+    assert isinstance(history.failed(87_001.0, jitter=0.5), GiveUp)
 
 
 def test_attaching_starts_the_backoff_anew() -> None:
     """DESIGN 4: after a success the first failure waits as the very first."""
     history = RestartPolicy(0.0)
     for n in range(8):
-        history.broke(float(n), dice=0.5)
+        history.failed(float(n), jitter=0.5)
     a_life(history, 200.0)
-    again = history.broke(300.0, dice=0.5)
+    again = history.failed(300.0, jitter=0.5)
     assert isinstance(again, Restart)
     assert again.delay == pytest.approx(backoff(1, 0.5))
 
@@ -79,7 +79,7 @@ def test_lives_that_attach_and_get_nothing_through_are_an_outage() -> None:
     now, delays = 0.0, list[float]()
     while True:
         history.attached()
-        decision = history.broke(now + 2.0, dice=0.999)
+        decision = history.failed(now + 2.0, jitter=0.999)
         if not isinstance(decision, Restart):
             break
         delays.append(decision.delay)
@@ -94,7 +94,7 @@ def test_one_life_says_nothing_of_the_next() -> None:
     history = RestartPolicy(0.0)
     for n in range(20):
         history.attached()
-        history.broke(n + 0.5, dice=0.5)
+        history.failed(n + 0.5, jitter=0.5)
     assert isinstance(a_life(history, 31.0), Restart)
     history.attached()
-    assert history.broke(33.0, dice=0.0) == Restart(backoff(1, 0.0))
+    assert history.failed(33.0, jitter=0.0) == Restart(backoff(1, 0.0))

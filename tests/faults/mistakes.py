@@ -41,7 +41,7 @@ def named(*mistakes: Mistake) -> dict[str, Mistake]:
 
 def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
     """A copy is owed when its original is known to be gone; where nobody knows it does not go out."""
-    owe, ended = InFlight.owe, InFlight.ended
+    republish, ended = InFlight.republish, InFlight.ended
     orders: dict[Any, Any] = {}
 
     def owing(hand: InFlight, order: Any) -> None:
@@ -51,10 +51,10 @@ def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
         for received in batch:
             order = orders.pop(received, None)
             if order is not None and line is not FinalStatus.UNKNOWN:
-                owe(hand, order)
+                republish(hand, order)
         ended(hand, line, batch)
 
-    patch.setattr(InFlight, "owe", owing)
+    patch.setattr(InFlight, "republish", owing)
     patch.setattr(InFlight, "ended", ending)
 
 
@@ -98,7 +98,7 @@ def verb_not_repeated(patch: pytest.MonkeyPatch) -> None:
         wait = add(repeater, order, why)
         added.append(order)
         if len(added) % 3 == 0:
-            del repeater._tries[order.received]
+            del repeater._retries[order.received]
         return wait
 
     patch.setattr(SettlementRetrier, "add", adding)
