@@ -25,15 +25,14 @@ class BatchWorker(Worker):
 
     _subscription: BatchSubscription[Any]
 
-    async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
+    async def run(self, backlog: Backlog) -> None:
         """See `Worker.run`."""
         self._context = TaskContext()
-        with wake:
-            while batch := await self._gather(backlog):
-                if self._drain.requested.is_set():
-                    await self._release(batch)
-                else:
-                    await self._handle([received for received in batch if self._may_start(received)], wake)
+        while batch := await self._gather(backlog):
+            if self._drain.requested.is_set():
+                await self._release(batch)
+            else:
+                await self._handle([received for received in batch if self._may_start(received)])
 
     async def _gather(self, backlog: Backlog) -> list[Received[Any]]:
         """Collect a batch, which is empty once the backlog has ended. Cancellation: the batch stays unsettled.
@@ -56,7 +55,7 @@ class BatchWorker(Worker):
                 batch.append(received)
         return batch
 
-    async def _handle(self, batch: list[Received[Any]], wake: trio.MemorySendChannel[None]) -> None:
+    async def _handle(self, batch: list[Received[Any]]) -> None:
         readable: list[tuple[Received[Any], Delivery[Any]]] = []
         undecodable: list[Handled] = []
         for received in batch:
@@ -66,7 +65,7 @@ class BatchWorker(Worker):
             else:
                 readable.append((received, delivery))
         if undecodable and not (readable and undecodable[0].received.claim is not None):  # a claim settles as a whole
-            await self._apply_outcomes(undecodable, wake)
+            await self._apply_outcomes(undecodable)
             undecodable = []
             if self._drain.requested.is_set():  # the drain began during the settlement
                 await self._release([received for received, _ in readable])
@@ -78,10 +77,10 @@ class BatchWorker(Worker):
         called = await self._call(self._subscription.handler, [delivery for _, delivery in readable], held)
         if called is None:
             await self._release(held)  # one lost lease cancels the batch, so release the others now
-            await self._apply_outcomes(undecodable, wake)
+            await self._apply_outcomes(undecodable)
             return
         result, failure = called
-        await self._apply_outcomes([*undecodable, *self._outcomes(held, result, failure)], wake)
+        await self._apply_outcomes([*undecodable, *self._outcomes(held, result, failure)])
 
     def _outcomes(self, held: list[Received[Any]], result: object, failure: Exception | None) -> list[Handled]:
         """Return an outcome per delivery, asking the policy about those that failed. Raises `HandlerFailed`."""

@@ -12,6 +12,7 @@ from typing import Any, Final
 import trio
 
 from actors.in_flight import InFlight
+from actors.mailbox import receive_all
 from actors.messages import AwaitingConfirmation
 from links.abc import Link
 
@@ -30,16 +31,9 @@ class Confirmer:
 
     async def run(self, mailbox: trio.MemoryReceiveChannel[AwaitingConfirmation]) -> None:
         """Run until the channel is closed and everything is confirmed. Raises the link's errors."""
-        with mailbox:
-            async for first in mailbox:
-                batch = [first]
-                try:
-                    while True:
-                        batch.append(mailbox.receive_nowait())
-                except (trio.WouldBlock, trio.EndOfChannel):
-                    pass
-                await self._link.proved()
-                for by_status in batch:
-                    for status, received in by_status.items():
-                        self._in_flight.confirm(status, received)
-                await trio.sleep(INTERVAL)
+        while batch := await receive_all(mailbox):
+            await self._link.proved()
+            for by_status in batch:
+                for status, received in by_status.items():
+                    self._in_flight.confirm(status, received)
+            await trio.sleep(INTERVAL)

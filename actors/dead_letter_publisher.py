@@ -1,74 +1,113 @@
-"""Publishes the letters that plans ask for: dead letters and copies before a verb, owed copies after one.
+"""The dead-letter publisher: publishes what must be stored safely before its original is settled.
 
-Owns the publishers it has looked up. Hears plain calls: who calls decides how often, and what a failure means. Tells
-brokers. Cancelled, a letter was published or not.
+That is mostly dead letters, but also retry copies that a broker or a table delays. A SQL dead-letter move within one
+database does not come here: it is a single atomic settlement.
+
+Mailbox: `PendingSettlement[Publish]`. Each request runs in its own task, so a slow destination delays no other.
+
+Restart rule: a failed publish is repeated with backoff for as long as the link holds the delivery, and the subscription
+is degraded meanwhile. A dead letter is never skipped. At the end of a drain's grace period there is one last attempt.
+The actor itself restarts with its link session. Errors other than `PUBLISH_FAILED` stop the runtime.
+
+Cancellation: the original stays unsettled. The publish may have succeeded, so the destination may get a duplicate.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+import math
+import random
+from functools import partial
 
 import trio
 
-from links.abc import Broker, ConnectionState, Publisher
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
+from actors.drain import DRAIN_RETRY_DELAY, Drain
+from actors.lease_keeper import LeaseKeeper
+from actors.mailbox import receive_all
+from actors.messages import PendingSettlement, StepFinished
+from actors.publishing import PUBLISH_FAILED, Publishers
+from actors.recorder import LedgerRecorder
+from actors.restart_policy import backoff
+from links.abc import log, log_fields
 from settlement.delivery import name_of
 from settlement.plans import Publish
 
-__all__ = ["PUBLISH_FAILED", "SLOW", "DeadLetterPublisher"]
-
-SLOW: Final = 5.0
-"""Seconds after which a publish that merely waits is *degraded*."""
-
-PUBLISH_FAILED = (PublishNotAccepted, LinkBroken, ConnectionBroken, LinkRefused, NotConnected)
-"""What `DeadLetterPublisher.post` raises for a letter that may be tried again; anything else is a bug."""
+__all__ = ["DeadLetterPublisher"]
 
 
 class DeadLetterPublisher:
-    """Posts letters, by name on the subscription's own broker, or through a publisher of another one."""
+    """The dead-letter publisher of one link session."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
-        self._publishers: dict[str, Publisher] = {}
+    def __init__(
+        self, publishers: Publishers, keeper: LeaseKeeper | None, recorder: LedgerRecorder, drain: Drain
+    ) -> None:
+        self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Publish]](math.inf)
+        self._publishers = publishers
+        self._keeper = keeper
+        self._recorder = recorder
+        self._drain = drain
+        self._attempts: set[trio.CancelScope] = set()
 
-    async def post(self, step: Publish, slow: Callable[[str], None]) -> None:
-        """Publish, return when confirmed; `slow` hears why each `SLOW` seconds in which it is not.
-
-        Raises one of `PUBLISH_FAILED`. Cancellation: published or not.
-        """
-        publisher = self._publisher(step)
-        failure: Exception | None = None
+    async def run(self) -> None:
+        """Serve the mailbox until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_dispatch, publisher, slow)
+            nursery.start_soon(self._watch_drain)
+            while requests := await receive_all(self._incoming):
+                for pending in requests:
+                    nursery.start_soon(self._serve, pending)
+
+    async def _serve(self, pending: PendingSettlement[Publish]) -> None:
+        published = False
+        with pending.scope:
+            published = await self._publish(pending)
+        pending.reply_to.send_nowait(StepFinished(pending, published))
+
+    async def _publish(self, pending: PendingSettlement[Publish]) -> bool:
+        """Publish until the broker confirms. Return False if the last attempt of a drain failed."""
+        received, recorder = pending.settlement.received, self._recorder
+        operation = f"publishing to {name_of(pending.step.to)}"
+        failures = 0
+        try:
+            while True:
+                if self._keeper is not None and self._keeper.expired(received):
+                    pending.scope.cancel()  # another consumer may have the message by now
+                await trio.lowlevel.checkpoint_if_cancelled()
+                error = await self._attempt(pending, operation)
+                if error is None:
+                    recorder.recover(operation)
+                    return True
+                if self._drain.grace_over.is_set():
+                    log.warning(
+                        "%s: delivery %s is returned to its queue, because %s was still failing at shutdown: %s",
+                        *(recorder.subscription, received.delivery.id, operation, error),
+                        extra=log_fields(recorder.subscription, received.delivery),
+                    )
+                    return False
+                failures += 1
+                recorder.degrade(operation, error, pending)
+                delay = backoff(failures, random.random())  # noqa: S311
+                if not await self._drain.unless_requested(delay):
+                    await self._drain.unless_grace_over(min(delay, DRAIN_RETRY_DELAY))
+        finally:
+            recorder.withdraw(operation, pending)
+
+    async def _attempt(self, pending: PendingSettlement[Publish], operation: str) -> str | None:
+        """Publish once. Return None on success, otherwise the reason for the failure."""
+        with trio.CancelScope(deadline=self._deadline()) as attempt:
+            self._attempts.add(attempt)
             try:
-                await publisher.send(step.letter)
-            except Exception as error:  # noqa: BLE001 -- leaves bare, below
-                failure = error
-            nursery.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
+                on_slow = partial(self._recorder.degrade, operation, reporter=pending)
+                await self._publishers.publish(pending.step, on_slow)
+            except PUBLISH_FAILED as error:
+                return str(error)
+            finally:
+                self._attempts.remove(attempt)
+        return "the broker did not confirm it in time" if attempt.cancelled_caught else None
 
-    def _publisher(self, step: Publish) -> Publisher:
-        to = step.to
-        if isinstance(to, Publisher):
-            return to
-        name = name_of(to)
-        if name not in self._publishers:
-            self._publishers[name] = self._broker.publisher(name)
-        return self._publishers[name]
+    def _deadline(self) -> float:
+        """Allow the last attempt half of the close timeout, which leaves the other half for the settlement."""
+        return trio.current_time() + self._drain.close_timeout / 2 if self._drain.grace_over.is_set() else math.inf
 
-
-async def _dispatch(publisher: Publisher, slow: Callable[[str], None]) -> None:
-    """Until cancelled: it was called when somebody has waited for long."""
-    waited = 0.0
-    while True:
-        await trio.sleep(SLOW)
-        waited += SLOW
-        broker = publisher.broker
-        if broker.presence is ConnectionState.UP:
-            slow(
-                f"{broker.name} has not confirmed it for {waited:g} s: it may block publishers (an alarm of its memory)"
-            )
-        else:
-            slow(f"{broker.name} is {broker.presence.value}")
+    async def _watch_drain(self) -> None:
+        await self._drain.grace_over.wait()
+        for attempt in self._attempts:
+            attempt.deadline = self._deadline()

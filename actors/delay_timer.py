@@ -1,10 +1,14 @@
-"""The copies of one subscription: what must be published although its original is gone, when its time has come.
+"""The delay timer: waits out the `RetryAfter` delays that the broker cannot keep itself.
 
-Owns the waiting copies (a heap by due time) and the room for them. Hears `Owed` from settlers, over a channel that
-outlives their lives; the room was taken before the verb was said, so the hand-over never waits. Tells the books.
-Outlives lives, and a cancellation: it runs in a shield of its own, whose deadline its owner sets when what is inside
-has ended. A copy
-that fails waits again, with backoff, until it is confirmed; it is *lost* only where the goodbye ends first.
+Mailbox: `PendingSettlement[Wait]`, for a delivery that is held unsettled during its delay, and `Republish`, for a copy
+to publish when it is due. A drain ends holds at once, and publishes copies early when its grace period ends.
+
+Restart rule: the timer has the only copy of a `Republish`, so it keeps running across link restarts. A failed publish
+is rescheduled with backoff until the broker confirms it. Holds end with their link session. Errors other than
+`PUBLISH_FAILED` stop the runtime.
+
+Cancellation: held deliveries stay unsettled. Copies are published early, behind a shield that `DelayTimer.finish`
+bounds; those still unconfirmed at its deadline are logged and recorded as lost.
 """
 
 from __future__ import annotations
@@ -12,183 +16,181 @@ from __future__ import annotations
 import heapq
 import math
 import random
-from collections.abc import Callable
 from functools import partial
 from itertools import count
 
 import attrs
 import trio
 
-from actors.dead_letter_publisher import PUBLISH_FAILED, DeadLetterPublisher
 from actors.drain import DRAIN_RETRY_DELAY, Drain
-from actors.events import log
-from actors.messages import Republish
+from actors.mailbox import receive_all
+from actors.messages import PendingSettlement, Republish, StepFinished
+from actors.publishing import PUBLISH_FAILED, Publishers
 from actors.recorder import LedgerRecorder
 from actors.restart_policy import MAX_BACKOFF, backoff
+from links.abc import log, log_fields
 from settlement.delivery import name_of
 from settlement.plans import Publish, Step, Wait
 
 __all__ = ["DelayTimer"]
 
-AT_ONCE = 16
-"""How many copies are on their way at the same time."""
+MAX_CONCURRENT_PUBLISHES = 16
 
 
 @attrs.define(eq=False)
 class _Copy:
-    owed: Republish
+    request: Republish
     steps: tuple[Step, ...]
     failures: int = 0
 
 
 class DelayTimer:
-    """The delay timer and its publishers."""
+    """The delay timer of one subscription. At most `capacity` copies wait in it."""
 
-    def __init__(self, room: int, letterbox: DeadLetterPublisher, recorder: LedgerRecorder, drain: Drain) -> None:
-        self._room = trio.Semaphore(room)
-        self._letterbox = letterbox
+    def __init__(self, capacity: int, publishers: Publishers, recorder: LedgerRecorder, drain: Drain) -> None:
+        self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Wait] | Republish](math.inf)
+        self._capacity = trio.Semaphore(capacity)
+        self._publishers = publishers
         self._recorder = recorder
         self._drain = drain
-        self._owed, self._heard = trio.open_memory_channel[Republish](math.inf)
-        self._due: list[tuple[float, int, _Copy]] = []
-        self._order = count()
+        self._heap: list[tuple[float, int, _Copy]] = []
+        self._sequence = count()
         self._waiting: set[Republish] = set()
+        self._publishing = 0
         self._early = False
         self._open = True
-        self._sleeping: trio.CancelScope | None = None
+        self._sleeping = trio.CancelScope()
         self._shield = trio.CancelScope(shield=True)
         self._finished = trio.Event()
 
     @property
     def waiting(self) -> int:
-        """How many copies are owed and neither published nor lost; counted from what is there."""
+        """The number of copies that are neither published nor lost."""
         return len(self._waiting)
 
     async def reserve(self) -> None:
-        """Wait for room for one copy. Cancellation: no room was taken."""
-        await self._room.acquire()
+        """Reserve capacity for a copy, before its original is settled. Cancellation: nothing is reserved."""
+        await self._capacity.acquire()
 
     def release(self) -> None:
-        """Give room back."""
-        self._room.release()
+        """Release an unused reservation."""
+        self._capacity.release()
 
-    def republish(self, owed: Republish) -> None:
-        """Take a copy over, into room that was reserved; never waits."""
-        self._waiting.add(owed)
+    def republish(self, request: Republish) -> None:
+        """Record a copy that has a reservation, and put it into the mailbox."""
+        self._waiting.add(request)
         self._recorder.copy_pending()
-        if self._finished.is_set():  # the life's own end took longer than the goodbye
-            self._waiting.remove(owed)
-            self._lose(1)
+        if self._finished.is_set():  # the link session took longer to end than the close timeout
+            self._record_lost()
         else:
-            self._owed.send_nowait(owed)
+            self.mailbox.send_nowait(request)
 
     def close(self) -> None:
-        """No more copies come: the supervised link has ended."""
+        """Let `run` return once every copy is published. Call this after the last link session."""
         self._open = False
-        self._owed.close()
+        self._sleeping.cancel()
 
     async def finished(self) -> None:
-        """Wait until every copy is published or lost. Cancellation: nothing was done."""
+        """Wait until `run` has ended. Cancellation: no effect."""
         await self._finished.wait()
 
     def finish(self, deadline: float) -> None:
-        """Publish everything now, whatever its time, and end by `deadline`: early beats lost."""
-        self.hurry()
+        """Publish all copies now rather than lose them, and stop by `deadline`."""
+        self._publish_early()
         self._shield.deadline = min(self._shield.deadline, deadline)
 
-    def hurry(self) -> None:
-        """No copy waits for its time any more."""
-        if self._early:
-            return
-        self._early = True
-        if self._waiting:
-            log.warning("%s: publishing %d copies before their time", self._recorder.subscription, len(self._waiting))
-            # in order of time; also those that failed: the backoff may be longer than what is left
-            self._due = [(0.0, n, copy) for n, (_, _, copy) in enumerate(sorted(self._due), -len(self._due))]
-        self._wake()
-
     async def run(self) -> None:
-        """Until closed and empty, or the deadline. A cancellation from outside is not heard before that."""
-        due, taking = trio.open_memory_channel[_Copy](math.inf)
+        """Serve the mailbox until closed and empty, or until the deadline given to `finish`."""
         try:
-            with self._heard, self._shield:
+            with self._shield:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._end_of_grace)
-                    async with trio.open_nursery() as publishers:
-                        with taking, due:
-                            await self._time(due, lambda: publishers.start_soon(self._publish, taking.clone()))
+                    nursery.start_soon(self._watch_drain)
+                    while self._open or self._waiting:
+                        with trio.CancelScope(deadline=self._start_due(nursery)) as self._sleeping:
+                            for message in await receive_all(self._incoming):
+                                if isinstance(message, Republish):
+                                    self._schedule(_Copy(message, message.steps))
+                                else:
+                                    nursery.start_soon(self._hold, message)
                     nursery.cancel_scope.cancel()
         finally:
             self._finished.set()
-            if self._waiting:
-                lost = len(self._waiting)
-                self._waiting.clear()
-                self._lose(lost)
+            self._record_lost()
 
-    def _lose(self, count: int) -> None:
-        log.error("%s: %d copies are lost: the goodbye ended first", self._recorder.subscription, count)
-        self._recorder.copies_lost(count)
+    async def _hold(self, pending: PendingSettlement[Wait]) -> None:
+        with pending.scope:
+            await self._drain.unless_requested(pending.step.seconds)
+        pending.reply_to.send_nowait(StepFinished(pending, not pending.scope.cancelled_caught))
 
-    async def _end_of_grace(self) -> None:
-        await self._drain.grace_over.wait()
-        self.hurry()
-
-    async def _time(self, due: trio.MemorySendChannel[_Copy], start_publisher: Callable[[], None]) -> None:
-        publishers = 0
-        while self._open or self._waiting:
-            now = trio.current_time()
-            while self._due and self._due[0][0] <= now:
-                due.send_nowait(heapq.heappop(self._due)[2])
-                if publishers < AT_ONCE:  # most subscriptions need none
-                    publishers += 1
-                    start_publisher()
-            with trio.CancelScope(deadline=self._due[0][0] if self._due else math.inf) as self._sleeping:
-                try:
-                    owed = await self._heard.receive()
-                except trio.EndOfChannel:
-                    if not self._waiting:
-                        return
-                    await trio.sleep_forever()  # until a copy is due, has failed, or all are to go
-                else:
-                    self._walk(_Copy(owed, owed.steps))
-            self._sleeping = None
-
-    def _walk(self, copy: _Copy) -> None:
-        """Take the steps that only wait; what is left begins with a publish."""
+    def _schedule(self, copy: _Copy) -> None:
+        """Replace the copy's leading waits with a due time."""
         delay = 0.0
         while copy.steps and isinstance(copy.steps[0], Wait):
             delay += copy.steps[0].seconds
             copy.steps = copy.steps[1:]
         due = 0.0 if self._early else trio.current_time() + delay
-        heapq.heappush(self._due, (due, next(self._order), copy))
+        heapq.heappush(self._heap, (due, next(self._sequence), copy))
 
-    async def _publish(self, taking: trio.MemoryReceiveChannel[_Copy]) -> None:
-        with taking:
-            async for copy in taking:
-                await self._post(copy)
+    def _start_due(self, nursery: trio.Nursery) -> float:
+        """Start publishing the copies that are due, and return when to check again."""
+        while self._heap and self._publishing < MAX_CONCURRENT_PUBLISHES:
+            if (due := self._heap[0][0]) > trio.current_time():
+                return due
+            self._publishing += 1
+            nursery.start_soon(self._publish, heapq.heappop(self._heap)[2])
+        return math.inf
 
-    async def _post(self, copy: _Copy) -> None:
+    async def _publish(self, copy: _Copy) -> None:
         step = copy.steps[0]
-        assert isinstance(step, Publish)  # noqa: S101 -- `_walk` took the others
-        what = f"copies to {name_of(step.to)}"
+        assert isinstance(step, Publish)  # noqa: S101 -- `_schedule` removed the waits
+        operation = f"republishing to {name_of(step.to)}"
         try:
-            await self._letterbox.post(step, partial(self._recorder.degrade, what, reporter=self))
+            await self._publishers.publish(step, partial(self._recorder.degrade, operation, reporter=self))
         except PUBLISH_FAILED as error:
             copy.failures += 1
-            self._recorder.degrade(what, error, self)
-            wait = backoff(copy.failures, random.random(), maximum=DRAIN_RETRY_DELAY if self._early else MAX_BACKOFF)  # noqa: S311
-            heapq.heappush(self._due, (trio.current_time() + wait, next(self._order), copy))
+            self._recorder.degrade(operation, error, self)
+            maximum = DRAIN_RETRY_DELAY if self._early else MAX_BACKOFF
+            wait = backoff(copy.failures, random.random(), maximum=maximum)  # noqa: S311
+            heapq.heappush(self._heap, (trio.current_time() + wait, next(self._sequence), copy))
         else:
-            self._recorder.recover(what)
+            self._recorder.recover(operation)
             copy.steps = copy.steps[1:]
             if copy.steps:
-                self._walk(copy)
+                self._schedule(copy)
             else:
-                self._waiting.remove(copy.owed)
+                self._waiting.remove(copy.request)
                 self._recorder.copy_published()
-                self._room.release()
-        self._wake()
+                self._capacity.release()
+        self._publishing -= 1
+        self._sleeping.cancel()
 
-    def _wake(self) -> None:
-        if self._sleeping is not None:
-            self._sleeping.cancel()
+    async def _watch_drain(self) -> None:
+        await self._drain.grace_over.wait()
+        self._publish_early()
+
+    def _publish_early(self) -> None:
+        if self._early:
+            return
+        self._early = True
+        if self._waiting:
+            name = self._recorder.subscription
+            log.warning(
+                "%s: shutting down, so %d message(s) awaiting retry are republished now, possibly before they are due",
+                *(name, len(self._waiting)),
+                extra=log_fields(name),
+            )
+            # Keep their order. Include those that failed, whose backoff may be longer than the time left.
+            self._heap = [(0.0, n, copy) for n, (_, _, copy) in enumerate(sorted(self._heap), -len(self._heap))]
+        self._sleeping.cancel()
+
+    def _record_lost(self) -> None:
+        if lost := len(self._waiting):
+            self._waiting.clear()
+            name = self._recorder.subscription
+            log.error(
+                "%s: %d message(s) awaiting republishing were lost: the runtime stopped before the broker confirmed "
+                "them. Increase close_timeout, or choose a delays= mode other than Copies()",
+                *(name, lost),
+                extra=log_fields(name),
+            )
+            self._recorder.copies_lost(lost)

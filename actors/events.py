@@ -188,7 +188,7 @@ class EventDispatcher:
         for observer in self.observers:
             try:
                 copy_context().run(observer, event)
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 -- raised by `until_failed`
                 if self.failure is None:
                     log.exception("observer %r failed at %s", observer, type(event).__name__)
                     self.failure = ObserverFailed(observer, event)

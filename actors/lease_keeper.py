@@ -1,25 +1,30 @@
-"""Keeps the leases of one life: renews them when their source says so, and stops the work on what it could not renew.
+"""The lease keeper: renews the leases of a link session, and cancels work on deliveries whose lease is lost.
 
-Owns nothing: which deliveries are held stands in `InFlight.open`, when their leases end in `Received.expires`. Hears
-`expired`, a plain call. Tells `InFlight` what is superseded, and stops who works on it before somebody else can start:
-at the lease's end minus a margin. Cancelled in `extend`, the old expiry holds.
+Mailbox: `Leased`, which starts the renewals or brings the next one forward. Each renewal covers every delivery in the
+shared `InFlight` table, so a busy link sends no message per delivery. Workers call `expired` synchronously.
 
-A verb that was ordered is said all the same, also after the lease's end by our clock: the token judges, since a lease
-that nobody took is still ours. And where the loop was blocked, so that no renewal could be made in time, the link is
-asked before anything is called lost: else the delivery of a handler that blocks would come back for ever.
+Restart rule: after `OperationFailed` the old expiry stays valid, and the next renewal tries again. Any other link error
+ends the session, and the keeper restarts with the link: leases do not carry over to another session.
+
+Work is cancelled a margin before the lease ends, so that it stops before another consumer can start. There are two
+exceptions. A submitted settlement is still sent, because the broker accepts it if no other consumer took the message.
+And if the event loop was blocked past a renewal, the keeper asks the broker first; otherwise a blocking handler would
+get the same message forever.
+
+Cancellation: no lease is renewed any more, and the deliveries stay unsettled.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
 
-from actors.events import log
 from actors.in_flight import InFlight
-from links.abc import Link, Received, Settlement
+from actors.messages import Leased
+from links.abc import Link, Received, Settlement, log, log_fields
 from links.errors import OperationFailed
 from settlement.ledger import FinalStatus
 
@@ -27,13 +32,12 @@ __all__ = ["LeaseKeeper", "margin"]
 
 
 def margin(lease: float) -> float:
-    """How long before its end a lease counts as lost: 10 %, at least 0.5 s, at most half of it."""
-    # DESIGN 3.4
+    """Return how long before its end a lease counts as lost: 10% of it, at least 0.5 s, at most half."""
     return min(max(lease / 10, 0.5), lease / 2)
 
 
 class LeaseKeeper:
-    """One per life whose deliveries have a lease. `renewal()`: seconds until the next renewal of all of them."""
+    """The lease keeper of one link session. `renewal()` returns the seconds between renewals."""
 
     def __init__(self, subscription: str, lease: float, renewal: Callable[[], float], in_flight: InFlight) -> None:
         self._subscription = subscription
@@ -41,66 +45,104 @@ class LeaseKeeper:
         self._renewal = renewal
         self._in_flight = in_flight
         self._now = trio.lowlevel.current_clock().current_time
-        """As `trio.current_time`, at half its price: `expired` is asked for each delivery."""
+        """Twice as fast as `trio.current_time`, which matters because `expired` runs for each delivery."""
+        self._mailbox, self._incoming = trio.open_memory_channel[Leased](math.inf)
+        self._covered_from = math.inf
+        """Leases that expire at this time or later need no message. Infinite while the keeper is idle."""
+
+    def watch(self, batch: Sequence[Received[Any]]) -> None:
+        """Send `Leased` to the mailbox, unless a renewal is already scheduled in time for these new deliveries."""
+        covered_from = expires = self._covered_from
+        for received in batch:
+            if received.expires is not None and received.expires < expires:
+                expires = received.expires
+        if expires < covered_from or covered_from == math.inf:
+            self._covered_from = expires
+            self._mailbox.send_nowait(Leased(self._now(), expires))
 
     def expired(self, received: Received[Any]) -> bool:
-        """Is the lease at its end, as far as this clock knows?"""
+        """Return whether the lease counts as lost by the local clock."""
         return received.expires is not None and self._now() >= received.expires - self._margin
 
     async def run(self, link: Link[Any]) -> None:
-        """Renew until cancelled. Raises what ends the life."""
-        began = trio.current_time()
+        """Serve the mailbox and renew leases until cancelled. Raises the link's errors."""
+        due = math.inf
         while True:
-            due = began + self._renewal()  # the last one may have taken long, for the sake of a single delivery
-            late = False
-            while not late and trio.current_time() < due:
-                wake = min(due, self._earliest() - self._margin)
-                await trio.sleep_until(wake)
-                late = trio.current_time() - wake > self._margin / 2  # somebody has blocked the loop
-                if not late:
-                    self._sweep()
-            began = trio.current_time()
+            late = await self._wait(due)
+            started = self._now()
             await self._renew(link, late=late)
             self._sweep()
+            # Count from the start of the renewal, which a single locked row may have delayed.
+            due = started + self._renewal() if self._in_flight.open else math.inf
+
+    async def _wait(self, due: float) -> bool:
+        """Wait for the next renewal, expiring leases meanwhile. Return True early if the event loop was blocked."""
+        if self._now() >= due:
+            return False
+        while True:
+            self._covered_from = due + self._margin
+            wake = min(due, self._earliest() - self._margin)
+            with trio.move_on_at(wake):
+                due = self._rescheduled(due, await self._incoming.receive())
+                continue
+            if self._now() - wake > self._margin / 2:
+                return True
+            self._sweep()
+            if self._now() >= due:
+                return False
+
+    def _rescheduled(self, due: float, leased: Leased) -> float:
+        """Return the time of the next renewal: the regular one, or halfway through a lease too short for that."""
+        due = min(due, leased.received_at + self._renewal())
+        lost_at = leased.expires - self._margin
+        return due if due < lost_at else (leased.received_at + lost_at) / 2
 
     async def _renew(self, link: Link[Any], *, late: bool) -> None:
         held = self._held()
         if not held:
             return
         deadline = self._earliest() - self._margin
-        if late or deadline == math.inf:  # all are at their end: what is ordered, or waits to be said again
+        if late or deadline == math.inf:  # infinite if only expired leases await their settlement
             deadline = trio.current_time() + self._margin
         with trio.move_on_at(deadline):
             try:
                 lost = await link.extend(held)
             except OperationFailed as error:
-                log.warning("%s: leases were not extended: %s", self._subscription, error)
+                log.warning(
+                    "%s: could not renew %d lease(s); trying again at the next renewal: %s",
+                    *(self._subscription, len(held), error),
+                    extra=log_fields(self._subscription),
+                )
             else:
                 for received in lost:
                     if self._in_flight.lose(FinalStatus.SUPERSEDED, received):
                         self._log(received)
 
     def _held(self) -> list[Received[Any]]:
-        """What may be renewed. A settlement that is with the link may not: its verdict decides."""
-        # DESIGN 3.4
+        """Return the deliveries to renew: those with a lease whose settlement has not been sent."""
         return [
             received
-            for received, at in self._in_flight.open.items()
-            if received.expires is not None and not isinstance(at, Settlement)
+            for received, state in self._in_flight.open.items()
+            if received.expires is not None and not isinstance(state, Settlement)
         ]
 
     def _earliest(self) -> float:
-        """When the next lease comes to its end."""
+        """Return the next expiry of a lease that is still valid."""
         return min((_expiry(received) for received in self._held() if not self.expired(received)), default=math.inf)
 
     def _sweep(self) -> None:
-        """Stop the work on what has come to its end."""
+        """Supersede the deliveries whose lease has expired."""
         for received in filter(self.expired, self._held()):
             if self._in_flight.expire(received):
                 self._log(received)
 
     def _log(self, received: Received[Any]) -> None:
-        log.warning("%s: the lease of delivery %s was lost", self._subscription, received.delivery.id)
+        log.warning(
+            "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
+            "again. If this recurs, use a longer lease and check that no handler blocks the event loop",
+            *(self._subscription, received.delivery.id),
+            extra=log_fields(self._subscription, received.delivery),
+        )
 
 
 def _expiry(received: Received[Any]) -> float:

@@ -1,10 +1,17 @@
-"""One life of a link: intake, workers, before-steps, settler, prover and lease keeper, in one nursery: one for all.
+"""The link actor: attaches a link, feeds its deliveries to the workers, and settles their outcomes.
 
-Owns the link, `InFlight`, the backlog, and the channels between them, each unbounded and held small by places. Hears
-the drain. Tells the books. When it ends, also by a cancellation, what is open is booked, and the link's goodbye gives
-it back. The intake never awaits between the link's hand-over and the backlog.
+Mailbox: `SettlementBatch`, served by the actor's settler task (`actors.settler`).
+
+Restart rule: the tasks of a link session, including its lease keeper and dead-letter publisher, fail together. After a
+transient failure the supervisor starts a new session with backoff, within the limits of `actors.restart_policy`. Any
+other error stops the runtime.
+
+A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
+confirmer.
+
+Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
+the link returns them to the broker.
 """
-# DESIGN 3.2
 
 from __future__ import annotations
 
@@ -28,6 +35,7 @@ from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
 from actors.messages import AwaitingConfirmation
 from actors.pre_settlement import PreSettlement
+from actors.publishing import Publishers
 from actors.recorder import LedgerRecorder
 from actors.restart_policy import backoff
 from actors.settler import Settler
@@ -36,7 +44,6 @@ from actors.worker import SingleWorker, Worker, WorkerContext
 from links.abc import Link, Received, SettlementMode
 from links.errors import LinkBroken, OperationFailed
 from settlement.ledger import FinalStatus
-from settlement.plans import Plan
 
 __all__ = ["LinkActor"]
 
@@ -49,31 +56,29 @@ HEALTHY_AFTER = 60.0
 
 @attrs.define(eq=False)
 class LinkActor:
-    """From attach to detach.
+    """One link session, from attach to detach.
 
     Attributes:
-        subscription: What the user declared.
-        recorder: Where every delivery ends.
-        letterbox: Where letters go.
-        timer: What is owed when this life is over.
-        drain: When to take nothing more.
-        in_flight: What is in hand; once attached.
+        subscription: The user's declaration.
+        recorder: The subscription's ledger.
+        publishers: The subscription's publishers.
+        timer: The subscription's delay timer.
+        drain: The shutdown state.
+        in_flight: The session's deliveries.
     """
 
     subscription: AnySubscription
     recorder: LedgerRecorder
-    letterbox: DeadLetterPublisher
+    publishers: Publishers
     timer: DelayTimer
     drain: Drain
     in_flight: InFlight = attrs.field(init=False)
     _size: int = attrs.field(default=1, init=False)
     _keeper: LeaseKeeper | None = attrs.field(default=None, init=False)
     _link: Link[Any] = attrs.field(init=False)
-    _settler: Settler = attrs.field(init=False)
-    _nursery: trio.Nursery = attrs.field(init=False)
     _intake: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _workers: list[Worker] = attrs.field(factory=list[Worker], init=False)
-    _walks: set[PreSettlement] = attrs.field(factory=set[PreSettlement], init=False)
+    _pre_settlement: PreSettlement | None = attrs.field(default=None, init=False)
 
     def __attrs_post_init__(self) -> None:
         source, subscription = self.subscription.source, self.subscription
@@ -88,8 +93,8 @@ class LinkActor:
 
     @property
     def publishing(self) -> bool:
-        """Does a delivery walk steps before its verb? (A drain has cut its waits short: it publishes.)"""
-        return bool(self._walks)
+        """During a drain, whether a delivery still has to be published before it is settled."""
+        return self._pre_settlement is not None and self._pre_settlement.busy
 
     async def run(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> None:
         """Attach, wait for `gate`, then process deliveries until drained. Raises the link's errors and `HandlerFailed`.
@@ -117,49 +122,60 @@ class LinkActor:
                     background.start_soon(_report_idle_progress, progressed)
                     if self._keeper is not None:
                         background.start_soon(self._keeper.run, self._link)
-                    await self._work(progressed)
+                    dead_letters = DeadLetterPublisher(self.publishers, self._keeper, self.recorder, self.drain)
+                    background.start_soon(dead_letters.run)
+                    await self._work(dead_letters, progressed)
                     background.cancel_scope.cancel()
             finally:
                 self.in_flight.close()
                 self.recorder.link_closed(self._link)
 
-    async def _work(self, progressed: Callable[[], None]) -> None:
+    async def _work(self, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]) -> None:
         subscription, concurrency = self.subscription, self.subscription.concurrency
         worker_class = BatchWorker if isinstance(subscription, BatchSubscription) else SingleWorker
         backlog = Backlog(spreads=self._link.spreads)
-        waking, wakes = trio.open_memory_channel[None](math.inf)
-        saying, said = trio.open_memory_channel[AwaitingConfirmation](math.inf)
-        self._settler = Settler(
+        to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
+        settler = Settler(
             self._link,
             self.in_flight,
             self.recorder,
             self.drain,
-            saying,
+            to_confirmer,
             inline=concurrency == 1 or subscription.source.settles is SettlementMode.ALONE,
             serial=concurrency == 1,
+        )
+        self._pre_settlement = pre_settlement = PreSettlement(
+            self._link, self.in_flight, settler, self.timer, dead_letters
         )
         context = WorkerContext(
             subscription,
             self.recorder,
             self.in_flight,
             self._keeper,
-            self._settler,
+            settler,
             self.drain,
-            self._walk,
+            pre_settlement,
             self._release,
         )
-        # receive ends are closed when every task is gone, so that no hand-over meets a broken channel
-        with wakes, said:
-            async with trio.open_nursery() as self._nursery:
-                with waking:
-                    for _ in range(concurrency):
-                        worker = worker_class(context)
-                        self._workers.append(worker)
-                        self._nursery.start_soon(worker.run, backlog, waking.clone())
-                self._nursery.start_soon(self._settler.run, wakes.clone())
+        self._workers = [worker_class(context) for _ in range(concurrency)]
+
+        async def run_worker(worker: Worker) -> None:
+            await worker.run(backlog)
+            self._workers.remove(worker)
+            if not self._workers:
+                pre_settlement.close()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                for worker in self._workers:
+                    nursery.start_soon(run_worker, worker)
+                nursery.start_soon(pre_settlement.run)
+                nursery.start_soon(settler.run)
                 if self._link.proves:
-                    self._nursery.start_soon(Confirmer(self._link, self.in_flight).run, said.clone())
+                    nursery.start_soon(Confirmer(self._link, self.in_flight).run, unconfirmed)
                 await self._receive(backlog, progressed)
+        finally:
+            pre_settlement.cancel_all()
 
     async def _receive(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
         """Fill the backlog until a drain begins. Cancellation: the link releases a partly received batch."""
@@ -181,7 +197,9 @@ class LinkActor:
                         await trio.sleep(backoff(failures, 0.5))
                         continue
                     failures = 0
-                    in_flight.take(batch)
+                    in_flight.take(batch)  # no await between `receive` and here, or cancellation could lose the batch
+                    if self._keeper is not None:
+                        self._keeper.watch(batch)
                     backlog.put(batch)
                     progressed()
             link.stop()
@@ -202,25 +220,6 @@ class LinkActor:
                     log.warning("%s: %d deliveries were not given back: %s", name, len(still_open), error)
         self.in_flight.free(unsettled)
 
-    def _walk(self, received: Received[Any], plan: Plan[Any], wake: trio.MemorySendChannel[None]) -> None:
-        """Start the before-steps of a delivery, which hold it from now on."""
-        self._link.undo(received)
-        steps = PreSettlement(
-            received, plan, self.in_flight, self._keeper, self._settler, self.letterbox, self.recorder, self.drain
-        )
-        if received in self.in_flight.open:
-            self.in_flight.open[received] = steps
-        else:  # lost in this moment: the walk finds itself cancelled
-            steps.scope.cancel()
-        self._nursery.start_soon(self._walked, steps, wake.clone())
-
-    async def _walked(self, steps: PreSettlement, wake: trio.MemorySendChannel[None]) -> None:
-        self._walks.add(steps)
-        try:
-            await steps.run(wake)
-        finally:
-            self._walks.remove(steps)
-
     def _lost(self, received: Received[Any], status: FinalStatus = FinalStatus.UNSETTLED) -> None:
         """See `links.abc.Lost`."""
         self.in_flight.lose(status, received)
@@ -231,8 +230,6 @@ class LinkActor:
         await self.drain.grace_over.wait()
         for worker in self._workers:
             worker.stop()
-        for steps in self._walks:
-            steps.last_try()
 
 
 async def _report_idle_progress(progressed: Callable[[], None]) -> None:

@@ -1,29 +1,96 @@
-"""What actors send each other over memory channels, but for `links.abc.Received` and `links.abc.Settlement`."""
+"""Everything that travels over the actors' memory channels.
+
+==========================  ==================================  =====================
+Message                     From                                To
+==========================  ==================================  =====================
+SettlementBatch             workers, pre-settlement             link actor (settler)
+AwaitingConfirmation        settler                             confirmer
+Leased                      link actor                          lease keeper
+PendingSettlement[Wait]     pre-settlement                      delay timer
+PendingSettlement[Publish]  pre-settlement                      dead-letter publisher
+StepFinished                delay timer, dead-letter publisher  pre-settlement
+Republish                   settler                             delay timer
+==========================  ==================================  =====================
+
+The channels have no capacity limit, so a send never blocks and cannot be cancelled halfway. Their contents are bounded
+by the link's in-flight limit and, for `Republish`, by `Source.copies`.
+"""
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, Generic, TypeAlias, TypeVar
 
 import attrs
+import trio
 
-from links.abc import Received
+from links.abc import Received, Settlement
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.plans import Step
 
-__all__ = ["AwaitingConfirmation", "Republish"]
+__all__ = ["AwaitingConfirmation", "Leased", "PendingSettlement", "Republish", "SettlementBatch", "StepFinished"]
+
+S_co = TypeVar("S_co", bound=Step, covariant=True)
+
+SettlementBatch: TypeAlias = list[Settlement]
+"""Outcomes that are ready for the broker. Senders append to a batch until it is received; see `Settler.submit`."""
 
 AwaitingConfirmation: TypeAlias = dict[FinalStatus, list[Received[Any]]]
-"""Verbs that were said, by the line in which their deliveries end once that is proved (settler → prover)."""
+"""Deliveries whose settlements were sent, by the status to record once the broker confirms them."""
+
+
+@attrs.frozen
+class Leased:
+    """New deliveries have arrived with leases that the next scheduled renewal, if any, would not cover.
+
+    Attributes:
+        received_at: When they arrived, on trio's clock.
+        expires: When the first of their leases ends.
+    """
+
+    received_at: float
+    expires: float
+
+
+@attrs.frozen(eq=False)
+class PendingSettlement(Generic[S_co]):
+    """An outcome that cannot be settled until the receiver has carried out `step`.
+
+    Attributes:
+        settlement: The delivery and its plan.
+        step: The wait or publish to carry out.
+        remaining: The steps between this one and the settlement.
+        scope: The scope to run the step in. It is cancelled if the delivery is lost or its link session ends.
+        reply_to: Receives one `StepFinished`, even if `scope` was cancelled.
+    """
+
+    settlement: Settlement
+    step: S_co
+    remaining: tuple[Step, ...]
+    scope: trio.CancelScope
+    reply_to: trio.MemorySendChannel[StepFinished]
+
+
+@attrs.frozen(eq=False)
+class StepFinished:
+    """The reply to a `PendingSettlement`.
+
+    Attributes:
+        pending: The request.
+        succeeded: False if the step was cancelled, or if a drain ended before a publish was confirmed.
+    """
+
+    pending: PendingSettlement[Step]
+    succeeded: bool
 
 
 @attrs.frozen(eq=False)
 class Republish:
-    """A verb was said, or may have been: these steps are now the subscription's (settler → copies).
+    """A retry copy, or an at-most-once dead letter, whose original has been settled or may have been.
 
     Attributes:
         delivery: The original.
-        steps: What is still to be done, in order.
+        steps: The waits and publishes to carry out, in order.
     """
 
     delivery: Delivery[Any]

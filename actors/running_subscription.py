@@ -11,11 +11,11 @@ from typing import Final
 import attrs
 import trio
 
-from actors.dead_letter_publisher import DeadLetterPublisher
 from actors.delay_timer import DelayTimer
 from actors.drain import Drain
 from actors.events import EventDispatcher, log
 from actors.link_actor import LinkActor
+from actors.publishing import Publishers
 from actors.recorder import LedgerRecorder
 from actors.startup import StartUp
 from actors.subscription import AnySubscription
@@ -65,8 +65,8 @@ class RunningSubscription:
         self.drain = drain
         self.dispatch = dispatch
         self.recorder = LedgerRecorder(subscription.name, dispatch)
-        self.letterbox = DeadLetterPublisher(self.source.broker)
-        self.timer = DelayTimer(self.source.copies, self.letterbox, self.recorder, drain)
+        self.publishers = Publishers(self.source.broker)
+        self.timer = DelayTimer(self.source.copies, self.publishers, self.recorder, drain)
         self._supervisor = Supervisor(subscription.name, dispatch)
         self._link_actor: LinkActor | None = None
         self._link_scope = trio.CancelScope()
@@ -133,7 +133,7 @@ class RunningSubscription:
                     progressed()
                     self.recorder.recover("the link")
 
-            self._link_actor = LinkActor(self.subscription, self.recorder, self.letterbox, self.timer, self.drain)
+            self._link_actor = LinkActor(self.subscription, self.recorder, self.publishers, self.timer, self.drain)
             try:
                 await self._link_actor.run(on_attached, on_progress, startup.gate)
             finally:

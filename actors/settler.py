@@ -1,15 +1,15 @@
-"""Says the verbs of one life.
+"""The link actor's mailbox: sends settlements to the broker and records the verdicts.
 
-Owns the settlements that are ready; what is with the link stands in `InFlight`. Hears workers and before-steps, by
-`order`: a channel carries one wake for all that is ready then, since a hand-over for each would cost more than the
-verb, and its end says that nobody orders any more. Where verbs are said alone there is nothing to take together, and
-workers say them by a plain call. Tells `InFlight` what was said, hands owed copies over, tells the prover what must be
-proved before it is booked, and the repeater what was not applied. Cancelled on the wire, what was being said stays
-*with the link*, and the life books it as unknown.
+Settlements that need confirmation go on to the confirmer, those that were not applied to the retrier, and retry copies
+to the delay timer.
+
+Cancellation: settlements in the mailbox are not sent, so their deliveries stay unsettled. Those that were being sent
+are recorded as unknown.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,7 +18,7 @@ import trio
 from actors.drain import Drain
 from actors.events import log
 from actors.in_flight import InFlight
-from actors.messages import AwaitingConfirmation
+from actors.messages import AwaitingConfirmation, SettlementBatch
 from actors.recorder import LedgerRecorder
 from actors.settlement_retrier import SettlementRetrier
 from links.abc import Link, Settlement
@@ -34,9 +34,11 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
 
 
 class Settler:
-    """One per life. `alone`: who orders calls `say` (a link that settles alone, and at concurrency 1).
+    """The settling task of one link session.
 
-    `serial`: the next handler waits until the verb is on the wire.
+    With `inline`, senders await `settle` themselves instead of using the mailbox. That is the case at concurrency 1 and
+    for `SettlementMode.ALONE`, where there is nothing to batch and the sender has to wait for the verdict anyway.
+    With `serial`, `settle` also waits until the settlement has been written to the connection.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class Settler:
         in_flight: InFlight,
         recorder: LedgerRecorder,
         drain: Drain,
-        sent: trio.MemorySendChannel[AwaitingConfirmation],
+        confirmer: trio.MemorySendChannel[AwaitingConfirmation],
         *,
         inline: bool,
         serial: bool,
@@ -54,27 +56,32 @@ class Settler:
         self._link = link
         self._in_flight = in_flight
         self._recorder = recorder
-        self._confirmer = sent
+        self._confirmer = confirmer
         self._serial = serial
-        self._ready: list[Settlement] = []
-        """Ordered, and not taken yet: behind the first one a wake is in the channel."""
+        self._mailbox, self._incoming = trio.open_memory_channel[SettlementBatch](math.inf)
+        self._batch: SettlementBatch = []
+        """The batch that is in the mailbox; empty if there is none."""
         self._retrier = SettlementRetrier(self.settle, in_flight, recorder, drain)
 
-    def submit(self, settlement: Settlement, wake: trio.MemorySendChannel[None]) -> None:
-        """Have this verb said with all that is ready then; never waits. `wake`: the caller's own end of the channel."""
-        if not self._ready:
-            wake.send_nowait(None)
-        self._ready.append(settlement)
+    def submit(self, settlement: Settlement) -> None:
+        """Put a settlement into the mailbox. It joins the batch that is already there, which saves a channel send."""
+        if not self._batch:
+            self._mailbox.send_nowait(self._batch)
+        self._batch.append(settlement)
 
-    async def run(self, wakes: trio.MemoryReceiveChannel[None]) -> None:
-        """Until the last sender has closed, and nothing waits to be said again. Raises what ends the life."""
-        with wakes, self._confirmer:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._retrier.run)
-                async for _ in wakes:
-                    ready, self._ready = self._ready, []
-                    await self.settle(ready)
-                self._retrier.close()
+    def close(self) -> None:
+        """Close the mailbox."""
+        self._mailbox.close()
+
+    async def run(self) -> None:
+        """Serve the mailbox until it is closed and no retry is waiting. Raises the link's errors."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._retrier.run)
+            async for batch in self._incoming:
+                self._batch = []
+                await self.settle(batch)
+            self._retrier.close()
+        self._confirmer.close()
 
     async def settle(self, settlements: Sequence[Settlement]) -> None:
         """Send settlements, record the verdicts and free the slots. Raises the link's errors."""

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import trio
 
-from actors.dead_letter_publisher import PUBLISH_FAILED, SLOW, DeadLetterPublisher
+from actors.publishing import PUBLISH_FAILED, SLOW, Publishers
 from actors.recorder import LedgerRecorder
 from actors.restart_policy import backoff
 from actors.subscription import AnySubscription, Subscription
@@ -50,7 +50,7 @@ class StoredDelayRelay:
 
     def __init__(self, source: Source[Any]) -> None:
         self.source = source
-        self._letterbox = DeadLetterPublisher(source.broker)
+        self._publishers = Publishers(source.broker)
 
     async def __call__(self, delivery: Delivery[Any]) -> Ack | RetryAfter:
         """Publish one row, and acknowledge it once the broker has confirmed.
@@ -70,7 +70,7 @@ class StoredDelayRelay:
             if waiting.cancelled_caught:
                 degraded(f"{broker.name} is {broker.presence.value}")
                 return _retry_later(delivery)
-            await self._letterbox.post(step, degraded)
+            await self._publishers.publish(step, degraded)
         except PUBLISH_FAILED as error:
             degraded(error)
             return _retry_later(delivery)

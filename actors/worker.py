@@ -23,6 +23,7 @@ from actors.errors import HandlerFailed
 from actors.events import ids, log
 from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
+from actors.pre_settlement import PreSettlement
 from actors.recorder import LedgerRecorder
 from actors.settler import Settler
 from actors.subscription import AnySubscription, Subscription
@@ -55,7 +56,7 @@ class WorkerContext:
         keeper: The lease keeper, if the source has leases.
         settler: Sends settlements.
         drain: The shutdown state.
-        walk: Starts the steps that precede a settlement.
+        pre_settlement: Runs the steps that precede a settlement.
         release: Returns deliveries to the broker unsettled.
     """
 
@@ -65,7 +66,7 @@ class WorkerContext:
     keeper: LeaseKeeper | None
     settler: Settler
     drain: Drain
-    walk: Callable[[Received[Any], Plan[Any], trio.MemorySendChannel[None]], None]
+    pre_settlement: PreSettlement
     release: Callable[[Sequence[Received[Any]]], Awaitable[None]]
 
 
@@ -101,7 +102,7 @@ class Worker:
         self._keeper = context.keeper
         self._settler = context.settler
         self._drain = context.drain
-        self._walk = context.walk
+        self._pre_settlement = context.pre_settlement
         self._release = context.release
         self._serial = context.subscription.concurrency == 1
         self._scope: trio.CancelScope | None = None
@@ -110,7 +111,7 @@ class Worker:
         self._cancelled = False
         """Whether that scope was cancelled."""
 
-    async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
+    async def run(self, backlog: Backlog) -> None:
         """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors if it settles inline."""
         raise NotImplementedError
 
@@ -187,7 +188,7 @@ class Worker:
         log.error("%s: delivery %s %s, answered %s", name, ids(deliveries), what, said, exc_info=error)
         return answers
 
-    async def _apply_outcomes(self, batch: Sequence[Handled], wake: trio.MemorySendChannel[None]) -> None:
+    async def _apply_outcomes(self, batch: Sequence[Handled]) -> None:
         """Compute the plan for each outcome and pass it on.
 
         At concurrency 1, wait until each delivery is settled or held, to preserve order. Cancellation: deliveries whose
@@ -202,7 +203,7 @@ class Worker:
                 waits = isinstance(plan.before[0], Wait)
                 if waits and not await self._reserve(received, self._in_flight.hold):
                     continue
-                self._walk(received, plan, wake)
+                self._pre_settlement.start(Settlement(received, plan))
                 if self._serial and not waits:
                     unblocked.append(self._in_flight.unblocked(received))
                 continue
@@ -216,7 +217,7 @@ class Worker:
             if self._settler.inline:
                 inline.append(settlement)
             else:
-                self._settler.submit(settlement, wake)
+                self._settler.submit(settlement)
         if inline:
             await self._settler.settle(inline)
         for event in unblocked:
@@ -321,22 +322,19 @@ class SingleWorker(Worker):
         super().__init__(context)
         self._handler = self._with_time_limit(self._subscription.handler)
 
-    async def run(self, backlog: Backlog, wake: trio.MemorySendChannel[None]) -> None:
+    async def run(self, backlog: Backlog) -> None:
         """See `Worker.run`."""
         self._context = TaskContext()
-        with wake:
-            received = await backlog.receive()
-            while received is not None:
-                following: Received[Any] | None = None
-                if self._drain.requested.is_set():
-                    await self._release([received])
-                elif self._may_start(received):
-                    following = await self._handle(received, backlog, wake)
-                received = following or backlog.take() or await backlog.receive()
+        received = await backlog.receive()
+        while received is not None:
+            following: Received[Any] | None = None
+            if self._drain.requested.is_set():
+                await self._release([received])
+            elif self._may_start(received):
+                following = await self._handle(received, backlog)
+            received = following or backlog.take() or await backlog.receive()
 
-    async def _handle(
-        self, received: Received[Any], backlog: Backlog, wake: trio.MemorySendChannel[None]
-    ) -> Received[Any] | None:
+    async def _handle(self, received: Received[Any], backlog: Backlog) -> Received[Any] | None:
         """Handle this delivery, and further ones in the same scope for as long as each needs only a settlement.
 
         Return the delivery, if any, that was taken from the backlog but not started.
@@ -372,7 +370,7 @@ class SingleWorker(Worker):
                 plan = decide(ending, received.delivery, policy)
                 if not (batched and plan.plain):
                     break
-                self._settler.submit(Settlement(received, plan), wake)
+                self._settler.submit(Settlement(received, plan))
                 self._current = ()
                 following = backlog.take() or await backlog.receive()
                 if following is None or drain.is_set():
@@ -383,18 +381,14 @@ class SingleWorker(Worker):
                 ready = undecoded and received.unreadable is None
                 delivery = received.delivery if ready else self._decode(received)
         if isinstance(delivery, Handled):
-            await self._apply_outcomes([delivery], wake)
+            await self._apply_outcomes([delivery])
         elif self._current:  # otherwise the grace period ended while the worker was idle
             self._current = ()
-            await self._finish(received, await self._unless_cancelled(called, [received]), plan, wake)
+            await self._finish(received, await self._unless_cancelled(called, [received]), plan)
         return None
 
     async def _finish(
-        self,
-        received: Received[Any],
-        called: tuple[object, Exception | None] | None,
-        plan: Plan[Any] | None,
-        wake: trio.MemorySendChannel[None],
+        self, received: Received[Any], called: tuple[object, Exception | None] | None, plan: Plan[Any] | None
     ) -> None:
         if called is None:
             self._in_flight.abandon(received)
@@ -407,4 +401,4 @@ class SingleWorker(Worker):
         else:
             (answer,) = self._apply_policy(self._policy.failed, [received.delivery], failure)
             handled = Handled(received, answer, failure)
-        await self._apply_outcomes([handled], wake)
+        await self._apply_outcomes([handled])

@@ -113,7 +113,7 @@ async def test_a_drain_waits_for_copies_within_grace(autojump_clock: Clock, capl
     assert times(broker) == [3.0, 8.0, 11.0, 11.0]
     assert trio.current_time() == 11.0
     assert lines(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
-    assert len([record for record in caplog.records if "before their time" in record.message]) == 1
+    assert len([record for record in caplog.records if "before they are due" in record.message]) == 1
 
 
 async def test_a_drain_ends_early_when_the_last_copy_is_out(autojump_clock: Clock) -> None:
@@ -134,7 +134,7 @@ async def test_a_failed_copy_is_published_again(error: LinkBroken, autojump_cloc
     async with open_runtime(Subscription(queue, answers(RetryAfter(1.0)))) as runtime:
         await trio.sleep(1.2)
         (why,) = runtime.statistics()["q"].degraded
-        assert "copies to q" in why
+        assert "republishing to q" in why
         await trio.sleep(20.0)
         assert runtime.statistics()["q"].degraded == ()
     assert len(broker.published) == 1

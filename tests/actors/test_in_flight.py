@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from actors.dead_letter_publisher import DeadLetterPublisher
 from actors.delay_timer import DelayTimer
 from actors.drain import Drain
 from actors.events import EventDispatcher
 from actors.in_flight import InFlight
+from actors.publishing import Publishers
 from actors.recorder import LedgerRecorder
 from actors.testing import make_delivery
 from links.abc import Received, Settlement
@@ -53,9 +53,7 @@ async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_i
 ) -> None:
     """The verdict decides, and no log line says meanwhile that a lease was lost (DESIGN 3.4)."""
     books, drain = LedgerRecorder("q", EventDispatcher(())), Drain(0.0, 1.0)
-    in_flight = InFlight(
-        1, books, DelayTimer(0, DeadLetterPublisher(StageBroker()), books, drain), FinalStatus.UNSETTLED
-    )
+    in_flight = InFlight(1, books, DelayTimer(0, Publishers(StageBroker()), books, drain), FinalStatus.UNSETTLED)
     in_flight.needs_confirmation = proves
     received = Received(make_delivery(b""))
     in_flight.take([received])

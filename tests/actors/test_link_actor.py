@@ -95,7 +95,6 @@ async def test_flapping_ends_in_giving_up(autojump_clock: Clock) -> None:
 async def test_lives_that_get_nothing_through_are_an_outage(autojump_clock: Clock) -> None:
     """DESIGN 4: a life that attached and got no call through is no flapping: degraded all the while, for `patience`."""
     broker = MemoryBroker()
-    began: list[float] = []
     recovered: list[Event] = []
 
     def observe(event: Event) -> None:
@@ -107,12 +106,11 @@ async def test_lives_that_get_nothing_through_are_an_outage(autojump_clock: Cloc
             while True:
                 broker.break_calls("q", 5)
                 await trio.sleep(0.5)
-                began.append(trio.current_time())
                 assert runtime.statistics()["q"].degraded or trio.current_time() < 3.0
     (error,) = caught.value.exceptions
     assert isinstance(error, LinkGaveUp)
     assert "nothing got through" in str(error)
-    assert 600.0 < began[-1] < 640.0
+    assert 600.0 < trio.current_time() < 640.0
     assert recovered == []
 
 

@@ -74,7 +74,7 @@ async def test_drain_with_a_closed_dead_letter(
     assert 110.0 <= trio.current_time() <= 118.0
     assert lines(runtime.ledger("q")) == {"received": 2, "retried": 2}
     assert stored(broker, "q") == numbered(2)
-    warnings = [record for record in caplog.records if "retried instead" in record.message]
+    warnings = [record for record in caplog.records if "still failing at shutdown" in record.message]
     assert [record.levelno for record in warnings] == [logging.WARNING] * 2
 
 

@@ -72,7 +72,6 @@ async def test_the_sources_limit_is_never_passed(
 
     queue = broker.queue("q", limit=limit)
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
-        monkeypatch.undo()
         await broker.until_empty("q")
     assert len(channels) >= 2
     assert most <= limit

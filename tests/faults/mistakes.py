@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import actors.in_flight
+from actors.dead_letter_publisher import DeadLetterPublisher
 from actors.in_flight import InFlight
-from actors.pre_settlement import PreSettlement
 from actors.settlement_retrier import SettlementRetrier
 from settlement.ledger import FinalStatus
 from tests.faults.runner import weather
@@ -69,14 +69,14 @@ def unknown_called_unsettled(patch: pytest.MonkeyPatch) -> None:
 
 def dead_letter_skipped(patch: pytest.MonkeyPatch) -> None:
     """A dead letter that does not get through is passed over."""
-    published = PreSettlement._published
+    published = DeadLetterPublisher._publish
 
-    async def publishing(steps: PreSettlement, step: Any) -> bool:
+    async def publishing(steps: DeadLetterPublisher, step: Any) -> bool:
         with trio.move_on_after(1.0):
             return await published(steps, step)
         return True
 
-    patch.setattr(PreSettlement, "_published", publishing)
+    patch.setattr(DeadLetterPublisher, "_publish", publishing)
 
 
 def taken_back_and_acked(patch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,70 @@
+"""One attempt at a `Publish` step. The caller decides whether to repeat it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from links.abc import Broker, ConnectionState, Publisher
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
+from settlement.delivery import name_of
+from settlement.plans import Publish
+
+__all__ = ["PUBLISH_FAILED", "SLOW", "Publishers"]
+
+SLOW: Final = 5.0
+"""Seconds after which a publish that is still unconfirmed degrades the subscription."""
+
+PUBLISH_FAILED = (PublishNotAccepted, LinkBroken, ConnectionBroken, LinkRefused, NotConnected)
+"""The errors after which a publish may be repeated."""
+
+
+class Publishers:
+    """Finds the publisher for each destination: a name on the subscription's broker, or any broker's publisher."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._publishers: dict[str, Publisher] = {}
+
+    async def publish(self, step: Publish, on_slow: Callable[[str], None]) -> None:
+        """Publish and wait for confirmation, calling `on_slow` with a reason every `SLOW` seconds until then.
+
+        Raises one of `PUBLISH_FAILED`. Cancellation: the message may or may not have been published.
+        """
+        publisher = self._publisher(step)
+        failure: Exception | None = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_report_delay, publisher, on_slow)
+            try:
+                await publisher.send(step.letter)
+            except Exception as error:  # noqa: BLE001 -- raised below, outside the nursery's exception group
+                failure = error
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+
+    def _publisher(self, step: Publish) -> Publisher:
+        to = step.to
+        if isinstance(to, Publisher):
+            return to
+        name = name_of(to)
+        if name not in self._publishers:
+            self._publishers[name] = self._broker.publisher(name)
+        return self._publishers[name]
+
+
+async def _report_delay(publisher: Publisher, on_slow: Callable[[str], None]) -> None:
+    waited = 0.0
+    while True:
+        await trio.sleep(SLOW)
+        waited += SLOW
+        broker = publisher.broker
+        if broker.presence is ConnectionState.UP:
+            on_slow(
+                f"{broker.name} has not confirmed the message after {waited:g} s; check whether it is blocking "
+                "publishers, for example because of a memory or disk alarm"
+            )
+        else:
+            on_slow(f"{broker.name} is {broker.presence.value}")
