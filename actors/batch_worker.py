@@ -8,11 +8,10 @@ from typing import Any, cast
 import trio
 
 from actors.backlog import Backlog
-from actors.events import log
 from actors.subscription import BatchSubscription
 from actors.task_context import TaskContext
 from actors.worker import ACK, Handled, Worker
-from links.abc import Received
+from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
 from settlement.outcomes import Retry, is_outcome, no_outcome
 from settlement.policy import Ending
@@ -93,10 +92,9 @@ class BatchWorker(Worker):
         if failed:
             name = self._subscription.name
             error = failure if failure is not None else no_outcome(results[invalid[0]], name)
-            deliveries = [held[n].delivery for n in failed]
-            answers = self._apply_policy(self._policy.failed, deliveries, error)
-            for n, answer in zip(failed, answers, strict=True):
-                outcomes[n] = Handled(held[n], answer, error)
+            responses = self._apply_policy(self._policy.failed, [held[n] for n in failed], error)
+            for n, handled in zip(failed, responses, strict=True):
+                outcomes[n] = handled
         return outcomes
 
     def _per_delivery(self, result: object, count: int) -> Sequence[object]:
@@ -106,5 +104,10 @@ class BatchWorker(Worker):
         if len(results) == count:
             return results
         name = self._subscription.name
-        log.error("%s: a batch of %d got %d outcomes; elements without one are retried", name, count, len(results))
+        log.error(
+            "%s: the handler returned %d outcome(s) for a batch of %d. Deliveries without an outcome are retried and "
+            "extra outcomes are ignored; return one outcome per delivery, or a single one for all",
+            *(name, len(results), count),
+            extra=log_fields(name),
+        )
         return [*results[:count], *[Retry()] * (count - len(results))]

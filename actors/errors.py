@@ -20,10 +20,10 @@ class HandlerFailed(Exception):
     """
 
     def __init__(self, subscription: str, delivery: Delivery[Any], *, advice: str | None = None) -> None:
-        advice = advice or "declare on_error, a cap or a dead letter in its Policy to go on instead"
+        advice = advice or "to keep running, set on_error, or max_attempts and dead_letter, in the Policy"
         super().__init__(
             f"{subscription}: delivery {delivery.id} of {delivery.source} (attempt {delivery.attempt}) failed and is "
-            f"left unsettled; {advice}"
+            f"left unsettled, and the runtime is stopping; {advice}"
         )
         self.subscription = subscription
         self.delivery = delivery
@@ -38,7 +38,9 @@ class LinkGaveUp(Exception):
     """
 
     def __init__(self, name: str, why: str) -> None:
-        super().__init__(f"{name} gave up: {why}")
+        super().__init__(
+            f"{name} gave up reconnecting: {why}. Unsettled messages stay with the broker; fix the cause and restart"
+        )
         self.name = name
         self.why = why
 
@@ -52,6 +54,9 @@ class ObserverFailed(Exception):
     """
 
     def __init__(self, observer: object, event: object) -> None:
-        super().__init__(f"observer {observer!r} failed at {type(event).__name__}")
+        super().__init__(
+            f"observer {observer!r} raised on a {type(event).__name__} event, so the runtime is stopping and leaves "
+            "its deliveries unsettled; catch expected errors inside the observer"
+        )
         self.observer = observer
         self.event = event

@@ -6,7 +6,7 @@ rebuild a subscription's ledger.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any, NoReturn, TypeAlias
 
@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from actors.errors import ObserverFailed
-from links.abc import log
+from links.abc import log, log_fields
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.ledger import Entry, FinalStatus
@@ -173,9 +173,9 @@ class EventDispatcher:
     def __init__(self, observers: tuple[Observer, ...]) -> None:
         for observer in observers:
             if not callable(observer):
-                raise TypeError(f"an observer is a plain function of an event, not {observer!r}")
+                raise TypeError(f"an observer must be a synchronous function of one event, not {observer!r}")
             if problem := sync_call_problem(observer, "event"):
-                raise TypeError(f"an observer is a plain function of an event, but {problem}")
+                raise TypeError(f"an observer must be a synchronous function of one event, but {problem}")
         self.observers = observers
         self.failure: ObserverFailed | None = None
         """The first failure of any observer."""
@@ -190,22 +190,17 @@ class EventDispatcher:
                 copy_context().run(observer, event)
             except Exception as error:  # noqa: BLE001 -- raised by `until_failed`
                 if self.failure is None:
-                    log.exception("observer %r failed at %s", observer, type(event).__name__)
                     self.failure = ObserverFailed(observer, event)
                     self.failure.__cause__ = error
                     self._failed.set()
+                    fields = log_fields(getattr(event, "subscription", None), getattr(event, "delivery", None))
+                    log.exception("%s", self.failure, extra=fields)
 
     async def until_failed(self) -> NoReturn:
         """Wait until an observer raises, then raise `ObserverFailed`. Cancellation: no effect."""
         await self._failed.wait()
         assert self.failure is not None  # noqa: S101 -- it is set before the event
         raise self.failure
-
-
-def ids(deliveries: Iterable[Delivery[Any]]) -> str:
-    """Format the first few delivery ids for a log line."""
-    names = [delivery.id for delivery in deliveries]
-    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")  # noqa: PLR2004
 
 
 # Released names; see docs/compatibility.md.

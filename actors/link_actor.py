@@ -30,7 +30,6 @@ from actors.confirmer import Confirmer
 from actors.dead_letter_publisher import DeadLetterPublisher
 from actors.delay_timer import DelayTimer
 from actors.drain import Drain
-from actors.events import log
 from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
 from actors.messages import AwaitingConfirmation
@@ -41,7 +40,7 @@ from actors.restart_policy import backoff
 from actors.settler import Settler
 from actors.subscription import AnySubscription, BatchSubscription
 from actors.worker import SingleWorker, Worker, WorkerContext
-from links.abc import Link, Received, SettlementMode
+from links.abc import Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkBroken, OperationFailed
 from settlement.ledger import FinalStatus
 
@@ -192,8 +191,9 @@ class LinkActor:
                     except OperationFailed as error:
                         failures += 1
                         if failures >= MAX_RECEIVE_FAILURES:
-                            raise LinkBroken(f"{failures} calls in a row failed, at last: {error}") from error
-                        log.warning("%s: %s; trying again", self.subscription.name, error)
+                            raise LinkBroken(f"receiving failed {failures} times in a row: {error}") from error
+                        name = self.subscription.name
+                        log.warning("%s: receiving failed and will be retried: %s", name, error, extra=log_fields(name))
                         await trio.sleep(backoff(failures, 0.5))
                         continue
                     failures = 0
@@ -217,7 +217,12 @@ class LinkActor:
                     await self._link.give_back(still_open)
                 except OperationFailed as error:
                     name = self.subscription.name
-                    log.warning("%s: %d deliveries were not given back: %s", name, len(still_open), error)
+                    log.warning(
+                        "%s: could not release %d unsettled message(s); they will be redelivered when the link closes "
+                        "or their lease ends: %s",
+                        *(name, len(still_open), error),
+                        extra=log_fields(name),
+                    )
         self.in_flight.free(unsettled)
 
     def _lost(self, received: Received[Any], status: FinalStatus = FinalStatus.UNSETTLED) -> None:

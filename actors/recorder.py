@@ -9,13 +9,26 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered, log
-from links.abc import Received
+from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered
+from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 from settlement.outcomes import Drop
 from settlement.plans import DelayBeyondLease, Plan, Unsayable
 from settlement.policy import Answer, Ending
+
+CONSEQUENCES = {
+    FinalStatus.ACKED: "the message will be acknowledged",
+    FinalStatus.RETRIED: "the message will be retried",
+    FinalStatus.DELAYED: "the message will be retried after a delay",
+    FinalStatus.DROPPED: "the message will be dropped from its queue",
+    FinalStatus.DEAD_LETTERED: "the message will be dead-lettered",
+    FinalStatus.REFUSED: "the message was settled on arrival and will not be redelivered",
+    FinalStatus.SUPERSEDED: "the delivery was superseded, so the message may be handled again",
+    FinalStatus.UNSETTLED: "the message stays unsettled and will be redelivered",
+    FinalStatus.UNKNOWN: "the result is unknown, so the message may be redelivered",
+}
+"""What each status means for the message, for log lines."""
 
 
 class LedgerRecorder:
@@ -70,10 +83,17 @@ class LedgerRecorder:
         given_up = plan.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
         if plan.notice is None and not given_up:
             return
-        text = plan.line.value if plan.notice is None else str(plan.notice)
+        text = CONSEQUENCES[plan.line] if plan.notice is None else str(plan.notice)
         if given_up and reason:
             text += f" ({reason})"
-        log.log(self._level(plan), "%s: delivery %s: %s", self.subscription, delivery.id, text)
+        log.log(
+            self._level(plan),
+            "%s: delivery %s: %s",
+            self.subscription,
+            delivery.id,
+            text,
+            extra=log_fields(self.subscription, delivery),
+        )
         if self._dispatch:
             if plan.notice is not None:
                 self._dispatch(NoticeIssued(self.subscription, delivery, plan.notice))
@@ -100,7 +120,11 @@ class LedgerRecorder:
         self.degraded[operation] = str(reason)
         self._reporters.setdefault(operation, set()).add(reporter)
         if is_new:
-            log.warning("%s is degraded: %s: %s", self.subscription, operation, reason)
+            log.warning(
+                "%s is degraded: %s: %s (retrying automatically)",
+                *(self.subscription, operation, reason),
+                extra=log_fields(self.subscription),
+            )
             if self._dispatch:
                 self._dispatch(Degraded(self.subscription, f"{operation}: {reason}"))
 
@@ -115,7 +139,9 @@ class LedgerRecorder:
         """Mark `operation` as working for all reporters."""
         self._reporters.pop(operation, None)
         if self.degraded.pop(operation, None) is not None:
-            log.warning("%s: %s works again", self.subscription, operation)
+            log.warning(
+                "%s: %s is no longer failing", self.subscription, operation, extra=log_fields(self.subscription)
+            )
             if self._dispatch:
                 self._dispatch(Recovered(self.subscription))
 

@@ -104,10 +104,10 @@ class RestartPolicy:
             while self._failure_times[0] < now - self.period:
                 self._failure_times.popleft()
             if len(self._failure_times) > self.intensity:
-                return GiveUp(f"{len(self._failure_times)} breaks within {self.period:g} s (flapping)")
+                return GiveUp(f"{len(self._failure_times)} failures within {self.period:g} s (flapping)")
             return Restart(backoff(len(self._failure_times), jitter))
         if now - self._last_healthy > self.outage_timeout:
-            what = "nothing got through" if attached else "not attached"
+            what = "attached but unable to receive" if attached else "unavailable"
             return GiveUp(f"{what} for {now - self._last_healthy:.0f} s (outage)")
         self._failures += 1
         return Restart(backoff(self._failures, jitter))

@@ -13,14 +13,14 @@ import trio
 
 from actors.delay_timer import DelayTimer
 from actors.drain import Drain
-from actors.events import EventDispatcher, log
+from actors.events import EventDispatcher
 from actors.link_actor import LinkActor
 from actors.publishing import Publishers
 from actors.recorder import LedgerRecorder
 from actors.startup import StartUp
 from actors.subscription import AnySubscription
 from actors.supervisor import Supervisor
-from links.abc import ConnectionState
+from links.abc import ConnectionState, log, log_fields
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import renamed_field
 from settlement.ledger import Ledger
@@ -67,7 +67,7 @@ class RunningSubscription:
         self.recorder = LedgerRecorder(subscription.name, dispatch)
         self.publishers = Publishers(self.source.broker)
         self.timer = DelayTimer(self.source.copies, self.publishers, self.recorder, drain)
-        self._supervisor = Supervisor(subscription.name, dispatch)
+        self._supervisor = Supervisor(subscription.name, dispatch, subscription=subscription.name)
         self._link_actor: LinkActor | None = None
         self._link_scope = trio.CancelScope()
         self._stalled = False
@@ -99,6 +99,7 @@ class RunningSubscription:
                 "them, set dead_letter or on_undecodable=FailFast() in the Policy; to drop them without this warning, "
                 "set on_undecodable=Drop()",
                 subscription.name,
+                extra=log_fields(subscription.name),
             )
 
     async def _supervise(self, startup: StartUp) -> None:

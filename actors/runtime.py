@@ -13,12 +13,12 @@ import trio
 
 from actors.connection import Connection
 from actors.drain import Drain
-from actors.events import DrainStarted, EventDispatcher, Observer, log
+from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
 from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
-from links.abc import Broker, Publisher
+from links.abc import Broker, Publisher, log
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
@@ -61,15 +61,15 @@ class Runtime:
         observers: Iterable[Observer] = (),
     ) -> None:
         if not subscriptions:
-            raise ValueError("a runtime needs 1 subscription or more")
+            raise ValueError("a runtime needs at least one subscription")
         self._drain = Drain(grace, close_timeout)
         self._dispatch = EventDispatcher(tuple(observers))
         self._subscriptions: dict[str, RunningSubscription] = {}
         for subscription in subscriptions:
             if not isinstance(subscription, Subscription | BatchSubscription):
-                raise TypeError(f"a runtime runs subscriptions, each an argument of its own, not {subscription!r}")
+                raise TypeError(f"pass each Subscription as a separate argument (*subscriptions), not {subscription!r}")
             if subscription.name in self._subscriptions:
-                raise ValueError(f"two subscriptions are named {subscription.name!r}: give one a name= of its own")
+                raise ValueError(f"two subscriptions are named {subscription.name!r}: give one a different name=")
             self._add(subscription)
         for relay in relay_subscriptions(subscriptions):
             self._add(relay)
@@ -126,7 +126,7 @@ class Runtime:
             KeyError: No subscription has this name.
         """
         if name not in self._subscriptions:
-            raise KeyError(f"no subscription is named {name!r}; there are: {', '.join(self._subscriptions)}")
+            raise KeyError(f"no subscription is named {name!r}; available: {', '.join(self._subscriptions)}")
         return self._subscriptions[name].ledger
 
     def statistics(self) -> dict[str, Statistics]:
@@ -157,7 +157,7 @@ class Runtime:
             and then the connections are closed.
         """
         if self._ran:
-            raise RuntimeError("a Runtime runs once: make another")
+            raise RuntimeError("a Runtime can run only once; create a new one")
         self._ran = True
         self._trio_token = trio.lowlevel.current_trio_token()
         startup: StartUp | None = None
@@ -198,7 +198,7 @@ class Runtime:
                         if starting.cancel_called:  # drained before any delivery was received
                             nursery.cancel_scope.cancel()
                         else:
-                            log.info("running: %s", ", ".join(self._subscriptions))
+                            log.info("consuming from: %s", ", ".join(self._subscriptions))
                     watchers.cancel_scope.cancel()
             finally:
                 deadline = trio.current_time() + self._drain.step_timeout
@@ -208,7 +208,7 @@ class Runtime:
     async def _watch_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
         drain = self._drain
         await drain.requested.wait()
-        log.info("draining: %s", ", ".join(self._subscriptions))
+        log.info("draining %s: running handlers have %g s to finish", ", ".join(self._subscriptions), drain.grace)
         if not startup.gate.is_set():
             starting.cancel()
             return

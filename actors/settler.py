@@ -16,12 +16,11 @@ from typing import Any
 import trio
 
 from actors.drain import Drain
-from actors.events import log
 from actors.in_flight import InFlight
 from actors.messages import AwaitingConfirmation, SettlementBatch
-from actors.recorder import LedgerRecorder
+from actors.recorder import CONSEQUENCES, LedgerRecorder
 from actors.settlement_retrier import SettlementRetrier
-from links.abc import Link, Settlement
+from links.abc import Link, Settlement, log, log_fields
 from links.errors import AlreadySettled, LeaseLost, NotApplied, SettlementError, SettlementUnknown
 from settlement.ledger import FinalStatus
 
@@ -136,11 +135,9 @@ class Settler:
             self._in_flight.republish(settlement)
 
     def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: AwaitingConfirmation) -> None:
-        delivery = settlement.received.delivery
-        which = f"{self._recorder.subscription}: delivery {delivery.id} of {delivery.source}"
         if isinstance(verdict, NotApplied):
             wait = self._retrier.add(settlement, verdict)
-            log.warning("%s: not applied, %s again in %g s: %s", which, settlement.plan.verb, wait, verdict)
+            self._warn(settlement, verdict, f"it was not applied and will be sent again in {wait:g} s")
             return
         if isinstance(verdict, SettlementUnknown):
             status = FinalStatus.UNKNOWN
@@ -150,4 +147,12 @@ class Settler:
             status = _STATUS_OF_VERDICT.get(type(verdict), self._in_flight.default_status)
             self._in_flight.release(settlement.received)
         by_status.setdefault(status, []).append(settlement.received)
-        log.warning("%s: %s is %s: %s", which, settlement.plan.verb, status.value, verdict)
+        self._warn(settlement, verdict, CONSEQUENCES[status])
+
+    def _warn(self, settlement: Settlement, verdict: SettlementError, consequence: str) -> None:
+        name, delivery = self._recorder.subscription, settlement.received.delivery
+        log.warning(
+            "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
+            *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
+            extra=log_fields(name, delivery),
+        )

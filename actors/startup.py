@@ -62,5 +62,5 @@ class StartUp:
         if len(refusals) == 1:
             raise refusals[0]
         if refusals:
-            raise ExceptionGroup(f"{len(refusals)} refusals at start-up", refusals)
+            raise ExceptionGroup(f"{len(refusals)} links or connections were refused at start-up", refusals)
         self.gate.set()

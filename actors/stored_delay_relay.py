@@ -96,8 +96,8 @@ def relay_subscriptions(subscriptions: Collection[AnySubscription]) -> list[Subs
             found[store.place] = Subscription(store, handler, name=name, policy=_POLICY, concurrency=CONCURRENCY)
         elif isinstance(other.handler, StoredDelayRelay) and other.handler.source.broker is not source.broker:
             raise ValueError(
-                f"{other.handler.source!r} and {source!r} store their copies in one place, {store.name!r} on "
-                f"{store.broker.name}, and forward them by two brokers: give each a table or a group of its own"
+                f"{other.handler.source!r} and {source!r} both store delayed messages in {store.name!r} on "
+                f"{store.broker.name}, but belong to different brokers; give each its own table or group"
             )
     return list(found.values())
 

@@ -212,7 +212,7 @@ def check_handler(name: str, handler: object) -> None:
     if not _is_async(handler):
         raise TypeError(
             f"{name}: handler {_name_of(handler)} must be an async function (async def), or be declared to return an "
-            "Awaitable; a plain function is called from one by trio.to_thread.run_sync"
+            "Awaitable; to run blocking code, await trio.to_thread.run_sync(...) inside an async handler"
         )
     if problem := argument_problem(handler, "delivery"):
         raise TypeError(f"{name}: handler must accept one argument (a delivery, or a batch of them), but {problem}")
@@ -246,7 +246,7 @@ def _name_of(handler: object) -> str:
 
 def _validate(source: Source[Any], handler: object, decode: object, name: str | None, policy: Policy) -> str:
     if not isinstance(source, Source):
-        raise TypeError(f"source must be a queue, topic or subscription of a broker, not {source!r}")
+        raise TypeError(f"source must come from a broker, such as broker.queue(...), not {source!r}")
     check_handler(source.name, handler)
     if decode is not None and not callable(decode):
         raise TypeError(f"{source.name}: decode must be a function, not {decode!r}")
@@ -256,10 +256,10 @@ def _validate(source: Source[Any], handler: object, decode: object, name: str | 
         raise TypeError(f"{source.name}: policy must be a Policy, not {policy!r}")
     named = source.name if name is None else name
     if not isinstance(named, str) or not named:
-        raise ValueError(f"name must be a text of 1 character or more, not {named!r}")
+        raise ValueError(f"name must be a non-empty string, not {named!r}")
     if policy.dead_letter is not None and not isinstance(policy.dead_letter, str | Publisher):
         raise ValueError(
-            f"{named}: dead_letter must be a name on {source.broker.name} or a publisher of a broker, "
+            f"{named}: dead_letter must be a destination name on {source.broker.name} or broker.publisher(...), "
             f"not {policy.dead_letter!r}"
         )
     source.check(policy)

@@ -9,8 +9,9 @@ from typing import cast
 import trio
 
 from actors.errors import LinkGaveUp
-from actors.events import Attached, Disconnected, EventDispatcher, log
+from actors.events import Attached, Disconnected, EventDispatcher
 from actors.restart_policy import GiveUp, RestartPolicy
+from links.abc import log, log_fields
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves, raise_bare
 
@@ -23,7 +24,8 @@ TRANSIENT = (LinkBroken, ConnectionBroken, LinkRefused)
 class Supervisor:
     """Runs the sessions of one link or connection, one after the other."""
 
-    def __init__(self, name: str, dispatch: EventDispatcher) -> None:
+    def __init__(self, name: str, dispatch: EventDispatcher, *, subscription: str | None = None) -> None:
+        self._log_fields = log_fields(subscription)
         self.name = name
         self.restarts = 0
         self.attached = False
@@ -80,12 +82,12 @@ class Supervisor:
             else:
                 decision = history.failed(trio.current_time(), jitter=random.random())  # noqa: S311
                 if isinstance(decision, GiveUp):
-                    raise LinkGaveUp(self.name, f"{decision.why}; at last: {broken}") from broken
+                    raise LinkGaveUp(self.name, f"{decision.why}; last error: {broken}") from broken
                 delay = decision.delay
             level = log.error if isinstance(broken, LinkRefused) else log.warning
-            when = "with the connection" if delay is None else f"in {delay:.2f} s"
-            text = str(broken)
-            level("%s; next life %s", text if text.startswith(f"{self.name}:") else f"{self.name}: {text}", when)
+            when = "reattaching when the connection is back" if delay is None else f"trying again in {delay:.2f} s"
+            text = str(broken).removeprefix(f"{self.name}: ")
+            level("%s: %s; %s", self.name, text, when, extra=self._log_fields)
             self._dispatch(Disconnected(self.name, broken, delay))
             # a link whose connection is gone still pauses a little, so that it cannot spin while the broker is leaving
             if not await pause(0.01 if delay is None else delay):

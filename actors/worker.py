@@ -20,15 +20,14 @@ import trio
 from actors.backlog import Backlog
 from actors.drain import Drain
 from actors.errors import HandlerFailed
-from actors.events import ids, log
 from actors.in_flight import InFlight
 from actors.lease_keeper import LeaseKeeper
 from actors.pre_settlement import PreSettlement
-from actors.recorder import LedgerRecorder
+from actors.recorder import CONSEQUENCES, LedgerRecorder
 from actors.settler import Settler
 from actors.subscription import AnySubscription, Subscription
 from actors.task_context import TaskContext
-from links.abc import Received, Settlement
+from links.abc import Received, Settlement, log, log_fields
 from settlement.delivery import Delivery, decoded
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
@@ -39,10 +38,11 @@ from settlement.policy import Answer, Ending, FailFast
 __all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
 
 ACK = Ack()
+_LOGGED_IDS = 5
 
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
 _ASYNC_DECODER = "make decode synchronous, and await in the handler instead"
-_BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or gave an invalid answer"
+_BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
 
 
 @attrs.frozen
@@ -159,23 +159,24 @@ class Worker:
                 message.close()  # the message is not at fault, so the policy gets no chance to drop it
                 error = TypeError("decode returned a coroutine instead of a message")
                 raise HandlerFailed(self._subscription.name, delivery, advice=_ASYNC_DECODER) from error
-        answer = self._apply_policy(self._policy.undecodable, [delivery], error, "cannot be decoded", _UNDECODABLE)[0]
-        return Handled(received, answer, error)
+        return self._apply_policy(self._policy.undecodable, [received], error, "decoding", _UNDECODABLE)[0]
 
     def _apply_policy(
         self,
         policy: Callable[[Delivery[Any], Exception], Answer],
-        deliveries: Sequence[Delivery[Any]],
+        batch: Sequence[Received[Any]],
         error: Exception,
-        what: str = "failed",
+        stage: str = "the handler",
         advice: str | None = None,
-    ) -> list[Ending]:
+    ) -> list[Handled]:
         """Return the policy's outcome for each delivery, and log the error once. Raises `HandlerFailed` on
         `FailFast`.
         """
         name = self._subscription.name
-        answers: list[Ending] = []
-        for delivery in deliveries:
+        outcomes: list[Handled] = []
+        consequences: dict[str, None] = {}
+        for received in batch:
+            delivery = received.delivery
             try:
                 answer = copy_context().run(policy, delivery, error)
             except Exception as failure:
@@ -183,10 +184,19 @@ class Worker:
             self._recorder.handler_raised(delivery, error, answer)
             if isinstance(answer, FailFast):
                 raise HandlerFailed(name, delivery, advice=advice) from error
-            answers.append(answer)
-        said = ", ".join(dict.fromkeys(map(str, answers)))
-        log.error("%s: delivery %s %s, answered %s", name, ids(deliveries), what, said, exc_info=error)
-        return answers
+            plan = self._source.decide(answer, delivery, self._policy)
+            outcomes.append(Handled(received, answer, error, plan))
+            consequences[CONSEQUENCES[plan.line]] = None
+        log.error(
+            "%s: %s failed for %s; %s",
+            *(name, stage, _describe(batch), " or ".join(consequences)),
+            exc_info=error,
+            extra=self._log_fields(batch),
+        )
+        return outcomes
+
+    def _log_fields(self, batch: Sequence[Received[Any]]) -> dict[str, object]:
+        return log_fields(self._subscription.name, batch[0].delivery if len(batch) == 1 else None)
 
     async def _apply_outcomes(self, batch: Sequence[Handled]) -> None:
         """Compute the plan for each outcome and pass it on.
@@ -281,7 +291,7 @@ class Worker:
         async def limited(argument: Any) -> object:
             with trio.move_on_after(within):
                 return await handler(argument)
-            raise trio.TooSlowError(f"{name}: a handler ran longer than within={within:g} s")
+            raise trio.TooSlowError(f"{name}: the handler was cancelled because it ran longer than within={within:g} s")
 
         return limited
 
@@ -309,8 +319,12 @@ class Worker:
     def _log_error_after_cancellation(self, batch: Sequence[Received[Any]], error: BaseException | None) -> None:
         """Log the exception of a cancelled handler, to which the policy does not apply."""
         if error is not None:
-            which = ids(received.delivery for received in batch)
-            log.error("%s: delivery %s failed while it was cancelled", self._subscription.name, which, exc_info=error)
+            log.error(
+                "%s: the handler for %s failed while it was being cancelled; no settlement is sent",
+                *(self._subscription.name, _describe(batch)),
+                exc_info=error,
+                extra=self._log_fields(batch),
+            )
 
 
 class SingleWorker(Worker):
@@ -399,6 +413,13 @@ class SingleWorker(Worker):
         if failure is None:
             handled = Handled(received, cast("Ending", result or ACK), None, plan)
         else:
-            (answer,) = self._apply_policy(self._policy.failed, [received.delivery], failure)
-            handled = Handled(received, answer, failure)
+            (handled,) = self._apply_policy(self._policy.failed, [received], failure)
         await self._apply_outcomes([handled])
+
+
+def _describe(batch: Sequence[Received[Any]]) -> str:
+    """Name one delivery, or the first few of a batch, for a log line."""
+    if len(batch) == 1:
+        return f"delivery {batch[0].delivery.id} (attempt {batch[0].delivery.attempt})"
+    more = f" and {len(batch) - _LOGGED_IDS} more" if len(batch) > _LOGGED_IDS else ""
+    return f"deliveries {', '.join(received.delivery.id for received in batch[:_LOGGED_IDS])}{more}"

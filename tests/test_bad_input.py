@@ -150,17 +150,17 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
     ("make", "fragments"),
     [
         # an empty name
-        (lambda: MemoryBroker().queue(""), ["name must be 1 character or more"]),
-        (lambda: MemoryBroker().publisher(""), ["name must be 1 character or more"]),
-        (lambda: subscription(name=""), ["name must be a text of 1 character or more"]),
-        (lambda: batch(name=""), ["name must be a text of 1 character or more"]),
-        (lambda: policy(dead_letter=""), ["dead_letter must be a name of 1 character or more"]),
+        (lambda: MemoryBroker().queue(""), ["name must not be empty"]),
+        (lambda: MemoryBroker().publisher(""), ["name must not be empty"]),
+        (lambda: subscription(name=""), ["name must be a non-empty string"]),
+        (lambda: batch(name=""), ["name must be a non-empty string"]),
+        (lambda: policy(dead_letter=""), ["dead_letter must not be an empty name"]),
         (lambda: Table("", id="id"), ["a table must be 'table' or 'schema.table'", "1 character or more"]),
         (lambda: table(id=""), ["id must be a column name of 1 character or more"]),
         (lambda: table(locked_until=""), ["locked_until must be a column name of 1 character or more"]),
         (lambda: sql_queue(table(group="shop"), group=""), ["group must be", "1 character or more"]),
-        (lambda: AdvisoryLock(""), ["AdvisoryLock(key) must be a template of 1 character or more"]),
-        (lambda: Scheduled(""), ["Scheduled(annotation) must be a name of 1 character or more"]),
+        (lambda: AdvisoryLock(""), ["AdvisoryLock(key) must be a non-empty string"]),
+        (lambda: Scheduled(""), ["Scheduled(annotation) must not be empty"]),
         (
             lambda: sql_broker().publisher(""),
             ["to must be a name with one route here", "not ''", "broker.table(table)"],
@@ -180,7 +180,7 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
             lambda: Subscription(
                 sql_queue(table(attempt=None)), handler, policy=Policy(max_attempts=3, dead_letter="dead")
             ),
-            ["max_attempts must be None, not 3", "no attempt column"],
+            ["max_attempts=3 cannot be enforced", "no attempt column"],
         ),
         (
             lambda: sql_subscription(max_attempts=3, dead_letter="orders"),
@@ -195,16 +195,16 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
         (lambda: table(attempt="body"), ["'body'", "plays two roles", "payload", "attempt"]),
         (lambda: memory_queue(delays=Hold(1)), ["delays must be Native() or Copies(...)", "Hold"]),
         # a policy
-        (lambda: policy(on_error="retry"), ["on_error must be Ack, Retry, RetryAfter, Drop", "'retry'"]),
+        (lambda: policy(on_error="retry"), ["on_error must be Ack(), Retry(), RetryAfter(delay), Drop()", "'retry'"]),
         (lambda: policy(on_error=Retry), ["on_error must be", "Retry"]),
         (lambda: policy(on_undecodable=Drop), ["on_undecodable must be", "Drop"]),
-        (lambda: policy(on_error=DeadLetter()), ["on_error is DeadLetter()", "dead_letter must name one"]),
+        (lambda: policy(on_error=DeadLetter()), ["on_error=DeadLetter() requires", "dead_letter must name one"]),
         (lambda: policy(failures={ValueError: 1}), ["failures[ValueError] must be", "not 1"]),
-        (lambda: policy(failures={"ValueError": Drop()}), ["a key of failures must be a class of exceptions"]),
-        (lambda: policy(failures={KeyboardInterrupt: Drop()}), ["a key of failures must be a class of exceptions"]),
+        (lambda: policy(failures={"ValueError": Drop()}), ["the keys of failures must be Exception subclasses"]),
+        (lambda: policy(failures={KeyboardInterrupt: Drop()}), ["the keys of failures must be Exception subclasses"]),
         (lambda: policy(dead_letter=5), ["dead_letter must be a name or a publisher, not 5"]),
         # a runtime
-        (Runtime, ["1 subscription or more"]),
+        (Runtime, ["at least one subscription"]),
         (lambda: Runtime(subscription(), subscription()), ["two subscriptions are named 'orders'", "name="]),
     ],
 )

@@ -171,7 +171,7 @@ async def test_a_drain_during_start_up_is_not_said_to_run(
     runtime = Runtime(Subscription(MemoryBroker().queue("q"), answers()))
     runtime.drain()
     await runtime.run()
-    assert "running" not in caplog.text
+    assert "consuming from" not in caplog.text
     assert "draining" in caplog.text
 
 

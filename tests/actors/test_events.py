@@ -207,5 +207,5 @@ async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) ->
 
 
 def test_an_observer_that_is_not_callable_is_refused():
-    with pytest.raises(TypeError, match="function of an event, not 'log'"):
+    with pytest.raises(TypeError, match="function of one event, not 'log'"):
         Runtime(Subscription(MemoryBroker().queue("q"), answers()), observers=["log"])

@@ -109,7 +109,7 @@ async def test_lives_that_get_nothing_through_are_an_outage(autojump_clock: Cloc
                 assert runtime.statistics()["q"].degraded or trio.current_time() < 3.0
     (error,) = caught.value.exceptions
     assert isinstance(error, LinkGaveUp)
-    assert "nothing got through" in str(error)
+    assert "unable to receive" in str(error)
     assert 600.0 < trio.current_time() < 640.0
     assert recovered == []
 

@@ -211,7 +211,7 @@ async def test_a_handler_that_takes_too_long_is_named(caplog: pytest.LogCaptureF
     )
     async with open_runtime(slow):
         await broker.until_empty("q")
-    assert "orders: a handler ran longer than within=2.5 s" in caplog.text
+    assert "orders: the handler was cancelled because it ran longer than within=2.5 s" in caplog.text
 
 
 async def test_a_failed_batch_is_one_traceback(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
@@ -230,7 +230,7 @@ async def test_a_failed_batch_is_one_traceback(caplog: pytest.LogCaptureFixture,
         await broker.until_empty("q")
     assert (calls, runtime.ledger("q").dropped) == (1, 8)
     assert len([each for each in caplog.records if each.exc_info]) == 1
-    assert "q: delivery 1, 2, 3, 4, 5 and 3 more failed, answered Drop" in caplog.text
+    assert "q: the handler failed for deliveries 1, 2, 3, 4, 5 and 3 more; the message will be dropped" in caplog.text
 
 
 async def test_recovery_is_as_loud_as_degradation(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
@@ -246,7 +246,9 @@ async def test_recovery_is_as_loud_as_degradation(caplog: pytest.LogCaptureFixtu
     async with open_runtime(Subscription(queue, answers()), observers=[observe]):
         await trio.sleep(10.0)
     assert [type(event) for event in told] == [Degraded, Recovered]
-    about = [each.levelno for each in caplog.records if "degraded" in each.message or "works again" in each.message]
+    about = [
+        each.levelno for each in caplog.records if "degraded" in each.message or "no longer failing" in each.message
+    ]
     assert about == [logging.WARNING, logging.WARNING]
 
 

@@ -86,7 +86,7 @@ def test_lives_that_attach_and_get_nothing_through_are_an_outage() -> None:
         now += 2.0 + decision.delay
     assert 600.0 < now + 2.0 <= 635.0
     assert delays[:3] == pytest.approx([0.1, 0.2, 0.4], rel=0.01)
-    assert "nothing got through" in decision.why
+    assert "unable to receive" in decision.why
 
 
 def test_one_life_says_nothing_of_the_next() -> None:

@@ -445,7 +445,7 @@ async def test_a_runtime_runs_once(autojump_clock: Clock) -> None:
 def test_what_a_runtime_refuses() -> None:
     """DESIGN 2: bad arguments are `ValueError` at construction, without a running loop."""
     queue = MemoryBroker().queue("q")
-    with pytest.raises(ValueError, match="1 subscription"):
+    with pytest.raises(ValueError, match="at least one subscription"):
         Runtime()
     with pytest.raises(ValueError, match="'q'"):
         Runtime(Subscription(queue, answers()), Subscription(queue, answers()))

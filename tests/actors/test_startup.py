@@ -109,7 +109,7 @@ async def test_weather_at_start_up_gives_up_in_the_end(autojump_clock: Clock) ->
     with pytest.raises(LinkGaveUp, match="outage") as caught:
         async with open_runtime(Subscription(broker.queue("q"), answers())):
             pytest.fail("entered")
-    assert "broke while it was attached" in str(caught.value.__cause__)
+    assert "injected by break_attaches" in str(caught.value.__cause__)
     assert 600.0 < trio.current_time() < 700.0
 
 

@@ -58,7 +58,7 @@ def test_one_store_for_two_brokers_is_refused() -> None:
     """Either could take what is the other's."""
     late = MemoryBroker().queue("late")
     one, two = storing(MemoryBroker(), "a", late), storing(MemoryBroker(), "b", late)
-    with pytest.raises(ValueError, match="give each a table or a group of its own"):
+    with pytest.raises(ValueError, match="give each its own table or group"):
         Runtime(Subscription(one, answers()), Subscription(two, answers()))
 
 

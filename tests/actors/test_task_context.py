@@ -78,7 +78,7 @@ async def test_a_cancelled_handler_leaves_no_values(
     with trio.move_on_after(1) as scope:
         await consume(handler, **shape)
     assert scope.cancelled_caught
-    assert "failed while it was cancelled" in caplog.text
+    assert "failed while it was being cancelled" in caplog.text
     assert set(logged) == {None}
 
 

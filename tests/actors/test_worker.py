@@ -246,7 +246,7 @@ async def test_a_plain_failure_while_cancelled_is_logged(
     async with open_runtime(Subscription(broker.queue("q"), handler), grace=3.0) as runtime:
         await trio.sleep(1.0)
     assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
-    assert "failed while it was cancelled" in caplog.text
+    assert "failed while it was being cancelled" in caplog.text
 
 
 async def test_a_handlers_own_scope_is_its_own(autojump_clock: Clock) -> None:
@@ -368,8 +368,8 @@ async def test_at_most_once_says_nothing(autojump_clock: Clock, caplog: pytest.L
     assert lines(runtime.ledger("q")) == {"received": 6, "refused": 6}
     assert queue.said == []
     assert sorted(record.args[2].split()[0] for record in caplog.records if record.levelno == logging.WARNING) == [  # type: ignore[index,union-attr]
-        "Ack",
-        "Retry",
+        "Ack()",
+        "Retry()",
     ]
 
 

@@ -87,7 +87,7 @@ class World(MysqlWorld, LeasedWorld):
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
         late += self.kept
         # a settlement claims for the places that it expects to return, and gives back at once what it has not got
-        late += sum(": not applied, " in line for line in self.said)
+        late += sum("; it was not applied and " in line for line in self.said)
         late += sum(int(found[1]) for line in self.said if (found := BEHIND.search(line)))
         holders: dict[int, tuple[int, float]] = {}
         for what, key, _, pid, at, until in log:

@@ -117,7 +117,7 @@ class World(PostgresWorld, LeasedWorld):
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
         late += self.kept
         # a settlement claims for the places that it expects to return, and gives back at once what it has not got
-        late += sum(": not applied, " in line for line in self.said)
+        late += sum("; it was not applied and " in line for line in self.said)
         late += sum(int(found[1]) for line in self.said if (found := BEHIND.search(line)))
         for pid, most in self.run("SELECT pid, n FROM most"):
             assert most <= self.scenario.most + late, f"backend {pid}: {most} leased, the limit is {self.scenario.most}"
