@@ -4,12 +4,20 @@ Each subscription is served by four supervised actors: the link actor, the lease
 dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
-from actors.connection import connected as connected
-from actors.errors import HandlerFailed as HandlerFailed
-from actors.errors import LinkGaveUp as LinkGaveUp
-from actors.errors import ObserverFailed as ObserverFailed
-from actors.running_subscription import Statistics as Statistics
-from actors.runtime import Runtime as Runtime
-from actors.runtime import open_runtime as open_runtime
-from actors.subscription import BatchSubscription as BatchSubscription
-from actors.subscription import Subscription as Subscription
+from actors.connection import connected
+from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
+from actors.running_subscription import Statistics
+from actors.runtime import Runtime, open_runtime
+from actors.subscription import BatchSubscription, Subscription
+
+__all__ = [
+    "BatchSubscription",
+    "HandlerFailed",
+    "LinkGaveUp",
+    "ObserverFailed",
+    "Runtime",
+    "Statistics",
+    "Subscription",
+    "connected",
+    "open_runtime",
+]

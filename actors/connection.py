@@ -20,6 +20,7 @@ from links.abc import Broker, in_background
 from links.errors import LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
+from settlement.outcomes import Duration
 
 __all__ = ["Connection", "connected"]
 
@@ -113,7 +114,7 @@ class _Started:
 
 @keyword_aliases(close_timeout="goodbye")
 @asynccontextmanager
-async def connected(broker: Broker, *, close_timeout: float = 5.0) -> AsyncGenerator[None, None]:
+async def connected(broker: Broker, *, close_timeout: Duration = 5.0) -> AsyncGenerator[None, None]:
     """Keep a broker connected during the block, reconnecting after transient failures.
 
     Use this to publish on a broker that no subscription uses. The block is entered once the broker is connected. A
@@ -132,7 +133,8 @@ async def connected(broker: Broker, *, close_timeout: float = 5.0) -> AsyncGener
     Cancellation:
         The connection is closed within `close_timeout`.
     """
-    connection = Connection(broker, close_timeout, Drain(0.0, close_timeout), EventDispatcher(()))
+    drain = Drain(0.0, close_timeout)
+    connection = Connection(broker, drain.close_timeout, drain, EventDispatcher(()))
     startup = StartUp([broker])
 
     async def run(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -144,7 +146,7 @@ async def connected(broker: Broker, *, close_timeout: float = 5.0) -> AsyncGener
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
-                    connection.finish(trio.current_time() + close_timeout)
+                    connection.finish(trio.current_time() + drain.close_timeout)
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
 

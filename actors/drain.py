@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, seconds
 
 __all__ = ["DRAIN_RETRY_DELAY", "Drain"]
 
@@ -15,7 +15,7 @@ DRAIN_RETRY_DELAY = 0.5
 class Drain:
     """The timeouts of a drain and its two events. Only the runtime sets the events."""
 
-    def __init__(self, grace: float, close_timeout: float) -> None:
+    def __init__(self, grace: Duration, close_timeout: Duration) -> None:
         self.grace = seconds("grace", grace)
         self.close_timeout = seconds("close_timeout", close_timeout, zero=False)
         self.step_timeout = self.close_timeout / 3

@@ -12,10 +12,13 @@ from typing import Any
 from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
+from settlement.groups import leaves
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 from settlement.outcomes import Drop
 from settlement.plans import DelayBeyondLease, Plan, Unsayable
 from settlement.policy import Answer, Ending
+
+_DESCRIBED_ERRORS = 3
 
 CONSEQUENCES = {
     FinalStatus.ACKED: "the message will be acknowledged",
@@ -79,7 +82,7 @@ class LedgerRecorder:
         """Log and report a plan that has a notice, or that drops or dead-letters the delivery."""
         reason = ending.reason if isinstance(ending, Drop) else ""
         if cause is not None:
-            reason = f"{type(cause).__name__}: {cause}"
+            reason = _describe(cause)
         given_up = plan.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
         if plan.notice is None and not given_up:
             return
@@ -156,3 +159,10 @@ class LedgerRecorder:
         """Withdraw every report of a link whose session has ended."""
         for operation in [operation for operation, reporters in self._reporters.items() if link in reporters]:
             self.withdraw(operation, link)
+
+
+def _describe(error: Exception) -> str:
+    """Return the type and text of an exception, or of the first few distinct exceptions inside a group."""
+    texts = list(dict.fromkeys(f"{type(leaf).__name__}: {leaf}" for leaf in leaves(error)))
+    more = len(texts) - _DESCRIBED_ERRORS
+    return "; ".join(texts[:_DESCRIBED_ERRORS]) + (f"; and {more} more" if more > 0 else "")

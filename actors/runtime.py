@@ -18,11 +18,12 @@ from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
 from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
-from links.abc import Broker, Publisher, log
+from links.abc import Broker, Publisher, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
+from settlement.outcomes import Duration
 
 __all__ = ["Runtime", "open_runtime"]
 
@@ -56,8 +57,8 @@ class Runtime:
     def __init__(
         self,
         *subscriptions: AnySubscription,
-        grace: float = 15.0,
-        close_timeout: float = 5.0,
+        grace: Duration = 15.0,
+        close_timeout: Duration = 5.0,
         observers: Iterable[Observer] = (),
     ) -> None:
         if not subscriptions:
@@ -156,6 +157,7 @@ class Runtime:
             Deliveries in flight are left unsettled. Waiting retry copies are published early, within `close_timeout`,
             and then the connections are closed.
         """
+        require_trio("Runtime.run()")
         if self._ran:
             raise RuntimeError("a Runtime can run only once; create a new one")
         self._ran = True
@@ -270,7 +272,10 @@ def _flatten(group: BaseException, *, bare: bool = False) -> BaseException:
 @keyword_aliases(close_timeout="goodbye")
 @contextlib.asynccontextmanager
 async def open_runtime(
-    *subscriptions: AnySubscription, grace: float = 15.0, close_timeout: float = 5.0, observers: Iterable[Observer] = ()
+    *subscriptions: AnySubscription,
+    grace: Duration = 15.0,
+    close_timeout: Duration = 5.0,
+    observers: Iterable[Observer] = (),
 ) -> AsyncGenerator[Runtime, None]:
     """Run subscriptions in the background of an `async with` block.
 
@@ -296,6 +301,7 @@ async def open_runtime(
         Deliveries in flight are left unsettled. Waiting retry copies are published early, within `close_timeout`, and
         then the connections are closed.
     """
+    require_trio("open_runtime()")
     runtime = Runtime(*subscriptions, grace=grace, close_timeout=close_timeout, observers=observers)
     try:
         async with trio.open_nursery() as nursery:

@@ -15,7 +15,7 @@ import attrs
 from links.abc import Publisher, Source
 from settlement.callables import argument_problem, sync_call_problem
 from settlement.delivery import Delivery
-from settlement.outcomes import Outcome, seconds
+from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
 
 __all__ = ["AnySubscription", "BatchSubscription", "Subscription", "check_handler"]
@@ -69,7 +69,7 @@ class Subscription(Generic[T]):
         decode: None = None,
         policy: Policy = Policy(),
         concurrency: int = 1,
-        within: float | None = None,
+        within: Duration | None = None,
     ) -> None: ...
 
     @overload
@@ -82,7 +82,7 @@ class Subscription(Generic[T]):
         decode: Callable[[R], M],
         policy: Policy = Policy(),
         concurrency: int = 1,
-        within: float | None = None,
+        within: Duration | None = None,
     ) -> None: ...
 
     def __init__(
@@ -94,7 +94,7 @@ class Subscription(Generic[T]):
         decode: Callable[[Any], Any] | None = None,
         policy: Policy = Policy(),
         concurrency: int = 1,
-        within: float | None = None,
+        within: Duration | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -149,12 +149,12 @@ class BatchSubscription(Generic[T]):
         handler: Callable[[list[Delivery[R]]], Awaitable[Outcome | Sequence[Outcome | None] | None]],
         *,
         size: int,
-        wait: float = 0.01,
+        wait: Duration = 0.01,
         name: str | None = None,
         decode: None = None,
         policy: Policy = Policy(),
         concurrency: int = 1,
-        within: float | None = None,
+        within: Duration | None = None,
     ) -> None: ...
 
     @overload
@@ -164,12 +164,12 @@ class BatchSubscription(Generic[T]):
         handler: Callable[[list[Delivery[M]]], Awaitable[Outcome | Sequence[Outcome | None] | None]],
         *,
         size: int,
-        wait: float = 0.01,
+        wait: Duration = 0.01,
         name: str | None = None,
         decode: Callable[[R], M],
         policy: Policy = Policy(),
         concurrency: int = 1,
-        within: float | None = None,
+        within: Duration | None = None,
     ) -> None: ...
 
     def __init__(
@@ -178,12 +178,12 @@ class BatchSubscription(Generic[T]):
         handler: Callable[[list[Delivery[Any]]], Awaitable[Outcome | Sequence[Outcome | None] | None]],
         *,
         size: int,
-        wait: float = 0.01,
+        wait: Duration = 0.01,
         name: str | None = None,
         decode: Callable[[Any], Any] | None = None,
         policy: Policy = Policy(),
         concurrency: int = 1,
-        within: float | None = None,
+        within: Duration | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,

@@ -119,11 +119,22 @@ class Worker:
         """See `Holder.cancel`."""
         if received not in self._current:
             return False
-        self.stop()
+        self._cancel_scope()
         return True
 
     def stop(self) -> None:
-        """Cancel the current handler call."""
+        """Cancel the current handler call, with a warning, because the grace period is over."""
+        if self._current and not self._cancelled:
+            log.warning(
+                "%s: the grace period of %g s ended, so the processing of %s is cancelled; %s. "
+                "Increase grace to let such handlers finish",
+                *(self._subscription.name, self._drain.grace, _describe(self._current)),
+                CONSEQUENCES[self._in_flight.default_status],
+                extra=self._log_fields(self._current),
+            )
+        self._cancel_scope()
+
+    def _cancel_scope(self) -> None:
         self._cancelled = True
         if self._scope is not None:
             self._scope.cancel()
