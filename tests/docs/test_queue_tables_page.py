@@ -105,7 +105,7 @@ async def test_fifo_table_attaches_and_refuses_unsupported_options(connection, b
     assert caplog.records == []
     with pytest.raises(ValueError, match="limit must be 1"):
         broker.queue(table, group="alice", limit=2)
-    with pytest.raises(ValueError, match="put the group into the key"):
+    with pytest.raises(ValueError, match="put the group in the key"):
         broker.queue(table, group="alice", claim=AdvisoryLock("alice"))
 
 
@@ -119,6 +119,6 @@ async def test_row_class_is_filled_by_column_name(connection, broker):
         (received,) = await link.receive(1)
         assert received.delivery.message == names["Invoice"](1, "alice")
     connection.execute("ALTER TABLE invoices RENAME customer TO buyer")
-    with pytest.raises(LinkRefused, match="no column 'customer' for that field of Invoice"):
+    with pytest.raises(LinkRefused, match="no column 'customer' for the required field of that name in Invoice"):
         async with broker.connect(), attached(queue):
             pass
