@@ -62,7 +62,7 @@ async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) ->
         with pytest.raises(PublishNotAccepted, match="payload"):
             await orders.publish(b"a")
         tables.run("DROP TABLE outbox")
-        with pytest.raises(PublishNotAccepted, match="no table"):
+        with pytest.raises(PublishNotAccepted, match=r"there is no (such )?table"):
             await orders.publish(b"a")
     assert to.letters == []
 

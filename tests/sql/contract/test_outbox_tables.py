@@ -126,7 +126,7 @@ WRONG: list[tuple[str | None, str, str]] = [
     (
         "{id} {name} {payload} sent_at DATETIME DEFAULT CURRENT_TIMESTAMP)",
         "ALTER TABLE outbox ALTER sent_at TYPE timestamp",
-        r"\(sent_at\) is (declared DATETIME|timestamp;)",
+        r"\(sent_at\) is (declared DATETIME|timestamp,)",
     ),
     (
         "id TEXT PRIMARY KEY, {name} {payload} {sent_at})",
