@@ -225,7 +225,7 @@ def test_a_signal_drains_and_releases_unstarted_jobs(
     )
     assert received == acked + unsettled, out
     assert unsettled <= CONCURRENCY, out  # claimed, but not yet passed to a handler
-    assert "0 unknown + 0 in hand" in out
+    assert "0 unknown + 0 in flight" in out
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
         assert connection.execute("SELECT count(*) FROM jobs WHERE locked_until IS NOT NULL").fetchone() == (0,)
 
