@@ -19,7 +19,7 @@ from links.pubsub.outstanding import MessageState
 from links.pubsub.reader import backoff
 from links.pubsub.wire import ACKNOWLEDGE, MODIFY_ACK_DEADLINE
 
-__all__ = ["Verbs"]
+__all__ = ["AckBatcher"]
 
 _CALL_TIMEOUT: Final = 10.0
 """Seconds to wait for the response to one call."""
@@ -29,7 +29,7 @@ _EXACTLY_ONCE_DEADLINE: Final = 60
 """Minimum ack deadline with exactly-once delivery, in seconds."""
 
 
-class Verbs:
+class AckBatcher:
     """Sends the acks, nacks and lease extensions of one link.
 
     Args:

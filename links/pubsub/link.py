@@ -20,7 +20,7 @@ import trio
 
 from links.abc import Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
-from links.pubsub.ack_batcher import Verbs
+from links.pubsub.ack_batcher import AckBatcher
 from links.pubsub.connection import PubSubConnection
 from links.pubsub.outstanding import MessageState, Outstanding
 from links.pubsub.reader import Reader
@@ -66,7 +66,7 @@ class PubSubLink(Link[bytes]):
         self._name = name
         self._subscription = subscription
         self._lease = lease
-        self._batcher = Verbs(connection, name, lease, outstanding.holds)
+        self._batcher = AckBatcher(connection, name, lease, outstanding.holds)
         self._max_lease = max_lease
         self._renewal = renewal
         self._retry_limit = retry_limit

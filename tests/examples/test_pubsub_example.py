@@ -22,14 +22,14 @@ WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import pubsub_orders
-from links.pubsub.ack_batcher import Verbs
+from links.pubsub.ack_batcher import AckBatcher
 count = 0
-acknowledge = Verbs.acknowledge
+acknowledge = AckBatcher.acknowledge
 async def skipping(self, batch):
     global count
     count += 1
     return [None] * len(batch) if count % 7 == 1 else await acknowledge(self, batch)
-Verbs.acknowledge = skipping
+AckBatcher.acknowledge = skipping
 pubsub_orders.SHORT_STALL_TIMEOUT = 0.5
 sys.exit(pubsub_orders.main([]))
 """
