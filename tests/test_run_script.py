@@ -13,14 +13,15 @@ pytestmark = pytest.mark.servers
 class Checkout:
     def __init__(self, folder):
         self.folder = folder
-        for each in ("locks", "tests", ".venv/tests/bin"):
+        for each in ("docs", "locks", "tests", ".venv/tests/bin"):
             (folder / each).mkdir(parents=True)
         (folder / "locks/venv.sh").write_text("make_venv() { :; }\nvenv_extra() { :; }\nvenv_beside() { :; }\n")
         (folder / "a.py").write_text("async def a")
         for script in ("run", "lint"):
             shutil.copy(Path(__file__).with_name(script), folder / "tests")
-        for name in ("python", "ruff", "flake8", "mypy", "pyright", "lint-imports"):
+        for name in ("python", "ruff", "flake8", "mypy", "pyright", "lint-imports", "docs"):
             self.stub(name)
+        (folder / "docs/run").symlink_to(folder / ".venv/tests/bin/docs")
 
     def stub(self, name, body=""):
         script = self.folder / ".venv/tests/bin" / name
@@ -57,13 +58,18 @@ def test_only_the_needed_servers_are_installed(checkout, arguments, variables, s
     assert checkout.arguments_of("python -m tests.servers install") == servers
 
 
-@pytest.mark.parametrize(("tool", "culprit"), [("python", "pytest"), ("mypy", "the linters")])
+@pytest.mark.parametrize(("tool", "culprit"), [("python", "pytest"), ("mypy", "the linters"), ("docs", "the linters")])
 def test_a_failing_tool_fails_the_run(checkout, tool, culprit):
     checkout.stub(tool, '[ "$2" = tests.servers ] || { echo some details; exit 1; }')
     done = checkout.run()
     assert done.returncode == 1
     assert "some details" in done.stdout
     assert done.stdout.endswith(f": {culprit};\n")
+
+
+def test_a_fast_run_does_not_build_the_docs(checkout):
+    checkout.stub("docs", "exit 1")
+    assert checkout.run("--fast").returncode == 0
 
 
 def test_flake8_skips_only_files_that_passed_under_the_same_rules(checkout):

@@ -1,0 +1,110 @@
+"""A Sphinx extension whose `public-module` directive documents a module's exports, without the released aliases."""
+
+import ast
+import importlib
+import inspect
+import re
+from pathlib import Path
+
+from docutils.nodes import Node
+from sphinx.application import Sphinx
+from sphinx.ext.autodoc.mock import mock
+from sphinx.pycode import ModuleAnalyzer
+from sphinx.util.docutils import SphinxDirective
+
+from settlement.aliases import AttributeAlias, ShadowableAlias
+
+ROOT = Path(__file__).parents[1]
+
+# What these packages re-export is documented only there, under the name that users import.
+PACKAGES = ("settlement", "actors", "links.amqp", "links.pubsub", "links.sql")
+
+# Members are also listed if they are inherited from an internal class, but not from one of these.
+DOCUMENTED_BASES = "Broker, Link, Source, BaseException, Enum, object"
+
+
+def exports(module: str) -> dict[str, str]:
+    """Map each name that a module exports to the module that it comes from, omitting `Old = New` aliases."""
+    path = ROOT.joinpath(*module.split("."))
+    path = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    origins, reexported, declared = {}, [], None
+    for statement in ast.parse(path.read_text()).body:
+        match statement:
+            case ast.Assign([ast.Name("__all__")], value):
+                declared = ast.literal_eval(value)
+            case ast.Assign(value=ast.Name()) | ast.AnnAssign(annotation=ast.Name("TypeAlias"), value=ast.Name()):
+                pass
+            case ast.ImportFrom(origin, names):
+                origins |= {each.asname or each.name: origin for each in names}
+                reexported += [each.name for each in names if each.asname == each.name]
+            case (
+                ast.Assign([ast.Name(name)])
+                | ast.AnnAssign(ast.Name(name))
+                | ast.ClassDef(name)
+                | ast.FunctionDef(name)
+                | ast.AsyncFunctionDef(name)
+            ):
+                origins[name] = module
+    return {name: origin for name, origin in origins.items() if name in (declared or reexported)}
+
+
+def is_alias(name: str, member: object) -> bool:
+    """Return whether a class member is a second name for an attribute, method or property."""
+    if isinstance(member, AttributeAlias | ShadowableAlias) or (member.__doc__ or "").startswith("An alias of"):
+        return True
+    function = member.fget if isinstance(member, property) else member
+    return inspect.isroutine(function) and getattr(function, "__name__", name) != name
+
+
+def constant(module: str, name: str) -> list[str]:
+    """Describe a constant or type alias. `autodata` does not find the docstring of a re-exported one."""
+    analyzer = ModuleAnalyzer.for_module(module)
+    lines = [f".. py:data:: {name}"]
+    for statement in ast.parse(analyzer.code).body:
+        match statement:
+            case ast.AnnAssign(ast.Name(target), ast.Name("TypeAlias"), value) if target == name:
+                lines = [f".. py:type:: {name}", f"   :canonical: {ast.unparse(value)}"]
+    return [*lines, "", *(f"   {line}" for line in analyzer.find_attr_docs().get(("", name), []))]
+
+
+class PublicModule(SphinxDirective):
+    """Document the module that the argument names."""
+
+    required_arguments = 1
+
+    def run(self) -> list[Node]:
+        """Expand to one autodoc directive per export."""
+        (module,) = self.arguments
+        with mock(self.config.autodoc_mock_imports):
+            members = vars(importlib.import_module(module))
+        elsewhere = {each for package in PACKAGES if package != module for each in exports(package).items()}
+        lines = [f".. automodule:: {module}", ""]
+        for name, origin in exports(module).items():
+            if (name, origin) in elsewhere:
+                continue
+            if inspect.isclass(members[name]):
+                lines += [f".. autoclass:: {name}", "   :members:", f"   :inherited-members: {DOCUMENTED_BASES}"]
+                if issubclass(members[name], BaseException):
+                    lines.append("   :show-inheritance:")
+            elif inspect.isfunction(members[name]):
+                lines.append(f".. autofunction:: {name}")
+            else:
+                lines += constant(origin, name)
+            lines.append("")
+        return self.parse_text_to_nodes("\n".join(lines), allow_section_headings=True)
+
+
+def context_manager_signature(*event: object) -> tuple[object, str] | None:
+    """Show that a function decorated with `contextmanager` or `asynccontextmanager` returns a context manager."""
+    *_, function, _options, parameters, returns = event
+    match = re.fullmatch(r"[~\w.]*?(Async)?Generator\[(.+?)(?:, None)*\]", str(returns))
+    if match and hasattr(function, "__wrapped__"):
+        return parameters, f"{match[1] or ''}ContextManager[{match[2]}]"
+    return None
+
+
+def setup(app: Sphinx) -> None:
+    """Register the directive and the autodoc hooks."""
+    app.add_directive("public-module", PublicModule)
+    app.connect("autodoc-process-signature", context_manager_signature)
+    app.connect("autodoc-skip-member", lambda _app, _kind, name, member, *_: is_alias(name, member) or None)
