@@ -30,7 +30,7 @@ def is_text(text: str) -> bool:
 def _name(name: str) -> str:
     given: object = name
     if not isinstance(given, str) or not given:
-        raise ValueError(f"name must be a str of 1 character or more, not {given!r}")
+        raise ValueError(f"name must be a non-empty str, not {given!r}")
     if not is_text(name):
         raise ValueError(f"name must be Unicode text without NUL, not {name!r}")
     return name

@@ -60,13 +60,13 @@ class ConnectingBroker(Broker):
     ) -> None:
         urls = list(url) if isinstance(url, Sequence) and not isinstance(url, str) else [url]
         if not urls:
-            raise ValueError("url must be an AMQP URL, or one or more of them, not an empty list")
+            raise ValueError("url must be an AMQP URL or a non-empty list of them, not an empty list")
         names = {"container_id": container_id, "retry_header": retry_header}
         if identity is not None:
             names["identity"] = identity
         for argument, name in names.items():
             if not name:
-                raise ValueError(f"{argument} must be 1 character or more, not an empty text")
+                raise ValueError(f"{argument} must be a non-empty str")
             if not is_text(name):
                 raise ValueError(f"{argument} must be Unicode text without NUL, not {name!r}")
         self._targets = [parse(each) for each in urls]
@@ -164,7 +164,7 @@ class ConnectingBroker(Broker):
         if inspect.isawaitable(given):
             given = await given
         if not isinstance(given, str):
-            raise ValueError(f"password must be a function that gives a str, not {type(given).__name__}")
+            raise ValueError(f"the password function must return a str, not {type(given).__name__}")
         return login(self._targets[turn], sasl="plain", password=given, plain_text=True)
 
     async def _peer(self, connection: ClientConnection) -> Peer:
@@ -176,7 +176,10 @@ class ConnectingBroker(Broker):
                 await trio.sleep_forever()
             peer = Peer.of(opened.properties)
             if peer.too_old:
-                raise LinkRefused(f"{peer.name} ends the session on any *modified*: 4.0 is needed, or newer")
+                raise LinkRefused(
+                    f"{peer.name} is not supported, because retrying a message ends its AMQP session; upgrade to "
+                    "RabbitMQ 4.0 or newer"
+                )
             return peer
         connection.break_off(f"no answer to the AMQP open within {DIAL:g} s")
         await trio.sleep_forever()

@@ -169,7 +169,10 @@ class ConnectionLife:
                     raise
             if not await self._make_room(0.0):
                 links = sum(session.handle.allowed for session in self._sessions)
-                raise LinkRefused(f"the peer allows {links} links on {len(self._sessions)} sessions, all are in use")
+                raise LinkRefused(
+                    f"the peer allows {links} links on {len(self._sessions)} sessions, and all are in use; publish "
+                    "to fewer addresses at once, or use a second AmqpBroker"
+                )
 
     async def _make_room(self, unused: float) -> bool:
         """Detach the link that was not used for the longest time, `unused` seconds or more; False: there is none."""
@@ -184,7 +187,7 @@ class ConnectionLife:
             await sender.detached()
             await self.connection.written()  # the answer to the peer's own detach is what frees a handle, too
             return True
-        raise LinkBroken(f"no answer to a detach within {ATTACH:g} s")
+        raise LinkBroken(f"the broker did not answer the detach request within {ATTACH:g} s")
 
     async def _try(self, to: Terminus) -> None:
         """A refusal may end the session, of all publishers: so the link is tried in one in which nobody is."""
@@ -210,7 +213,7 @@ class ConnectionLife:
             sender.detach()
             raise
         sender.detach()
-        raise LinkBroken(f"no answer to the attach within {ATTACH:g} s")
+        raise LinkBroken(f"the broker did not answer the attach request within {ATTACH:g} s")
 
 
 async def _opened(session: Session) -> None:
@@ -228,4 +231,4 @@ async def _opened(session: Session) -> None:
     finally:
         if not session.handle.opened:
             session.end()
-    raise LinkBroken(f"no answer to the attach within {ATTACH:g} s")
+    raise LinkBroken(f"the broker did not answer the request to begin a session within {ATTACH:g} s")

@@ -115,4 +115,6 @@ def disposition(verb: object, wall: float) -> Disposition:
             due = due_at(wall, delay)
             return Disposition(State.MODIFIED, failed=True, annotations={DELIVERY_TIME: due})
         case _:
-            raise TypeError(f"{verb!r} is no verb of links.amqp")
+            raise TypeError(
+                f"{verb!r} is not an AMQP settlement action; use Accepted, Rejected or Modified from settlement.amqp"
+            )

@@ -36,15 +36,15 @@ _NO_TLS: Final = frozenset(
 _STRANGERS: Final = {
     b"\x15\x03": "TLS: use amqps://",
     b"\x16\x03": "TLS: use amqps://",
-    b"HTTP/": "HTTP: this may be the port of its management",
-    b"AMQP\x00\x00\x09": "AMQP 0-9-1 alone: it needs its support for AMQP 1.0 turned on, or this is another port",
-    b"AMQP\x01\x01": "AMQP 0-10 alone: it needs its support for AMQP 1.0 turned on, or this is another port",
+    b"HTTP/": "HTTP: the URL may have the management port instead of the AMQP port",
+    b"AMQP\x00\x00\x09": "only AMQP 0-9-1: enable AMQP 1.0 on the broker, or check the port",
+    b"AMQP\x01\x01": "only AMQP 0-10: enable AMQP 1.0 on the broker, or check the port",
 }
 """By the first bytes of an answer: what its speaker speaks. The first two are an alert and a handshake."""
-_SILENCE: Final = ("local-idle-timeout expired", "nothing was heard")
+_SILENCE: Final = ("local-idle-timeout expired", "no data received")
 _NOTHING_SAID: Final = "no protocol header found (connection aborted)"
-_ABORTED: Final = "the peer has hung up, without a close"
-_ENDS: Final = (_ABORTED, "the connection was cut", "the peer has ended the stream")
+_ABORTED: Final = "the peer disconnected without an AMQP close frame"
+_ENDS: Final = (_ABORTED, "the connection was lost", "the peer closed the stream")
 """What proton and the driver say of a peer that goes without a reason; proton's means that it had answered as AMQP."""
 _SHOWN: Final = 16
 """Bytes of an answer that are shown."""
@@ -55,11 +55,13 @@ def check_context(target: Target, ssl_context: ssl.SSLContext | None) -> None:
     if ssl_context is None:
         return
     if not target.tls:
-        raise ValueError(f"ssl_context is for TLS, so url must be amqps://…, not {target.name}")
+        raise ValueError(f"ssl_context requires an amqps:// URL, not {target.name}")
     try:
         ssl_context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname=target.host)
     except (ssl.SSLError, ValueError) as error:
-        raise ValueError(f"ssl_context must be a client's: {error}") from error
+        raise ValueError(
+            f"ssl_context must be a client-side context, such as ssl.create_default_context(): {error}"
+        ) from error
 
 
 async def dial(target: Target, ssl_context: ssl.SSLContext | None = None, *, within: float = 10.0) -> trio.abc.Stream:
@@ -73,7 +75,7 @@ async def dial(target: Target, ssl_context: ssl.SSLContext | None = None, *, wit
 
     Cancellation: nothing stays open.
     """
-    doing = "it is not connected"
+    doing = "the connection was not established"
     try:
         with trio.fail_after(within):
             if not target.tls:
@@ -81,10 +83,12 @@ async def dial(target: Target, ssl_context: ssl.SSLContext | None = None, *, wit
             if ssl_context is None:  # reads files, for 15 ms
                 ssl_context = await trio.to_thread.run_sync(ssl.create_default_context)
             stream = await _connect(target)
-            doing = "its TLS handshake is not done"
+            doing = "the TLS handshake did not complete"
             return await _shake_hands(target, stream, ssl_context)
     except trio.TooSlowError as error:
-        raise ConnectionBroken(f"{target.name}: {doing} within {within:g} s") from error
+        raise ConnectionBroken(
+            f"{target.name}: {doing} within {within:g} s; check the host, port and firewall"
+        ) from error
 
 
 async def _connect(target: Target) -> trio.SocketStream:
@@ -115,21 +119,25 @@ def _why_no_tls(error: BaseException | None) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         said = error.verify_message.rstrip(".")
         if error.verify_code in _OF_ANOTHER_HOST:
-            return f"its certificate is of another host ({said}): the URL needs a name that stands in it"
-        return f"its certificate is not trusted ({said}): ssl_context=ssl.create_default_context(cafile=…) trusts a CA"
+            return f"the server certificate is for another host ({said}); use a host name that the certificate lists"
+        return (
+            f"the server certificate is not trusted ({said}); to trust a private CA, pass "
+            "ssl_context=ssl.create_default_context(cafile=…)"
+        )
     if not isinstance(error, ssl.SSLError) or isinstance(
         error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
     ):
-        return "it speaks no TLS or closed the connection during the handshake: without TLS the URL is amqp://"
+        return "the peer closed the connection during the TLS handshake; if it does not support TLS, use amqp://"
     reason = error.reason or str(error)
     said = reason.replace("_", " ").lower()
     if reason in _NO_TLS:
-        return (
-            f"it speaks no TLS ({said}): without TLS the URL is amqp://, and with TLS the port is another, often 5671"
-        )
+        return f"the peer does not speak TLS on this port ({said}); use its TLS port (usually 5671), or amqp://"
     if "CERTIFICATE" in reason or reason.endswith("UNKNOWN_CA"):
-        return f"it wants a client certificate that it trusts ({said}): see ssl_context=, and its load_cert_chain"
-    return f"the TLS handshake failed ({said}): ssl_context= sets versions, ciphers and the client's certificate"
+        return (
+            f"the peer requires a trusted client certificate ({said}); load one with SSLContext.load_cert_chain() "
+            "and pass the context as ssl_context="
+        )
+    return f"the TLS handshake failed ({said}); check the TLS versions, ciphers and client certificate in ssl_context="
 
 
 # --- what a connection raises
@@ -145,7 +153,10 @@ def explain(error: LinkError, target: Target, login: Login, *, opened: bool, log
     if opened:
         return type(error)(f"{target.name}: {error}")
     if logged_in and target.vhost is not None and isinstance(error, ConnectionBroken) and not _is_silence(error):
-        return LinkRefused(f"{target.name}: cut behind the login: is there a virtual host {target.vhost!r}? ({error})")
+        return LinkRefused(
+            f"{target.name}: disconnected after authentication ({error}); check that virtual host {target.vhost!r} "
+            "exists and that the user can access it"
+        )
     alert = None if error.__cause__ is None else error.__cause__.__cause__
     if isinstance(alert, ssl.SSLError) and "ALERT" in (alert.reason or ""):
         return LinkRefused(f"{target.name}: {_why_no_tls(alert)}")
@@ -153,7 +164,7 @@ def explain(error: LinkError, target: Target, login: Login, *, opened: bool, log
 
 
 def _is_silence(error: LinkError) -> bool:
-    return "timeout" in str(error) or "nothing was heard" in str(error) or "no answer" in str(error)
+    return "timeout" in str(error) or "no data received" in str(error) or "no answer" in str(error)
 
 
 def _why_no_amqp(said: str, target: Target, login: Login) -> str:
@@ -164,20 +175,23 @@ def _why_no_amqp(said: str, target: Target, login: Login) -> str:
         for start, what in _STRANGERS.items():
             if answer.startswith(start):
                 return f"the peer speaks {what}"
-        return f"the peer does not speak AMQP 1.0 with SASL: it answers {answer[:_SHOWN]!r}"
+        return f"the peer does not speak AMQP 1.0 with SASL (it sent {answer[:_SHOWN]!r}); check the host and port"
     if "unauthorized-access" in said:
         if "[mech=none]" in said:
-            return f"the peer offers no login by {login.mechanism}: sasl=, or a user in the URL, choose another"
-        return f"the peer has refused the login by {login.mechanism} ({said})"
+            return (
+                f"the peer does not offer SASL {login.mechanism}; choose another mechanism with sasl= (the default "
+                "is PLAIN if the URL has a user, otherwise ANONYMOUS)"
+            )
+        return f"SASL {login.mechanism} authentication failed ({said}); check the credentials and permissions"
     if any(silence in said for silence in _SILENCE):
-        return f"the peer does not answer ({said})"
+        return f"the peer did not respond ({said}); check the host and port"
     if said.endswith(_NOTHING_SAID):
-        return f"the peer closed the connection before it said anything; {_wrong_kind_of_tls(target)}"
+        return f"the peer closed the connection without sending any data; {_wrong_kind_of_tls(target)}"
     if not said.endswith(_ENDS):
         return said
     hints = [] if said.endswith(_ABORTED) else [_wrong_kind_of_tls(target)]
     if target.vhost is not None:
-        hints.append(f"RabbitMQ does so where the user has no virtual host {target.vhost!r}")
+        hints.append(f"on RabbitMQ, check that the user can access virtual host {target.vhost!r}")
     return "; ".join([said, *hints])
 
 
@@ -187,4 +201,4 @@ def _unquoted(text: str) -> bytes:
 
 
 def _wrong_kind_of_tls(target: Target) -> str:
-    return "a peer that wants a client certificate does so" if target.tls else "if it speaks TLS, use amqps://"
+    return "the peer may require a client certificate" if target.tls else "if the peer requires TLS, use amqps://"

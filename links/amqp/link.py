@@ -157,11 +157,12 @@ class AmqpLink(Link[bytes]):
     def _unsaid(self, settlement: Settlement, arrival: Arrival) -> Verdict:
         what = f"{self._source}: delivery {settlement.received.delivery.id}"
         if not arrival.settled:
-            return LeaseLost(f"{what} was settled before, or is not this link's")
+            return LeaseLost(f"{what} was already settled or belongs to another link, so its outcome was not applied")
         if isinstance(settlement.plan.verb, Accepted):
             return None
         return AlreadySettled(
-            f"{what} came settled; let its sender send unsettled, or subscribe with settle=AT_MOST_ONCE"
+            f"{what} arrived pre-settled, so its outcome was not applied and the broker will not redeliver it; "
+            "configure the broker to send unsettled, or subscribe with settle=AT_MOST_ONCE"
         )
 
     def forget(self, received: Received[bytes]) -> None:
@@ -202,7 +203,10 @@ class AmqpLink(Link[bytes]):
         with trio.move_on_after(PROOF):
             await self._receiver.proved(math.inf if self._echoes else PATIENCE)
             return
-        raise LinkBroken(f"{self._source}: the peer has not shown within {PROOF:g} s that it saw what was said")
+        raise LinkBroken(
+            f"{self._source}: the broker did not confirm settlements within {PROOF:g} s; those messages may be "
+            "redelivered"
+        )
 
     async def until_broken(self) -> NoReturn:
         """As `Link.until_broken`; beside it, what was not known is asked again: `LinkRefused` where it is a no."""
@@ -238,7 +242,7 @@ class AmqpLink(Link[bytes]):
             receiver.detach()
             receiver.session.end()
             await receiver.session.ended()
-        receiver.break_(LinkBroken(f"{self._source}: detached"))
+        receiver.break_(LinkBroken(f"{self._source}: the link was detached"))
 
     def _check(self) -> None:
         if self._receiver.broken is not None:

@@ -50,7 +50,7 @@ _MAPS = (MAP, 0xD1)
 """With a size of one byte, of four."""
 _SUCCESS = range(200, 300)
 _LOST = ("", ".", "..")
-_AGAIN: Final = "the broker is busy or stuck, try again"
+_AGAIN: Final = "the broker may be overloaded"
 
 
 @asynccontextmanager
@@ -65,7 +65,7 @@ async def management(connection: ClientConnection) -> AsyncGenerator[Management,
     """
     peer = Peer.of((await connection.opened()).properties)
     if not peer.is_rabbitmq or peer.too_old:
-        raise LinkRefused(f"{_ADDRESS}: {peer.name} has none; it takes RabbitMQ 4.0 or later")
+        raise LinkRefused(f"{_ADDRESS} requires RabbitMQ 4.0 or later, not {peer.name}")
     session = await connection.begin()
     try:
         manage = Management(connection, session)
@@ -107,7 +107,7 @@ class Management:
             await self._receiver.attached()
             await self._sender.attached()
             return
-        raise LinkBroken(f"{_ADDRESS}: no answer to the attach within {PATIENCE:g} s; {_AGAIN}")
+        raise LinkBroken(f"{_ADDRESS}: the broker did not answer the attach request within {PATIENCE:g} s; {_AGAIN}")
 
     async def queue(self, name: str) -> QueueInfo:
         """What a queue is like. Raises `LinkRefused` where there is none of this name."""
@@ -123,7 +123,7 @@ class Management:
             asked = trio.current_time()
             found = (await self._get(name)).get("message_count")
             if not isinstance(found, int):
-                raise LinkBroken(f"queue {name!r}: {_ADDRESS} does not say how many messages it has")
+                raise LinkBroken(f"queue {name!r}: the {_ADDRESS} response has no message count")
             if found or trio.current_time() - asked < _SLOW:
                 return found
         return 0
@@ -135,7 +135,7 @@ class Management:
         RabbitMQ does not take these; `ValueError` for a value that is none of the three.
         """
         asked = {"durable": True, "arguments": {**arguments, "x-queue-type": kind}}
-        hint = "declare it as it is, delete it first, or mend the arguments"
+        hint = "check the name, kind and arguments; to change an existing queue, delete it first"
         await self._ask(f"queue {name!r} was not declared", "PUT", _path(name), asked, hint=hint)
 
     async def delete(self, name: str) -> None:
@@ -144,7 +144,7 @@ class Management:
 
     async def purge(self, name: str) -> None:
         """Throw away what is ready in a queue. Raises `LinkRefused` where there is none, and for a stream."""
-        hint = "correct its name; a stream cannot be purged, delete and declare it"
+        hint = "check the name; to empty a stream, delete it and declare it again"
         await self._ask(f"queue {name!r} was not purged", "DELETE", f"{_path(name)}/messages", hint=hint)
 
     async def bind(self, queue: str, exchange: str, key: str) -> None:
@@ -219,7 +219,7 @@ def response_to(number: str, raw: bytes) -> Response | None:
         return None
     status = properties.subject
     if not isinstance(status, str) or not re.fullmatch("[1-5][0-9][0-9]", status):
-        raise Undecodable(f"a response of {_ADDRESS} has no status")
+        raise Undecodable(f"the {_ADDRESS} response has no valid status code")
     fields: dict[str, object] = {}
     reason = ""
     for code, _, at, _ in walk(raw):
@@ -253,11 +253,11 @@ def _encoded(name: str, value: object) -> bytes:
         case Mapping():
             return _map(cast("Mapping[str, object]", value))
         case _:
-            raise ValueError(f"{name} must be a bool, an int of 64 bits or a str, not {value!r}")
+            raise ValueError(f"{name} must be a bool, a 64-bit int or a str, not {value!r}")
 
 
 def _path(name: str) -> str:
     """The path of a queue. Raises `LinkRefused` for a name that is lost in a path: RabbitMQ resolves the dots."""
     if name in _LOST:
-        raise LinkRefused(f"queue {name!r}: RabbitMQ's {_ADDRESS} takes it for a step in a path; rename the queue")
+        raise LinkRefused(f"queue {name!r}: this name cannot be used in a RabbitMQ {_ADDRESS} path; rename the queue")
     return "/queues/" + quote(name, safe="")

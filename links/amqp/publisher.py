@@ -68,18 +68,28 @@ class AmqpPublisher(Publisher):
         try:
             raw = self.encoded(letter)
         except ValueError as mistake:
-            raise PublishNotAccepted(f"{self.name!r}: {mistake}") from None
+            raise PublishNotAccepted(f"{self.name!r}: {mistake}; the message was not sent") from None
         sent = await self._sent(raw)
         try:
             answer = await sent.answered()
         except (ConnectionBroken, LinkBroken) as error:
-            text = f"{self.name!r} on {self.broker.name}: {error}; the message may be there or not"
+            text = (
+                f"{self.name!r} on {self.broker.name}: {error}; the message may or may not have been published, so "
+                "publishing it again can create a duplicate"
+            )
             raise LinkBroken(text) from error
         if answer is None or answer.state is not State.ACCEPTED:
             answered = "settled without an outcome" if answer is None else str(answer)
             why = f": {answer.condition}" if answer is not None and answer.condition is not None else ""
-            unrouted = "; is a queue bound there?" if answer is not None and answer.state is State.RELEASED else ""
-            raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {answered}{why}{unrouted}")
+            unrouted = (
+                "; check that a queue is bound to this address"
+                if answer is not None and answer.state is State.RELEASED
+                else ""
+            )
+            raise PublishNotAccepted(
+                f"{self.name!r} on {self.broker.name}: the broker did not accept the message "
+                f"({answered}{why}){unrouted}"
+            )
         broker = self._broker
         if broker.durable is None and not letter.durable and raw_of(letter.original) is None:
             await broker.durability_check.check(broker.life, self.address)  # last, so that it cannot reorder messages
@@ -101,7 +111,7 @@ class AmqpPublisher(Publisher):
         try:
             return await self._letters.send(raw)
         except (LinkRefused, LinkBroken) as error:
-            text = f"{self.name!r} on {self.broker.name}: {error}; nothing was sent"
+            text = f"{self.name!r} on {self.broker.name}: {error}; the message was not sent"
             raise PublishNotAccepted(text) from error
 
     def encoded(self, letter: OutgoingMessage) -> bytes:
@@ -122,7 +132,10 @@ class AmqpPublisher(Publisher):
         if letter.deliver_after is None:
             return raw
         if self._annotation is None:
-            raise ValueError("only Scheduled(annotation) lets an AMQP broker wait; this publisher has no annotation")
+            raise ValueError(
+                "this publisher does not support deliver_after (on AMQP, only retries with "
+                "delays=Scheduled(annotation) can be scheduled)"
+            )
         if self._annotation.endswith("time"):
             return with_annotation(raw, self._annotation, due_at(time.time(), letter.deliver_after))
         return with_annotation(raw, self._annotation, int(due_at(0.0, letter.deliver_after)))

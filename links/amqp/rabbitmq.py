@@ -26,8 +26,8 @@ __all__ = [
 ]
 
 IS_A_STREAM: Final = (
-    "a stream gives nothing back: what is retried or left unsettled never comes again. Take from a quorum or classic "
-    "queue, bound to the same exchange, or read the stream by a client of streams"
+    "RabbitMQ streams are not supported, because they never redeliver a retried or unsettled message; consume from "
+    "a quorum or classic queue bound to the same exchange, or use a stream client"
 )
 DEFAULT_DELIVERY_LIMIT: Final = 20
 """That of a quorum queue whose arguments say nothing, from 4.0 on."""
@@ -64,7 +64,7 @@ class Peer:
     @property
     def name(self) -> str:
         """For messages, such as `RabbitMQ 4.3.6`."""
-        return f"{self.product} {self.release}".strip() or "a peer that does not say what it is"
+        return f"{self.product} {self.release}".strip() or "an unidentified broker"
 
     @property
     def version(self) -> tuple[int, ...]:
@@ -172,16 +172,17 @@ def advice(info: QueueInfo, *, max_attempts: int | None, has_dead_letter: bool) 
     limit = info.delivery_limit
     if limit is None or info.dead_letter is not None:
         return None
-    tries = "1 try" if limit == 0 else f"{limit + 1} tries"
+    tries = "1 delivery" if limit == 0 else f"{limit + 1} deliveries"
     if max_attempts is None:
-        ours = "" if has_dead_letter else "; retries use them up, since there is no max_attempts"
+        ours = "" if has_dead_letter else " Retries can also reach the limit, because max_attempts is not set."
     elif limit < max_attempts:
-        ours = f"; retries use them up before max_attempts={max_attempts} is reached"
+        ours = f" Retries can also reach the limit, because it is below max_attempts={max_attempts}."
     else:
         ours = ""
     return (
-        f"queue {info.name!r}: RabbitMQ discards a message after {tries} (delivery limit {limit}) and has no dead "
-        "letter for it; a crash or a broken connection uses up a try of everything that was in hand, whatever "
-        f"max_attempts is{ours}: declare the queue with x-dead-letter-exchange, or with x-delivery-limit -1 (none). A "
-        "RabbitMQ policy that says otherwise cannot be seen from here"
+        f"queue {info.name!r} has no dead-letter exchange, so RabbitMQ discards a message after {tries} (delivery "
+        f"limit {limit}). A crash or a lost connection counts as a failed delivery of every message in flight, "
+        f"regardless of max_attempts.{ours} Declare the queue with x-dead-letter-exchange, or with x-delivery-limit "
+        "-1 (unlimited). If a RabbitMQ policy already sets either one, ignore this warning: clients cannot read "
+        "policies"
     )

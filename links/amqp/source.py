@@ -89,7 +89,9 @@ class AmqpSource(Source[bytes]):
     def _stored(self, queue: Destination) -> Stored:
         """The delays of the decision table, which publishes: into the store. It is remembered as ours."""
         if not isinstance(queue, Source):
-            raise ValueError(f"Stored(queue) must be a queue, sql_broker.queue(table), not {queue!r}")
+            raise ValueError(
+                f"Stored(queue) requires a SQL queue, as returned by sql_broker.queue(table), not {queue!r}"
+            )
         self.store, into = queue.storage()
         return Stored(StoringPublisher(into, AmqpPublisher(self._broker, self._address), self._broker.identity))
 
@@ -113,7 +115,9 @@ class AmqpSource(Source[bytes]):
         to = policy.dead_letter
         publisher = self._broker.publisher(to) if isinstance(to, str) else to
         if isinstance(publisher, AmqpPublisher) and publisher.reaches(self._address, self._broker):
-            raise ValueError(f"dead_letter must be another address than {self.name!r} itself")
+            raise ValueError(
+                f"dead_letter must differ from the source {self.name!r}, or dead letters would be redelivered forever"
+            )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
         """The decision table of `settlement.amqp`.
@@ -187,13 +191,16 @@ class AmqpSource(Source[bytes]):
             try:
                 info = await life.queue(queue)
             except LinkBroken as error:
-                why = f"subscription {subscription!r}: the type of queue {queue!r} cannot be read: {error}"
+                why = f"subscription {subscription!r}: cannot read the type of queue {queue!r} ({error})"
                 if not (isinstance(self._delays, Native) and delays_natively(life.peer, "quorum")):
-                    self._advise(f"{why}; until it can, copies count")
+                    self._advise(
+                        f"{why}; the lookup is retried automatically, and until it succeeds, retries are counted by "
+                        "republishing the message"
+                    )
                     return None
                 self._is_unlearned = True
                 if trio.current_time() >= until:
-                    raise LinkBroken(f"{why}; delays=Native() needs to know it, it is asked again") from error
+                    raise LinkBroken(f"{why}; delays=Native() cannot be used until the type is known") from error
                 await trio.sleep(AGAIN)
             else:
                 self._is_unlearned = False
@@ -205,18 +212,21 @@ class AmqpSource(Source[bytes]):
         if kind == "stream":
             raise LinkRefused(IS_A_STREAM)
         if isinstance(self._delays, Native) and not delays_natively(life.peer, kind):
-            where = life.peer.name if kind is None else f"a {kind} queue of {life.peer.name}"
+            where = life.peer.name if kind is None else f"a {kind} queue on {life.peer.name}"
             raise LinkRefused(
-                f"delays=Native() needs a quorum queue of RabbitMQ 4.3 or newer, this is {where}; "
-                "use Hold(…) or Copies() instead"
+                f"delays=Native() requires a quorum queue on RabbitMQ 4.3 or newer, not {where}; use Hold(…) or "
+                "Copies() instead"
             )
         if isinstance(self._address, Topic):
             if life.peer.is_rabbitmq:
-                raise LinkRefused("RabbitMQ has no topic to take from: bind a queue to the exchange, take from that")
+                raise LinkRefused(
+                    "cannot consume from a topic on RabbitMQ; bind a queue to the exchange and consume from that queue"
+                )
             if policy.max_attempts is not None:
                 self._advise(
-                    f"subscription {subscription!r}: copies for max_attempts={policy.max_attempts} go to the topic "
-                    f"{self.name!r}, so that every subscription of it gets them, also those that have acked"
+                    f"subscription {subscription!r}: retry copies for max_attempts={policy.max_attempts} are "
+                    f"published to topic {self.name!r}, so every subscriber receives them, even one that "
+                    "acknowledged the original; consume from a queue to avoid these duplicates"
                 )
         if info is not None:
             has_dead_letter = policy.dead_letter is not None
@@ -254,4 +264,6 @@ class AmqpSource(Source[bytes]):
             session.end()
             raise
         session.end()
-        raise LinkBroken(f"{self.name!r} on {self.broker.name}: no answer to the attach within {ATTACH:g} s")
+        raise LinkBroken(
+            f"{self.name!r} on {self.broker.name}: the broker did not answer the attach request within {ATTACH:g} s"
+        )

@@ -55,7 +55,7 @@ class StoringPublisher(Publisher):
         try:
             raw = self._to.encoded(_at_once(letter))
         except ValueError as mistake:
-            raise PublishNotAccepted(f"{self._to.name!r}: {mistake}") from None
+            raise PublishNotAccepted(f"{self._to.name!r}: {mistake}; the message was not stored") from None
         await self._into.send(OutgoingMessage(raw, self._headers, deliver_after=letter.deliver_after))
 
     def excess(self, letter: OutgoingMessage) -> TooLong | None:
@@ -91,7 +91,9 @@ def address_of(delivery: Delivery[Any]) -> Address:
     """Where a row's message goes. Raises `ValueError` for a row that does not say it, or says it twice."""
     said = [name for name in _KINDS if name in delivery.headers]
     if len(said) != 1:
-        raise ValueError(f"it is no stored copy: one of the headers {', '.join(_KINDS)} must say where it goes")
+        raise ValueError(
+            f"the row is not a stored retry copy: it must have exactly one of the headers {', '.join(_KINDS)}"
+        )
     return _KINDS[said[0]](delivery.headers[said[0]].decode())
 
 
@@ -100,7 +102,7 @@ def letter_of(delivery: Delivery[Any]) -> OutgoingMessage:
     try:
         walk(delivery.body)
     except Undecodable as error:
-        raise ValueError(f"its payload is no AMQP message: {error}") from None
+        raise ValueError(f"the row's payload is not an AMQP message: {error}") from None
     if not delivery.body:
-        raise ValueError("its payload is no AMQP message: it is empty")
+        raise ValueError("the row's payload is not an AMQP message: it is empty")
     return Encoded(delivery.body, durable=True)

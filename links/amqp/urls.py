@@ -94,27 +94,29 @@ def parse(url: str) -> Target:
         return ValueError(f"url must be {_LEGAL}, not {shown}: {why}")
 
     if not (rest.isascii() and rest.isprintable()) or " " in rest:
-        raise wrong("a space, a control character or one beyond ASCII is percent-encoded")
+        raise wrong("spaces, control characters and non-ASCII characters must be percent-encoded")
     if "?" in rest or "#" in rest:
-        raise wrong("a query or a fragment has no meaning; in a user, password or vhost '?' is %3F and '#' is %23")
+        raise wrong(
+            "queries and fragments are not supported; in a user, password or vhost, write '?' as %3F and '#' as %23"
+        )
     authority, _, path = rest.partition("/")
     credentials, at, place = authority.rpartition("@")
     if "@" in credentials or "@" in path:
-        raise wrong("in a user, password or vhost '@' is %40 and '/' is %2F")
+        raise wrong("in a user, password or vhost, write '@' as %40 and '/' as %2F")
     if "/" in path:
-        raise wrong("the path is one virtual host; '/' in its name is %2F")
+        raise wrong("the path must be a single virtual host; write '/' in its name as %2F")
     if not place:
-        raise wrong("there is no host")
+        raise wrong("the host is missing")
     found = _place(place)
     if found is None:
-        raise wrong(f"behind the host comes a port from 1 to {_HIGHEST_PORT}; an IPv6 address stands in brackets")
+        raise wrong(f"invalid host or port; use a port from 1 to {_HIGHEST_PORT}, and put an IPv6 address in brackets")
     host, port = found
     user, colon, password = credentials.partition(":")
     if at and not user:
-        raise wrong("there is no user in front of the '@'")
+        raise wrong("the user is missing before '@'")
     texts = [_decoded(text) for text in (user, password, path)]
     if None in texts:
-        raise wrong("what is percent-encoded must be UTF-8, and no NUL; '%' itself is %25")
+        raise wrong("percent-encoded text must be UTF-8 without NUL; write '%' as %25")
     return Target(
         scheme == "amqps",
         host,
@@ -129,10 +131,10 @@ def _split(url: str) -> tuple[str, str]:
     """The scheme and what follows `://`."""
     found = _SCHEME.match(url) if isinstance(url, str) else None
     if found is None:
-        raise ValueError(f"url must be {_LEGAL}, not one without a scheme")
+        raise ValueError(f"url must be {_LEGAL}, but the scheme is missing")
     scheme = found[1].lower()
     if scheme not in _PORTS:
-        raise ValueError(f"url must be {_LEGAL}, not one of scheme {scheme!r}")
+        raise ValueError(f"url must be {_LEGAL}, but scheme {scheme!r} is not supported")
     return scheme, url[found.end() :]
 
 
@@ -188,31 +190,32 @@ def login(
         raise ValueError(f"sasl must be 'anonymous', 'plain' or 'external', not {sasl!r}")
     mechanism = _MECHANISMS[sasl or ("anonymous" if target.user is None else "plain")]
     if mechanism == "EXTERNAL" and not target.tls:
-        raise ValueError(f"sasl='external' is by a client certificate, so url must be amqps://…, not {target.name}")
+        raise ValueError(f"sasl='external' uses a client certificate and requires an amqps:// URL, not {target.name}")
     if mechanism != "PLAIN":
         if password is not None:  # never dropped in silence: somebody meant to log in by it
             raise ValueError(
-                f"password is for PLAIN, and {target.name} is logged in to by {mechanism}: give url a user"
+                f"password requires SASL PLAIN, but {target.name} uses {mechanism}; put a user in the URL and omit "
+                "sasl=, or omit password="
             )
         return Login(mechanism)
     if target.user is None:
-        raise ValueError(f"sasl='plain' needs a user in url: amqp://user@host, not {target.name}")
+        raise ValueError(f"sasl='plain' requires a user in the URL (amqp://user@host), but {target.name} has none")
     if not (target.tls or target.is_loopback or plain_text):
         raise ValueError(
-            f"url must be amqps://…, not {target.name}: a password does not go to another machine in clear text, "
-            "unless plain_text=True says that the network is trusted"
+            f"refusing to send a password unencrypted to {target.name}; use an amqps:// URL, or pass plain_text=True "
+            "if the network is trusted"
         )
     said = target.password if password is None else "" if callable(password) else password
     if said is None:
-        raise ValueError(f"password is missing: {target.name} is logged in to by PLAIN")
+        raise ValueError(f"password is missing for {target.name}; put it in the URL or pass password=")
     return Login(mechanism, target.user, _password(said))
 
 
 def _password(said: object) -> str:
     if not isinstance(said, str):
-        raise ValueError(f"password must be a str, or a function that gives one, not {type(said).__name__}")
+        raise ValueError(f"password must be a str or a function that returns one, not {type(said).__name__}")
     if "\0" in said or not _is_unicode(said):
-        raise ValueError("password must be a text that UTF-8 can say, without NUL")
+        raise ValueError("password must be Unicode text without NUL")
     return said
 
 

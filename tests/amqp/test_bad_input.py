@@ -49,31 +49,34 @@ def queue(**options: Any) -> Any:
     ("make", "fragments"),
     [
         # the URL (K-76)
-        (lambda: broker(f"amqp://scott:{SECRET}@"), ["url must be", "no host"]),
+        (lambda: broker(f"amqp://scott:{SECRET}@"), ["url must be", "host is missing"]),
         (lambda: broker(f"http://scott:{SECRET}@host"), ["url must be", "amqp://", "scheme 'http'"]),
-        (lambda: broker(f"scott:{SECRET}@host"), ["url must be", "without a scheme"]),
+        (lambda: broker(f"scott:{SECRET}@host"), ["url must be", "scheme is missing"]),
         (lambda: broker(f"amqp://scott:{SECRET}@host:0"), ["url must be", "port from 1 to 65535"]),
         (lambda: broker(f"amqp://scott:{SECRET}@localhost:port"), ["url must be", "port from 1 to 65535"]),
         (lambda: broker(None), ["url must be"]),
         (lambda: broker([]), ["url must be", "empty list"]),
         (lambda: broker(["amqp://localhost", f"amqp://a:{SECRET}@b:99999"]), ["url must be"]),
         # who logs in
-        (lambda: broker(f"amqp://scott:{SECRET}@bank.example"), ["amqps://", "clear text", "plain_text=True"]),
+        (lambda: broker(f"amqp://scott:{SECRET}@bank.example"), ["amqps://", "unencrypted", "plain_text=True"]),
         (lambda: broker("amqp://scott@localhost"), ["password is missing"]),
-        (lambda: broker("amqp://localhost", password=SECRET), ["password is for PLAIN"]),
+        (lambda: broker("amqp://localhost", password=SECRET), ["password requires SASL PLAIN"]),
         (lambda: broker(f"amqp://scott:{SECRET}@localhost", sasl="magic"), ["sasl must be", "'external'", "'magic'"]),
-        (lambda: broker("amqp://localhost", sasl="plain"), ["needs a user"]),
+        (lambda: broker("amqp://localhost", sasl="plain"), ["requires a user"]),
         (lambda: broker("amqp://localhost", sasl="external"), ["amqps://"]),
-        (lambda: broker("amqp://localhost", ssl_context=ssl.create_default_context()), ["ssl_context is for TLS"]),
+        (
+            lambda: broker("amqp://localhost", ssl_context=ssl.create_default_context()),
+            ["ssl_context requires an amqps:// URL"],
+        ),
         # names
-        (lambda: broker(container_id=""), ["container_id must be 1 character or more"]),
-        (lambda: broker(retry_header=""), ["retry_header must be 1 character or more"]),
-        (lambda: broker().queue(""), ["name must be", "1 character or more"]),
-        (lambda: broker().topic(""), ["name must be", "1 character or more"]),
-        (lambda: broker().raw(""), ["name must be", "1 character or more"]),
-        (lambda: broker().queue(NUMBER), ["name must be a str", "not 7"]),
-        (lambda: broker().publisher(""), ["name must be", "1 character or more"]),
-        (lambda: broker().publisher(Raw("")), ["name must be", "1 character or more"]),
+        (lambda: broker(container_id=""), ["container_id must be a non-empty str"]),
+        (lambda: broker(retry_header=""), ["retry_header must be a non-empty str"]),
+        (lambda: broker().queue(""), ["name must be", "a non-empty str"]),
+        (lambda: broker().topic(""), ["name must be", "a non-empty str"]),
+        (lambda: broker().raw(""), ["name must be", "a non-empty str"]),
+        (lambda: broker().queue(NUMBER), ["name must be a non-empty str", "not 7"]),
+        (lambda: broker().publisher(""), ["name must be", "a non-empty str"]),
+        (lambda: broker().publisher(Raw("")), ["name must be", "a non-empty str"]),
         # options
         (lambda: broker(heartbeat=0), ["heartbeat must be a finite number of seconds above 0"]),
         (lambda: broker(heartbeat=math.inf), ["heartbeat must be a finite number of seconds above 0"]),
@@ -82,7 +85,10 @@ def queue(**options: Any) -> Any:
         (lambda: queue(settle="at least once"), ["settle must be AT_LEAST_ONCE or AT_MOST_ONCE"]),
         (lambda: queue(count="handlers"), ["count must be 'broker' or 'copies', not 'handlers'"]),
         (lambda: queue(delays="copies"), ["delays must be Copies(), Hold", "not 'copies'"]),
-        (lambda: queue(delays=Stored(broker().publisher("t"))), ["Stored(queue) must be a queue, sql_broker.queue"]),
+        (
+            lambda: queue(delays=Stored(broker().publisher("t"))),
+            ["Stored(queue) requires a SQL queue, as returned by sql_broker.queue"],
+        ),
         (lambda: queue(delays=Stored(broker().queue("t"))), ["'t' on amqp://", "keeps no letters", "a queue table"]),
         (lambda: queue(delays=Hold(5), settle=AT_MOST_ONCE), ["delays must be", "at most once", "Hold"]),
         (lambda: queue(delays=Native(), settle=AT_MOST_ONCE), ["delays must be", "at most once", "Native"]),
@@ -90,7 +96,7 @@ def queue(**options: Any) -> Any:
         # a dead letter that goes round for ever
         (
             lambda: Subscription(queue(), handler, policy=Policy(dead_letter="orders")),
-            ["dead_letter must be another address than 'orders'"],
+            ["dead_letter must differ from the source 'orders'"],
         ),
     ],
 )
@@ -111,7 +117,7 @@ def test_a_dead_letter_that_is_the_address_itself_is_refused_in_each_form() -> N
         (one.raw("orders"), "orders"),  # elsewhere than on RabbitMQ that is the queue's address
         (one.queue("orders"), broker().publisher(Queue("orders"))),  # on the same host
     ):
-        with pytest.raises(ValueError, match="dead_letter must be another address"):
+        with pytest.raises(ValueError, match="dead_letter must differ from the source"):
             Subscription(source, handler, policy=Policy(dead_letter=to))
     Subscription(one.raw("orders"), handler, policy=Policy(dead_letter=Raw("/queues/others").name))
 
@@ -129,7 +135,7 @@ async def test_a_password_that_is_none_is_refused_when_it_is_asked_for(autojump_
         return None
 
     one = broker("amqp://scott@localhost", password=forgotten)
-    with pytest.raises(ValueError, match="password must be a function that gives a str"):
+    with pytest.raises(ValueError, match="password function must return a str"):
         async with one.connect():
             pass
 
@@ -156,7 +162,7 @@ async def test_a_wrong_password(autojump_clock: trio.testing.MockClock) -> None:
     async with embedded.running():
         said = await refused(embedded_client(embedded, f"amqp://scott:{SECRET}@localhost").queue("orders"))
     assert "amqp://localhost:5672" in said
-    assert "login by PLAIN" in said
+    assert "SASL PLAIN authentication failed" in said
     assert "billing" in said
 
 
@@ -165,11 +171,11 @@ async def test_nobody_is_logged_in_as_somebody_else(autojump_clock: trio.testing
     embedded = EmbeddedBroker(users={"scott": "tiger"}, anonymous=False)
     async with embedded.running():
         said = await refused(embedded_client(embedded).queue("orders"))
-        assert "offers no login by ANONYMOUS" in said
+        assert "does not offer SASL ANONYMOUS" in said
     embedded = EmbeddedBroker()
     async with embedded.running():
         said = await refused(embedded_client(embedded, f"amqp://scott:{SECRET}@localhost").queue("orders"))
-        assert "offers no login by PLAIN" in said
+        assert "does not offer SASL PLAIN" in said
 
 
 @pytest.mark.parametrize("by_session", [False, True])
@@ -198,15 +204,15 @@ async def test_a_rabbitmq_that_is_too_old(autojump_clock: trio.testing.MockClock
     async with embedded.running():
         said = await refused(embedded_client(embedded).queue("orders"))
     assert "RabbitMQ 3.13.7" in said
-    assert "4.0 is needed" in said
+    assert "upgrade to RabbitMQ 4.0" in said
 
 
 async def test_native_on_a_broker_without_it(autojump_clock: trio.testing.MockClock) -> None:
     embedded = posing("Artemis", "2.40")
     async with embedded.running():
         said = await refused(embedded_client(embedded).queue("orders", delays=Native()))
-    assert "needs a quorum queue of RabbitMQ 4.3" in said
-    assert "this is Artemis 2.40" in said
+    assert "requires a quorum queue on RabbitMQ 4.3" in said
+    assert "not Artemis 2.40" in said
     assert "Hold(" in said
 
 
@@ -219,8 +225,8 @@ async def test_native_on_a_queue_without_it(rabbit: Rabbit) -> None:
             return
     said = await refused(AmqpBroker(rabbit.url).queue(name, delays=Native()))
     assert name in said
-    assert "needs a quorum queue of RabbitMQ 4.3" in said
-    assert f"this is a {rabbit.kind} queue of RabbitMQ {rabbit.node.version}" in said
+    assert "requires a quorum queue on RabbitMQ 4.3" in said
+    assert f"not a {rabbit.kind} queue on RabbitMQ {rabbit.node.version}" in said
 
 
 @pytest.mark.servers
@@ -237,7 +243,7 @@ async def test_a_queue_or_topic_that_rabbitmq_does_not_have(rabbit: Rabbit) -> N
 async def test_a_password_that_rabbitmq_does_not_take(rabbit: Rabbit) -> None:
     url = f"amqp://{rabbit.user}:{SECRET}@{rabbit.node.host}:{rabbit.node.port}"
     said = await refused(AmqpBroker(url).queue("orders"))
-    assert "refused the login by PLAIN" in said
+    assert "SASL PLAIN authentication failed" in said
 
 
 @pytest.mark.servers

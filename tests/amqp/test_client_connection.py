@@ -238,5 +238,5 @@ async def test_a_cancelled_connection_tells_its_waiters(autojump_clock: trio.tes
     async with scene() as at:
         receiver = await at.receiver()
         at.connection._scope.cancel()
-        with pytest.raises(ConnectionBroken, match="this side"):
+        with pytest.raises(ConnectionBroken, match="closed locally"):
             await receiver.receive(1)

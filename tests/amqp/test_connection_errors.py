@@ -54,8 +54,8 @@ async def explained(stream: trio.abc.Stream, target: Target, login: Login, idle_
 
 
 PLAIN = Login("PLAIN", USER, PASSWORD)
-NO_AMQP = "the peer does not speak AMQP 1.0 with SASL: it answers "
-GONE = "the peer closed the connection before it said anything; if it speaks TLS, use amqps://"
+NO_AMQP = "the peer does not speak AMQP 1.0 with SASL (it sent {}); check the host and port"
+GONE = "the peer closed the connection without sending any data; if the peer requires TLS, use amqps://"
 
 
 @pytest.mark.parametrize(
@@ -66,45 +66,45 @@ GONE = "the peer closed the connection before it said anything; if it speaks TLS
         (
             says(b"HTTP/1.1 400 Bad Request\r\nX-Quote: '[\\x41]'\r\n\r\n" + b"x" * 5000),
             LinkRefused,
-            "the peer speaks HTTP: this may be the port of its management",
+            "the peer speaks HTTP: the URL may have the management port instead of the AMQP port",
         ),
         (
             says(OTHER_BROKER),
             LinkRefused,
-            "the peer speaks AMQP 0-9-1 alone: it needs its support for AMQP 1.0 turned on, or this is another port",
+            "the peer speaks only AMQP 0-9-1: enable AMQP 1.0 on the broker, or check the port",
         ),
         (
             says(b"AMQP\x00\x01\x00\x00"),
             LinkRefused,
-            NO_AMQP + "b'AMQP\\x00\\x01\\x00\\x00'",
+            NO_AMQP.format("b'AMQP\\x00\\x01\\x00\\x00'"),
         ),
         (
             says_at_once,
             LinkRefused,
-            NO_AMQP + "b'220 mail.example'",
+            NO_AMQP.format("b'220 mail.example'"),
         ),
         (
             says(bytes(range(7, 250))),
             LinkRefused,
-            NO_AMQP + r"b'\x07\x08\t\n\x0b\x0c\r\x0e\x0f\x10\x11\x12\x13\x14\x15\x16'",
+            NO_AMQP.format(r"b'\x07\x08\t\n\x0b\x0c\r\x0e\x0f\x10\x11\x12\x13\x14\x15\x16'"),
         ),
         (
             says(b"'\xff\x00\\x41\n[]", stays=True),
             LinkRefused,
-            NO_AMQP + r'''b"'\xff\x00\\x41\n[]"''',
+            NO_AMQP.format(r'''b"'\xff\x00\\x41\n[]"'''),
         ),
         (says(b""), ConnectionBroken, GONE),
         (
             says(b"AMQP\x03\x01\x00\x00"),
             ConnectionBroken,
-            "the peer has hung up, without a close",
+            "the peer disconnected without an AMQP close frame",
         ),
         (
             says(b"AMQP\x03\x01\x00\x00" + bytes(range(7, 60))),
             ConnectionBroken,
             "amqp:connection:framing-error: malformed frame",
         ),
-        (resets, ConnectionBroken, "the connection was cut; if it speaks TLS, use amqps://"),
+        (resets, ConnectionBroken, "the connection was lost; if the peer requires TLS, use amqps://"),
     ],
 )
 async def test_a_stranger_is_told_by_its_answer(peer: Peer, kind: type[LinkError], why: str) -> None:
@@ -132,7 +132,7 @@ async def test_silence_is_weather(answer: bytes) -> None:
         target = Target(False, "127.0.0.1", port)
         said = await explained(await dial(target), target, PLAIN, idle_timeout=0.3)
     assert isinstance(said, ConnectionBroken)
-    assert str(said).startswith(f"{target.name}: the peer does not answer (amqp:resource-limit-exceeded: ")
+    assert str(said).startswith(f"{target.name}: the peer did not respond (amqp:resource-limit-exceeded: ")
     assert heard == b"AMQP\x03\x01\x00\x00"
 
 
@@ -141,7 +141,7 @@ async def test_a_peer_that_closes_at_once_may_be_one_that_speaks_tls() -> None:
         target = Target(False, "127.0.0.1", port)
         said = await explained(await dial(target), target, PLAIN)
     assert isinstance(said, ConnectionBroken)
-    assert str(said).endswith("; if it speaks TLS, use amqps://")
+    assert str(said).endswith("; if the peer requires TLS, use amqps://")
 
 
 async def test_openssl_ends_a_stream_that_is_no_tls_without_an_alert() -> None:
@@ -155,11 +155,11 @@ async def test_openssl_ends_a_stream_that_is_no_tls_without_an_alert() -> None:
 @pytest.mark.parametrize(
     ("users", "login", "why"),
     [
-        ({USER: PASSWORD}, Login("PLAIN", USER, WRONG), "the peer has refused the login by PLAIN ("),
-        ({USER: PASSWORD}, Login("PLAIN", "robin", PASSWORD), "the peer has refused the login by PLAIN ("),
-        ({USER: PASSWORD}, Login("ANONYMOUS"), "the peer offers no login by ANONYMOUS: "),
-        ({USER: PASSWORD}, Login("EXTERNAL"), "the peer offers no login by EXTERNAL: "),
-        (None, Login("PLAIN", USER, PASSWORD), "the peer offers no login by PLAIN: "),
+        ({USER: PASSWORD}, Login("PLAIN", USER, WRONG), "SASL PLAIN authentication failed ("),
+        ({USER: PASSWORD}, Login("PLAIN", "robin", PASSWORD), "SASL PLAIN authentication failed ("),
+        ({USER: PASSWORD}, Login("ANONYMOUS"), "the peer does not offer SASL ANONYMOUS; "),
+        ({USER: PASSWORD}, Login("EXTERNAL"), "the peer does not offer SASL EXTERNAL; "),
+        (None, Login("PLAIN", USER, PASSWORD), "the peer does not offer SASL PLAIN; "),
     ],
 )
 async def test_a_login_that_fails_is_a_refusal(users: dict[str, str] | None, login: Login, why: str) -> None:
@@ -176,22 +176,22 @@ async def test_a_login_that_fails_is_a_refusal(users: dict[str, str] | None, log
 
 def test_what_ends_an_open_connection_gets_the_name_and_no_guesses() -> None:
     target = Target(False, "broker", 5672, "shop")
-    for error in (ConnectionBroken("the connection was cut"), LinkRefused("amqp:not-found")):
+    for error in (ConnectionBroken("the connection was lost"), LinkRefused("amqp:not-found")):
         said = explain(error, target, PLAIN, opened=True)
         assert (type(said), str(said)) == (type(error), f"amqp://broker:5672/shop: {error}")
 
 
-CUT = "the connection was cut"
-ABORTED = "the peer has hung up, without a close"
-NO_SHOP = "RabbitMQ does so where the user has no virtual host 'a/b'"
+CUT = "the connection was lost"
+ABORTED = "the peer disconnected without an AMQP close frame"
+NO_SHOP = "on RabbitMQ, check that the user can access virtual host 'a/b'"
 
 
 @pytest.mark.parametrize(
     ("target", "said", "hints"),
     [
-        (Target(False, "broker", 5672), CUT, "; if it speaks TLS, use amqps://"),
-        (Target(True, "broker", 5671), CUT, "; a peer that wants a client certificate does so"),
-        (Target(False, "broker", 5672, "a/b"), CUT, f"; if it speaks TLS, use amqps://; {NO_SHOP}"),
+        (Target(False, "broker", 5672), CUT, "; if the peer requires TLS, use amqps://"),
+        (Target(True, "broker", 5671), CUT, "; the peer may require a client certificate"),
+        (Target(False, "broker", 5672, "a/b"), CUT, f"; if the peer requires TLS, use amqps://; {NO_SHOP}"),
         (Target(False, "broker", 5672), ABORTED, ""),
         (Target(False, "broker", 5672, "a/b"), ABORTED, f"; {NO_SHOP}"),
     ],
@@ -221,4 +221,4 @@ async def test_a_client_certificate_that_is_missing_or_not_trusted(stranger: boo
         target = Target(True, "127.0.0.1", port)
         said = await explained(await dial(target, trusting), target, Login("EXTERNAL"))
     assert isinstance(said, LinkRefused)
-    assert str(said).startswith(f"amqps://127.0.0.1:{port}: it wants a client certificate that it trusts (tlsv1")
+    assert str(said).startswith(f"amqps://127.0.0.1:{port}: the peer requires a trusted client certificate (tlsv1")

@@ -51,7 +51,7 @@ async def test_a_mute_management_is_waited_for_once(
             assert 10.0 <= trio.current_time() - began < 11.0
     said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert sorted(text.partition(":")[0] for text in said) == [f"subscription {name!r}" for name in ("a", "b", "c")]
-    assert all("cannot be read" in text for text in said)
+    assert all("cannot read the type" in text for text in said)
 
 
 async def test_a_link_of_a_publisher_that_is_never_answered_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
@@ -61,7 +61,10 @@ async def test_a_link_of_a_publisher_that_is_never_answered_is_given_up(autojump
     async with embedded.running(), broker.connect():
         embedded.peers[0].freeze()
         began = trio.current_time()
-        with pytest.raises(PublishNotAccepted, match="no answer to the attach within 30 s; nothing was sent"):
+        with pytest.raises(
+            PublishNotAccepted,
+            match="did not answer the request to begin a session within 30 s; the message was not sent",
+        ):
             await broker.publisher("orders").publish(b"x")
         assert trio.current_time() - began == pytest.approx(30.0, abs=0.5)
         embedded.peers[0].thaw()

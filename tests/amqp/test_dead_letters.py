@@ -86,13 +86,13 @@ def test_a_dead_letter_that_is_the_queue_itself_is_refused_however_it_is_spelled
 ) -> None:
     """DESIGN 2: it would go round for ever; also by another broker object, with another user or by TLS."""
     policy = Policy(dead_letter=AmqpBroker(url).publisher(dead))
-    with pytest.raises(ValueError, match=f"dead_letter must be another address than {source.name!r} itself"):
+    with pytest.raises(ValueError, match=f"dead_letter must differ from the source {source.name!r},"):
         Subscription(queue(AmqpBroker(URL), source), handler, policy=policy)
 
 
 def test_a_name_that_is_the_raw_address_of_the_source_is_refused() -> None:
     """A str means a queue by its name."""
-    with pytest.raises(ValueError, match="dead_letter must be another address"):
+    with pytest.raises(ValueError, match="dead_letter must differ from the source"):
         Subscription(AmqpBroker(URL).raw("/queues/orders"), handler, policy=Policy(dead_letter="orders"))
 
 
@@ -116,7 +116,7 @@ def test_two_embedded_brokers_are_two_although_their_urls_are_one() -> None:
     here, there = EmbeddedBroker(), EmbeddedBroker()
     source = AmqpBroker(URL, connect=here.connect).queue("orders")
     Subscription(source, handler, policy=Policy(dead_letter=AmqpBroker(URL, connect=there.connect).publisher("orders")))
-    with pytest.raises(ValueError, match="dead_letter must be another address"):
+    with pytest.raises(ValueError, match="dead_letter must differ from the source"):
         Subscription(
             source, handler, policy=Policy(dead_letter=AmqpBroker(URL, connect=here.connect).publisher("orders"))
         )

@@ -39,6 +39,8 @@ from tests.support.amqp_peers import (
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
+CHECK_NETWORK = "check the host, port and firewall"
+
 LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 
 
@@ -208,7 +210,7 @@ async def test_a_certificate_that_nobody_vouches_for(ca: trustme.CA, opened: lis
     """Python's default context trusts what the system trusts."""
     async with listening(a_tls_server(context_of(ca.issue_cert("127.0.0.1")))) as port:
         why = await refusal(port, None, opened)
-    assert why.startswith("its certificate is not trusted (")
+    assert why.startswith("the server certificate is not trusted (")
     assert "ssl_context=ssl.create_default_context(cafile=" in why
 
 
@@ -218,7 +220,7 @@ async def test_a_certificate_that_has_expired(
     cert = ca.issue_cert("127.0.0.1", not_before=LONG_AGO, not_after=LONG_AGO.replace(year=2002))
     async with listening(a_tls_server(context_of(cert))) as port:
         why = await refusal(port, trusting, opened)
-    assert why.startswith("its certificate is not trusted (certificate has expired)")
+    assert why.startswith("the server certificate is not trusted (certificate has expired)")
 
 
 @pytest.mark.parametrize("named", ["broker.example", "127.0.0.2"])
@@ -227,25 +229,37 @@ async def test_a_certificate_of_another_host(
 ) -> None:
     async with listening(a_tls_server(context_of(ca.issue_cert(named)))) as port:
         why = await refusal(port, trusting, opened)
-    assert why.startswith("its certificate is of another host (")
+    assert why.startswith("the server certificate is for another host (")
 
 
 @pytest.mark.parametrize(
     ("peer", "why"),
     [
-        (says(OTHER_BROKER), "it speaks no TLS (wrong version number): without TLS the URL is amqp://"),
-        (says(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "it speaks no TLS (wrong version number): "),
-        (says_at_once, "it speaks no TLS (wrong version number): "),
-        (says(b"AMQP"), "it speaks no TLS or closed the connection during the handshake: "),
-        (says(b""), "it speaks no TLS or closed the connection during the handshake: "),
-        (closes_at_once, "it speaks no TLS or closed the connection during the handshake: "),
-        (resets, "it speaks no TLS or closed the connection during the handshake: "),
+        (
+            says(OTHER_BROKER),
+            "the peer does not speak TLS on this port (wrong version number); use its TLS port (usually 5671), or amqp://",
+        ),
+        (
+            says(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
+            "the peer does not speak TLS on this port (wrong version number); ",
+        ),
+        (says_at_once, "the peer does not speak TLS on this port (wrong version number); "),
+        (says(b"AMQP"), "the peer closed the connection during the TLS handshake; "),
+        (says(b""), "the peer closed the connection during the TLS handshake; "),
+        (closes_at_once, "the peer closed the connection during the TLS handshake; "),
+        (resets, "the peer closed the connection during the TLS handshake; "),
         (
             says(b"\x15\x03\x03\x00\x02\x02\x46"),
-            "the TLS handshake failed (tlsv1 alert protocol version): ssl_context=",
+            "the TLS handshake failed (tlsv1 alert protocol version); check the TLS versions",
         ),
-        (says(b"\x15\x03\x03\x00\x02\x02\x28"), "the TLS handshake failed (sslv3 alert handshake failure): ssl_conte"),
-        (says(b"\x15\x03\x03\x00\x02\x02\x74"), "it wants a client certificate that it trusts (tlsv13 alert certific"),
+        (
+            says(b"\x15\x03\x03\x00\x02\x02\x28"),
+            "the TLS handshake failed (sslv3 alert handshake failure); check the TLS versions",
+        ),
+        (
+            says(b"\x15\x03\x03\x00\x02\x02\x74"),
+            "the peer requires a trusted client certificate (tlsv13 alert certific",
+        ),
     ],
 )
 async def test_a_handshake_that_fails_says_which_it_was(
@@ -258,8 +272,8 @@ async def test_a_handshake_that_fails_says_which_it_was(
 @pytest.mark.parametrize(
     ("anonymous", "why"),
     [
-        (False, "it speaks no TLS (wrong version number): "),
-        (True, "it speaks no TLS or closed the connection during the handshake: "),
+        (False, "the peer does not speak TLS on this port (wrong version number); "),
+        (True, "the peer closed the connection during the TLS handshake; "),
     ],
 )
 async def test_a_plain_amqp_listener_speaks_no_tls(
@@ -307,7 +321,10 @@ async def test_a_connection_that_is_not_made_in_time(autojump_clock: trio.testin
     trio.socket.set_custom_hostname_resolver(Resolver(answers=False))
     with pytest.raises(ConnectionBroken) as broken:
         await dial(parse("amqp://broker.example"), within=7.0)
-    assert str(broken.value) == "amqp://broker.example:5672: it is not connected within 7 s"
+    assert (
+        str(broken.value)
+        == "amqp://broker.example:5672: the connection was not established within 7 s; " + CHECK_NETWORK
+    )
     assert trio.current_time() == 7.0
 
 
@@ -323,7 +340,10 @@ async def test_a_handshake_that_is_not_done_in_time(
     monkeypatch.setattr(trio, "open_tcp_stream", connected)
     with pytest.raises(ConnectionBroken) as broken:
         await dial(parse("amqps://broker.example"), trusting, within=7.0)
-    assert str(broken.value) == "amqps://broker.example:5671: its TLS handshake is not done within 7 s"
+    assert (
+        str(broken.value)
+        == "amqps://broker.example:5671: the TLS handshake did not complete within 7 s; " + CHECK_NETWORK
+    )
     assert trio.current_time() == 7.0
     with trio.fail_after(1), pytest.raises(trio.ClosedResourceError):
         await ours.receive_some()
@@ -376,7 +396,7 @@ def test_a_context_is_looked_at_before_there_is_a_connection(trusting: ssl.SSLCo
     check_context(parse("amqps://broker"), None)
     check_context(parse("amqps://broker"), trusting)
     check_context(parse("amqps://[::1]"), trusting)
-    with pytest.raises(ValueError, match="ssl_context is for TLS, so url must be amqps://…, not amqp://broker:5672"):
+    with pytest.raises(ValueError, match="ssl_context requires an amqps:// URL, not amqp://broker:5672"):
         check_context(parse("amqp://broker"), trusting)
-    with pytest.raises(ValueError, match="ssl_context must be a client's"):
+    with pytest.raises(ValueError, match="ssl_context must be a client-side context"):
         check_context(parse("amqps://broker"), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))

@@ -44,14 +44,16 @@ async def test_a_message_that_is_too_long_is_refused(autojump_clock: trio.testin
     broker = EmbeddedBroker(max_message=100_000)
     async with broker.running(), client(broker) as at:
         sender = await at.sender("q")
-        with pytest.raises(LinkRefused, match="a message of 200000 bytes, and the peer takes 100000 at most"):
+        with pytest.raises(LinkRefused, match="the message is 200000 bytes, over the broker's limit of 100000 bytes"):
             await sender.send(b"x" * 200_000)
         sender.max_message = None
         sent = await sender.send(b"x" * 200_000)
         outcome = await sent.answered()
         assert outcome is not None
         assert outcome.state is State.REJECTED
-        assert str(outcome.condition) == "amqp:link:message-size-exceeded: more than 100000 bytes"
+        assert (
+            str(outcome.condition) == "amqp:link:message-size-exceeded: the message exceeds the limit of 100000 bytes"
+        )
         with pytest.raises(LinkBroken, match="message-size-exceeded"):
             await sender.until_broken()
         assert broker.ready("q") == []
@@ -178,7 +180,7 @@ async def test_it_listens_on_loopback_alone() -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         assert url.startswith("amqp://127.0.0.1:")
-        with pytest.raises(RuntimeError, match="does not run"):
+        with pytest.raises(RuntimeError, match="is not running"):
             EmbeddedBroker().connect_in_memory()
 
 

@@ -53,7 +53,7 @@ async def test_a_mute_server_is_noticed() -> None:
         nursery.start_soon(runtime.run)
         await until(lambda: bool(log.breaks(broker.name)))
         _, event = log.breaks(broker.name)[0]
-        assert "does not answer" in str(event.error)
+        assert "did not respond" in str(event.error)
         await until(lambda: len(came) >= 2)
         nursery.cancel_scope.cancel()
 
@@ -320,7 +320,7 @@ async def test_a_publish_on_the_wire_breaks_and_one_after_it_waits(rabbit: Rabbi
 
 
 async def breaks(publish: Callable[[bytes], Awaitable[object]], body: bytes) -> None:
-    with pytest.raises(LinkBroken, match="may be there or not"):
+    with pytest.raises(LinkBroken, match="may or may not have been published"):
         await publish(body)
 
 

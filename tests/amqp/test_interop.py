@@ -127,7 +127,7 @@ async def test_a_dynamic_target_is_refused(autojump_clock: trio.testing.MockCloc
     """It asks for an address that the broker makes; it is no link whose messages say where they go."""
     broker = EmbeddedBroker()
     async with broker.running(), client(broker) as at:
-        with pytest.raises(LinkRefused, match="dynamic ones there are none"):
+        with pytest.raises(LinkRefused, match="dynamic nodes are not supported"):
             await at.connection.attach_sender(at.session, Terminus(None, dynamic=True)).attached()
 
 
@@ -349,5 +349,5 @@ async def test_rhea_is_told_why_it_is_refused(rhea: Rhea) -> None:
             for program in ("produce.js", "consume.js"):
                 assert await rhea.run(program, url, "closed", code=1) == refused
         assert await rhea.run("produce.js", url, "q", "--size", "200000", code=1) == [
-            {"error": "amqp:link:message-size-exceeded", "description": "more than 100000 bytes"}
+            {"error": "amqp:link:message-size-exceeded", "description": "the message exceeds the limit of 100000 bytes"}
         ]

@@ -191,7 +191,7 @@ async def test_a_link_too_many_in_use_names_the_limit(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish_to, broker, 0)
             await trio.testing.wait_all_tasks_blocked()
-            with pytest.raises(PublishNotAccepted, match="allows 1 links on 1 sessions, all are in use"):
+            with pytest.raises(PublishNotAccepted, match="allows 1 links on 1 sessions, and all are in use"):
                 await publish_to(broker, 1)
             embedded.peers[0].thaw()
         assert len(embedded.ready("to 0")) == 2
@@ -218,7 +218,10 @@ async def test_a_message_that_is_too_long_harms_nobody(autojump_clock: trio.test
         publisher = broker.publisher("orders")
         await publisher.publish(b"x")
         links = set(embedded.peers[0].producers)
-        with pytest.raises(PublishNotAccepted, match=r"of 20\d\d bytes, and the peer takes 1000 at most; nothing was"):
+        with pytest.raises(
+            PublishNotAccepted,
+            match=r"is 20\d\d bytes, over the broker's limit of 1000 bytes; the message was not sent",
+        ):
             await publisher.publish(b"x" * 2000)
         await publisher.publish(b"y")
         assert set(embedded.peers[0].producers) == links
@@ -298,7 +301,7 @@ async def test_a_proof_has_a_deadline(autojump_clock: trio.testing.MockClock, mo
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     async with embedded.running(), broker.connect(), broker.queue("orders").attach("s", never_lost, 5.0) as link:
         began = trio.current_time()
-        with pytest.raises(LinkBroken, match="has not shown within 60 s"):
+        with pytest.raises(LinkBroken, match="did not confirm settlements within 60 s"):
             await link.proved()
         assert trio.current_time() - began == pytest.approx(link_module.PROOF)
 
@@ -315,7 +318,7 @@ async def test_more_addresses_than_a_session_of_rabbitmq_has_handles(rabbit: Rab
 
     async def publish(number: int) -> None:
         nonlocal answered
-        with pytest.raises(PublishNotAccepted, match="is a queue bound there"):
+        with pytest.raises(PublishNotAccepted, match="check that a queue is bound"):
             await broker.publisher(Raw(f"/exchanges/amq.direct/{rabbit.user}-{number}")).publish(b"x")
         answered += 1
 
@@ -341,7 +344,7 @@ async def test_a_message_too_long_for_rabbitmq_is_refused_here(rabbit: Rabbit) -
             publisher = broker.publisher(name)
             await publisher.publish(b"x")
             life = broker.life
-            with pytest.raises(PublishNotAccepted, match="the peer takes 16777216 at most; nothing was sent"):
+            with pytest.raises(PublishNotAccepted, match="limit of 16777216 bytes; the message was not sent"):
                 await publisher.publish(bytes(17 * 2**20))
             await publisher.publish(b"y")
             assert broker.life is life

@@ -50,7 +50,7 @@ def test_a_request_carries_a_map_of_bools_longs_strings_and_maps() -> None:
 
 @pytest.mark.parametrize("value", [None, 1.5, b"bytes", [1], 2**63])
 def test_an_argument_that_is_not_known_how_to_be_written_is_refused(value: object) -> None:
-    with pytest.raises(ValueError, match=r"^x-it must be a bool, an int of 64 bits or a str"):
+    with pytest.raises(ValueError, match=r"^x-it must be a bool, a 64-bit int or a str"):
         request("7", "PUT", "/queues/a", {"arguments": {"x-it": value}})
 
 
@@ -85,7 +85,7 @@ def test_an_answer_without_a_map_has_no_fields(body: bytes, answer: Response) ->
 
 @pytest.mark.parametrize("status", [b"abc", b"20 ", b"999", b"\xd9\xa2\x30"])
 def test_an_answer_without_a_status_cannot_be_read(status: bytes) -> None:
-    with pytest.raises(Undecodable, match="has no status"):
+    with pytest.raises(Undecodable, match="has no valid status"):
         response_to("7", PROPERTIES.replace(b"200", status))
 
 
@@ -123,14 +123,14 @@ def test_the_embedded_broker_is_known_as_itself() -> None:
     [
         ("trio-settlement embedded", "", "trio-settlement embedded"),
         ("RabbitMQ", "3.10.8", "RabbitMQ 3.10.8"),
-        ("", "", "a peer that does not say what it is"),
+        ("", "", "an unidentified broker"),
     ],
 )
 async def test_a_peer_without_a_management_is_refused_and_gets_no_queue_of_that_name(
     product: str, version: str, name: str, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with claimed(product, version) as (broker, connection):
-        with pytest.raises(LinkRefused, match=f"^/management: {name} has none; it takes RabbitMQ 4.0 or later$"):
+        with pytest.raises(LinkRefused, match=f"^/management requires RabbitMQ 4.0 or later, not {name}$"):
             async with management(connection):
                 pass
         assert broker.store.queues == {}
@@ -148,7 +148,7 @@ async def test_a_mute_broker_is_given_up_after_10_s_of_attaching(autojump_clock:
     async with claimed() as (broker, connection):
         broker.peers[0].freeze()
         begun = trio.current_time()
-        with pytest.raises(LinkBroken, match=r"^/management: no answer to the attach within 10 s"):
+        with pytest.raises(LinkBroken, match=r"^/management: the broker did not answer the attach request within 10 s"):
             async with management(connection):
                 pass
         assert trio.current_time() - begun == pytest.approx(10, abs=0.1)

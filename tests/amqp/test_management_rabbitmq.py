@@ -145,7 +145,7 @@ async def test_any_name_is_encoded_in_the_path(rabbit: Rabbit, what: str) -> Non
 async def test_other_arguments_are_refused_with_the_reason(rabbit: Rabbit) -> None:
     async with scene(rabbit) as at:
         name = await at.declare(rabbit.kind)
-        refused = f"^queue '{name}' was not declared: inequivalent arg 'x-max-length' .* [(]409[)]; declare it as it is"
+        refused = f"^queue '{name}' was not declared: inequivalent arg 'x-max-length' .* [(]409[)]; check the name"
         with pytest.raises(LinkRefused, match=refused):
             await at.manage.declare(name, kind=rabbit.kind, arguments={"x-max-length": 5})
         other = "classic" if rabbit.kind == "quorum" else "quorum"
@@ -162,7 +162,7 @@ async def test_what_rabbitmq_does_not_take_is_refused_with_the_reason(rabbit: Ra
         with pytest.raises(LinkRefused, match="x-delivery-limit"):
             await at.manage.declare(at.name(), kind="classic", arguments={"x-delivery-limit": 5})
         name = at.name()
-        with pytest.raises(LinkRefused, match=f"^queue '{name}' was not purged: no queue .*; correct its name"):
+        with pytest.raises(LinkRefused, match=f"^queue '{name}' was not purged: no queue .*; check the name"):
             await at.manage.purge(name)
         with pytest.raises(LinkRefused, match=rf"^queue '{name}' was not bound to exchange 'amq\.topic': no queue "):
             await at.manage.bind(name, "amq.topic", "key")

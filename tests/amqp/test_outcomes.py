@@ -141,7 +141,7 @@ async def test_so_it_is_where_the_broker_delays(place: Place, clock: Clock | Non
     if place.can.native:
         assert (await capped(place, delays=Native()))[:2] == [7, 13]
         return
-    with pytest.raises(LinkRefused, match=r"needs a quorum queue of RabbitMQ 4\.3 or newer, this is a"):
+    with pytest.raises(LinkRefused, match=r"requires a quorum queue on RabbitMQ 4\.3 or newer, not a"):
         await capped(place, delays=Native())
 
 

@@ -173,7 +173,7 @@ async def test_bytes_that_come_in_the_tick_of_a_break_are_nobodys(autojump_clock
     class Breaking(Relaying):
         def received(self, data: bytes) -> None:
             if BODY in data:
-                connections[0].break_off("the connection was cut")
+                connections[0].break_off("the connection was lost")
 
     server = EmbeddedBroker()
     async with scene(server, Breaking) as (connection, session, ended):

@@ -128,7 +128,7 @@ async def test_what_amqp_cannot_carry_is_not_taken(place: Place, clock: Clock | 
     """A-7.5: a well-known header that is no UTF-8; nothing is sent."""
     name, broker = await place.queue(), place.broker()
     async with broker.connect():
-        with pytest.raises(PublishNotAccepted, match="'correlation-id' as a string: it must be UTF-8"):
+        with pytest.raises(PublishNotAccepted, match="'correlation-id' must be UTF-8"):
             await broker.publisher(name).publish(b"x", {"correlation-id": b"\xff"})
     await place.until_ready(name, 0)
 
@@ -142,9 +142,9 @@ async def test_what_goes_nowhere_is_not_accepted(place: Place, clock: Clock | No
     name, broker = await place.queue(), place.broker()
     async with broker.connect():
         for to, why in (
-            (Raw("/exchanges/amq.direct/nowhere"), "released; is a queue bound there"),
-            (Raw("/exchanges/missing/nowhere"), "amqp:not-found: no exchange 'missing'.*; nothing was sent"),
-            (f"{name}.missing", f"{name}.missing' in vhost '/'.*; nothing was sent"),
+            (Raw("/exchanges/amq.direct/nowhere"), r"\(released\); check that a queue is bound"),
+            (Raw("/exchanges/missing/nowhere"), "amqp:not-found: no exchange 'missing'.*; the message was not sent"),
+            (f"{name}.missing", f"{name}.missing' in vhost '/'.*; the message was not sent"),
         ):
             with pytest.raises(PublishNotAccepted, match=why):
                 await broker.publisher(to).publish(b"x")
@@ -202,7 +202,7 @@ async def test_a_queue_that_is_deleted_while_we_publish(place: Place, clock: Clo
             await some.wait()
             await place.rabbit.delete(name)
         assert published
-        with pytest.raises(PublishNotAccepted, match=r"nothing was sent|released"):
+        with pytest.raises(PublishNotAccepted, match=r"the message was not sent|released"):
             await broker.publisher(name).publish(b"x")
         await broker.publisher(other).publish(b"x")
         await place.rabbit.declare(name)
@@ -231,7 +231,7 @@ async def test_a_link_that_is_refused_leaves_the_others_unharmed(place: Place, c
             nursery.start_soon(publish)
         await until(lambda: published > 4)
         for to in (Raw("/exchanges/amq.direct/x"), Raw("/exchanges/missing/x"), f"{name}.missing"):
-            with pytest.raises(PublishNotAccepted, match="nothing was sent"):
+            with pytest.raises(PublishNotAccepted, match="the message was not sent"):
                 await broker.publisher(to).publish(b"x")
         done = True
     await place.until_ready(name, published)

@@ -102,7 +102,7 @@ async def test_native_says_what_it_waits_for(
         embedded.peers[0].break_off("cut")
         await trio.sleep(15.0)
         (why,) = runtime.statistics()["orders"].degraded
-        assert "the type of queue 'orders' cannot be read" in why
+        assert "cannot read the type of queue 'orders'" in why
         assert not runtime.statistics()["orders"].attached
         manage.says = kind("quorum")
         await trio.sleep(16.0)
@@ -118,7 +118,7 @@ async def test_native_is_refused_where_it_is_known_to_be_missing(
     embedded, broker = rabbitmq(version)
     manage.says = says
     async with embedded.running():
-        with pytest.raises(LinkRefused, match=r"delays=Native\(\) needs a quorum queue of RabbitMQ 4.3"):
+        with pytest.raises(LinkRefused, match=r"delays=Native\(\) requires a quorum queue on RabbitMQ 4.3"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)):
                 pass
 
@@ -158,7 +158,7 @@ async def test_a_stream_is_refused_as_a_source(
     embedded, broker = rabbitmq()
     manage.says = kind("stream")
     async with embedded.running():
-        with pytest.raises(LinkRefused, match=r"'orders'.*a stream gives nothing back.*quorum or classic queue"):
+        with pytest.raises(LinkRefused, match=r"'orders'.*streams are not supported.*quorum or classic queue"):
             async with open_runtime(Subscription(broker.queue("orders", delays=delays), handler)):
                 pass
 
@@ -172,7 +172,7 @@ async def test_a_stream_that_is_learned_of_later_ends_the_life(
         manage.says = kind("stream")
         await trio.sleep(30.0)
         (why,) = runtime.statistics()["orders"].degraded
-        assert "a stream gives nothing back" in why
+        assert "streams are not supported" in why
 
 
 async def test_a_stream_is_known_by_its_messages_where_nobody_says_it(
@@ -184,7 +184,7 @@ async def test_a_stream_is_known_by_its_messages_where_nobody_says_it(
     async with embedded.running(), open_runtime(Subscription(broker.queue("orders"), work)) as runtime:
         embedded.publish("/queues/orders", STREAM)
         await until(lambda: bool(runtime.statistics()["orders"].degraded))
-        assert "a stream gives nothing back" in runtime.statistics()["orders"].degraded[0]
+        assert "streams are not supported" in runtime.statistics()["orders"].degraded[0]
     assert work.bodies == []
 
 
@@ -200,8 +200,8 @@ async def test_one_warning_says_that_it_is_asked_again(
         await trio.sleep(300.0)
     said = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(said) == 1
-    assert "cannot be read" in said[0]
-    assert "until it can, copies count" in said[0]
+    assert "cannot read the type" in said[0]
+    assert "until it succeeds, retries are counted by republishing" in said[0]
 
 
 # --- on RabbitMQ
@@ -213,7 +213,7 @@ async def test_a_stream_of_rabbitmq_is_refused(rabbit: Rabbit) -> None:
     """DESIGN 6, read over `/management`."""
     name = await rabbit.queue(kind="stream")
     broker = AmqpBroker(rabbit.url)
-    with pytest.raises(LinkRefused, match="a stream gives nothing back"):
+    with pytest.raises(LinkRefused, match="streams are not supported"):
         async with open_runtime(Subscription(broker.queue(name), handler)):
             pass
 
@@ -228,5 +228,5 @@ async def test_a_stream_of_rabbitmq_is_known_by_its_messages(rabbit: Rabbit, man
     async with connected(broker), open_runtime(Subscription(broker.queue(name), work)) as runtime:
         await broker.publisher(name).publish(b"x")
         await until(lambda: bool(runtime.statistics()[name].degraded))
-        assert "a stream gives nothing back" in runtime.statistics()[name].degraded[0]
+        assert "streams are not supported" in runtime.statistics()[name].degraded[0]
     assert work.bodies == []

@@ -30,7 +30,7 @@ def test_a_peer_is_what_it_says_when_it_opens_the_connection() -> None:
 def test_a_peer_that_says_nothing_of_use_is_nobody(properties: dict[str, object]) -> None:
     peer = Peer.of(properties)
     assert peer == NOBODY
-    assert (peer.name, peer.version) == ("a peer that does not say what it is", ())
+    assert (peer.name, peer.version) == ("an unidentified broker", ())
     assert (peer.is_rabbitmq, peer.is_embedded, peer.too_old) == (False, False, False)
 
 
@@ -197,11 +197,15 @@ def test_a_queue_with_a_dead_letter_target_is_not_warned_of(max_attempts: int | 
 @pytest.mark.parametrize(
     ("limit", "max_attempts", "parts"),
     [
-        (20, None, ["'orders'", "after 21 tries (delivery limit 20)", "no max_attempts", "x-delivery-limit -1"]),
-        (3, 4, ["'orders'", "after 4 tries (delivery limit 3)", "before max_attempts=4", "a crash"]),
-        (3, 3, ["'orders'", "after 4 tries (delivery limit 3)", "a broken connection", "x-dead-letter-exchange"]),
-        (0, 2, ["'orders'", "after 1 try (delivery limit 0)", "max_attempts=2", "x-dead-letter-exchange"]),
-        (1, 5, ["'orders'", "after 2 tries (delivery limit 1)", "max_attempts=5", "x-delivery-limit"]),
+        (
+            20,
+            None,
+            ["'orders'", "after 21 deliveries (delivery limit 20)", "max_attempts is not set", "x-delivery-limit -1"],
+        ),
+        (3, 4, ["'orders'", "after 4 deliveries (delivery limit 3)", "below max_attempts=4", "A crash"]),
+        (3, 3, ["'orders'", "after 4 deliveries (delivery limit 3)", "a lost connection", "x-dead-letter-exchange"]),
+        (0, 2, ["'orders'", "after 1 delivery (delivery limit 0)", "max_attempts=2", "x-dead-letter-exchange"]),
+        (1, 5, ["'orders'", "after 2 deliveries (delivery limit 1)", "max_attempts=5", "x-delivery-limit"]),
     ],
 )
 def test_the_warning_says_after_how_many_tries_and_what_to_do(
@@ -210,7 +214,7 @@ def test_the_warning_says_after_how_many_tries_and_what_to_do(
     said = advice(queue(limit), max_attempts=max_attempts, has_dead_letter=False)
     assert said is not None
     assert [part for part in parts if part not in said] == []
-    assert ("retries use them up" in said) is (max_attempts is None or max_attempts > limit)
+    assert ("Retries can also reach the limit" in said) is (max_attempts is None or max_attempts > limit)
 
 
 @pytest.mark.parametrize("info", [queue(20, "exchange 'dead'"), queue(None)])

@@ -92,7 +92,7 @@ def test_a_priority_that_is_no_number_is_not_said() -> None:
 @pytest.mark.parametrize("count", [b"\xa1\x013", b"\x41", b"\x54\xff", b"\x82" + bytes(8)])
 def test_a_count_that_is_none_is_undecodable(count: bytes) -> None:
     """A-3.1: a delivery-count is a whole number; anything else is no message to count by."""
-    with pytest.raises(Undecodable, match="delivery-count is a whole number"):
+    with pytest.raises(Undecodable, match="delivery-count must be a non-negative integer"):
         split(section(0x70, listed(b"\x42", b"\x40", b"\x40", b"\x41", count)) + DATA)
 
 
@@ -338,37 +338,37 @@ def test_headers_are_read_once_and_only_when_looked_at() -> None:
 @pytest.mark.parametrize(
     ("raw", "what"),
     [
-        (b"\xff\x00garbage", "a section is due at byte 0, not a value of type 0xff"),
-        (DATA + b"\x41", "a section is due at byte 7, not a value of type boolean"),
-        (b"\x00", "cut short"),
-        (b"\x00\x53", "cut short"),
-        (b"\x00\x53\x75", "cut short"),
-        (b"\x00\x53\x75\xa0\x03hi", "cut short"),
-        (b"\x00\x53\x75\xb0\xff\xff\xff\xffhi", "cut short"),
-        (b"\x00\x53\x75\xb0\x00", "cut short"),
-        (b"\x00\x53\x75\x3f", "no AMQP type 0x3f"),
-        (b"\x00\x53\x75\x47", "no AMQP type 0x47"),
-        (b"\x00\x53\x10" + b"\x45", "none of an AMQP 1.0 message"),
-        (b"\x00\x53\x79" + b"\x45", "none of an AMQP 1.0 message"),
-        (b"\x00\xa3\x05other\x45", "none of an AMQP 1.0 message"),
-        (b"\x00\x98" + IDENTITY + b"\x45", "none of an AMQP 1.0 message"),
-        (DATA + section(0x73, b"\x45"), "the section properties at byte 7 comes after data"),
-        (section(0x70, b"\x45") * 2, "the section header at byte 4 comes after header"),
-        (DATA + section(0x77, b"\x40"), "the section amqp-value at byte 7 comes after data"),
-        (section(0x77, b"\x40") * 2, "the section amqp-value at byte 4 comes after amqp-value"),
-        (section(0x70, b"\xc1\x01\x00"), "a list is due at byte 3, not a value of type map"),
-        (section(0x74, b"\x45"), "a map is due at byte 3, not a value of type list"),
-        (section(0x73, b"\xc0\x00"), "smaller than its own count"),
-        (section(0x73, b"\xd0\x00\x00\x00\x03\x00\x00\x00"), "smaller than its own count"),
+        (b"\xff\x00garbage", "expected a section at byte 0, not a value of type 0xff"),
+        (DATA + b"\x41", "expected a section at byte 7, not a value of type boolean"),
+        (b"\x00", "truncated data"),
+        (b"\x00\x53", "truncated data"),
+        (b"\x00\x53\x75", "truncated data"),
+        (b"\x00\x53\x75\xa0\x03hi", "truncated data"),
+        (b"\x00\x53\x75\xb0\xff\xff\xff\xffhi", "truncated data"),
+        (b"\x00\x53\x75\xb0\x00", "truncated data"),
+        (b"\x00\x53\x75\x3f", "unknown AMQP type 0x3f"),
+        (b"\x00\x53\x75\x47", "unknown AMQP type 0x47"),
+        (b"\x00\x53\x10" + b"\x45", "not an AMQP 1.0 message"),
+        (b"\x00\x53\x79" + b"\x45", "not an AMQP 1.0 message"),
+        (b"\x00\xa3\x05other\x45", "not an AMQP 1.0 message"),
+        (b"\x00\x98" + IDENTITY + b"\x45", "not an AMQP 1.0 message"),
+        (DATA + section(0x73, b"\x45"), "the section properties at byte 7 must not come after data"),
+        (section(0x70, b"\x45") * 2, "the section header at byte 4 must not come after header"),
+        (DATA + section(0x77, b"\x40"), "the section amqp-value at byte 7 must not come after data"),
+        (section(0x77, b"\x40") * 2, "the section amqp-value at byte 4 must not come after amqp-value"),
+        (section(0x70, b"\xc1\x01\x00"), "expected a list at byte 3, not a value of type map"),
+        (section(0x74, b"\x45"), "expected a map at byte 3, not a value of type list"),
+        (section(0x73, b"\xc0\x00"), "too short to contain its count"),
+        (section(0x73, b"\xd0\x00\x00\x00\x03\x00\x00\x00"), "too short to contain its count"),
         (section(0x73, b"\xc0\x02\x02\x40") + DATA, "a value is missing at byte 7"),
-        (section(0x73, b"\xc0\x03\x01\x40\x40"), "not as many values as it says"),
-        (section(0x73, b"\xd0\x00\x00\x00\x05\xff\xff\xff\xff\x40"), "not as many values as it says"),
-        (section(0x73, b"\xc0\x02\x01\x00") + DATA, "cut short"),
-        (section(0x74, b"\xc1\x04\x01\xa1\x01a"), "not as many keys and values as it says"),
-        (section(0x74, b"\xc1\x04\x02\xa1\x01a"), "not as many keys and values as it says"),
-        (section(0x74, b"\xc1\x09\x03\xa1\x01a\x40\xa1\x01b\x40"), "not as many keys and values as it says"),
-        (section(0x74, b"\xc1\x02\x02\xa1"), "not as many keys and values as it says"),
-        (section(0x74, b"\xd1\x00\x00\x00\x06\xff\xff\xff\xff\x40\x40"), "not as many keys and values as it says"),
+        (section(0x73, b"\xc0\x03\x01\x40\x40"), "declared number of values"),
+        (section(0x73, b"\xd0\x00\x00\x00\x05\xff\xff\xff\xff\x40"), "declared number of values"),
+        (section(0x73, b"\xc0\x02\x01\x00") + DATA, "truncated data"),
+        (section(0x74, b"\xc1\x04\x01\xa1\x01a"), "declared number of keys and values"),
+        (section(0x74, b"\xc1\x04\x02\xa1\x01a"), "declared number of keys and values"),
+        (section(0x74, b"\xc1\x09\x03\xa1\x01a\x40\xa1\x01b\x40"), "declared number of keys and values"),
+        (section(0x74, b"\xc1\x02\x02\xa1"), "declared number of keys and values"),
+        (section(0x74, b"\xd1\x00\x00\x00\x06\xff\xff\xff\xff\x40\x40"), "declared number of keys and values"),
     ],
 )
 def test_what_is_no_message_is_undecodable(raw: bytes, what: str) -> None:
@@ -392,7 +392,7 @@ def test_depth_costs_no_stack_and_sizes_no_time() -> None:
 
 
 def test_a_list_or_map_with_fewer_values_than_its_count_is_undecodable() -> None:
-    with pytest.raises(Undecodable, match="not as many values"):
+    with pytest.raises(Undecodable, match="declared number of values"):
         elements(b"\xc0\x03\x02\x50\x01", 0)
-    with pytest.raises(Undecodable, match="not as many keys and values"):
+    with pytest.raises(Undecodable, match="declared number of keys and values"):
         items(b"\xc1\x04\x02\xa1\x01k", 0)

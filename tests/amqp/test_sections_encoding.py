@@ -91,14 +91,14 @@ def test_a_well_known_header_that_is_not_utf8_is_refused(name: str) -> None:
 
 def test_a_content_type_beyond_ascii_is_refused() -> None:
     """A-7.5: a symbol is ASCII."""
-    with pytest.raises(ValueError, match="'content-type' as a symbol: it must be ASCII"):
+    with pytest.raises(ValueError, match="'content-type' must be ASCII"):
         encode(OutgoingMessage(b"", {"content-type": "é".encode()}), durable=False)
 
 
 @pytest.mark.parametrize("letter", [OutgoingMessage(b"", {"\ud800": b""}), OutgoingMessage(b"", {}, "\ud800")])
 def test_a_name_that_is_no_text_is_refused(letter: OutgoingMessage) -> None:
     """C-10.2: half a surrogate pair is no text, in a name or a key."""
-    with pytest.raises(ValueError, match="names and keys that are Unicode text"):
+    with pytest.raises(ValueError, match="names and keys must be Unicode text"):
         encode(letter, durable=False)
 
 
@@ -259,5 +259,5 @@ def test_an_annotation_is_added_to_others_and_replaces_itself() -> None:
 @pytest.mark.parametrize(("name", "value"), [("é", 1), ("a", -1), ("a", 1 << 64), ("a", Timestamp(1 << 63))])
 def test_an_annotation_that_cannot_be_said_is_refused(name: str, value: int) -> None:
     """Part 1 §1.6: a symbol is ASCII, a ulong and a timestamp have 64 bits."""
-    with pytest.raises(ValueError, match=f"no message annotation {name!r} of {value}"):
+    with pytest.raises(ValueError, match=f"cannot set message annotation {name!r} to {value}"):
         with_annotation(DATA, name, value)

@@ -271,7 +271,10 @@ async def test_a_row_that_is_no_stored_copy_is_put_back_and_told(
         await until(lambda: runtime.ledger("jobs (stored)").delayed >= 8)
     assert handler.bodies == [b"lamp", b"lamp"]
     assert [row["payload"] for row in world.database.rows()] == [payload for payload, _ in strangers]
-    assert "it is no stored copy: one of the headers amqp-queue, amqp-topic, amqp-raw must say" in caplog.text
-    assert "its payload is no AMQP message" in caplog.text
+    assert (
+        "not a stored retry copy: it must have exactly one of the headers amqp-queue, amqp-topic, amqp-raw"
+        in caplog.text
+    )
+    assert "the row's payload is not an AMQP message" in caplog.text
     ledger = runtime.ledger("jobs (stored)")
     assert (ledger.dropped, ledger.dead_lettered) == (0, 0)

@@ -107,5 +107,5 @@ async def test_a_row_that_was_put_back_is_left_to_other_processes_first(world: W
 
 
 def test_empty_identity_is_refused() -> None:
-    with pytest.raises(ValueError, match="identity must be 1 character or more"):
+    with pytest.raises(ValueError, match="identity must be a non-empty str"):
         AmqpBroker("amqp://localhost", identity="")

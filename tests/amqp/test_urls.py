@@ -81,57 +81,66 @@ LEGAL = r"url must be amqp://\[user\[:password\]@\]host\[:port\]\[/vhost\], or a
 @pytest.mark.parametrize(
     ("url", "why"),
     [
-        ("", "not one without a scheme"),
-        ("broker", "not one without a scheme"),
-        ("//wren:hush7@broker", "not one without a scheme"),
-        ("wren:hush7@broker", "not one without a scheme"),
-        ("wren:hush7://broker", "not one without a scheme"),
-        ("amqp:wren:hush7@broker", "not one without a scheme"),
-        (" amqp://wren:hush7@broker", "not one without a scheme"),
-        ("http://wren:hush7@broker", "not one of scheme 'http'"),
-        ("amqp+ssl://wren:hush7@broker", "not one of scheme 'amqp+ssl'"),
-        ("amqp://", "not amqp://…: there is no host"),
-        ("amqp:///shop", "not amqp://…: there is no host"),
-        ("amqp://wren:hush7@", "not amqp://…: there is no host"),
-        ("amqp://wren:hush7@/shop", "not amqp://…: there is no host"),
-        ("amqp://wren:hush7@broker:0", "not amqp://…: behind the host comes a port from 1 to 65535"),
-        ("amqp://wren:hush7@broker:65536/shop", "not amqp://…: behind the host comes a port from 1 to 65535"),
-        ("amqp://wren:hush7@broker:", "not amqp://…: behind the host comes a port from 1 to 65535"),
-        ("amqp://wren:hush7@broker:-1", "not amqp://…: behind the host comes a port from 1 to 65535"),
-        ("amqp://wren:hush7@broker:amqp", "not amqp://…: behind the host comes a port from 1 to 65535"),
-        ("amqp://wren:hush7", "not amqp://…: behind the host comes a port from 1 to 65535"),
-        ("amqp://wren:hush7@::1", "an IPv6 address stands in brackets"),
-        ("amqp://wren:hush7@[::1", "an IPv6 address stands in brackets"),
-        ("amqp://wren:hush7@[::g]", "an IPv6 address stands in brackets"),
-        ("amqp://wren:hush7@[1:2]", "an IPv6 address stands in brackets"),
-        ("amqp://wren:hush7@[127.0.0.1]", "an IPv6 address stands in brackets"),
+        ("", "the scheme is missing"),
+        ("broker", "the scheme is missing"),
+        ("//wren:hush7@broker", "the scheme is missing"),
+        ("wren:hush7@broker", "the scheme is missing"),
+        ("wren:hush7://broker", "the scheme is missing"),
+        ("amqp:wren:hush7@broker", "the scheme is missing"),
+        (" amqp://wren:hush7@broker", "the scheme is missing"),
+        ("http://wren:hush7@broker", "scheme 'http' is not supported"),
+        ("amqp+ssl://wren:hush7@broker", "scheme 'amqp+ssl' is not supported"),
+        ("amqp://", "not amqp://…: the host is missing"),
+        ("amqp:///shop", "not amqp://…: the host is missing"),
+        ("amqp://wren:hush7@", "not amqp://…: the host is missing"),
+        ("amqp://wren:hush7@/shop", "not amqp://…: the host is missing"),
+        ("amqp://wren:hush7@broker:0", "not amqp://…: invalid host or port; use a port from 1 to 65535"),
+        ("amqp://wren:hush7@broker:65536/shop", "not amqp://…: invalid host or port; use a port from 1 to 65535"),
+        ("amqp://wren:hush7@broker:", "not amqp://…: invalid host or port; use a port from 1 to 65535"),
+        ("amqp://wren:hush7@broker:-1", "not amqp://…: invalid host or port; use a port from 1 to 65535"),
+        ("amqp://wren:hush7@broker:amqp", "not amqp://…: invalid host or port; use a port from 1 to 65535"),
+        ("amqp://wren:hush7", "not amqp://…: invalid host or port; use a port from 1 to 65535"),
+        ("amqp://wren:hush7@::1", "put an IPv6 address in brackets"),
+        ("amqp://wren:hush7@[::1", "put an IPv6 address in brackets"),
+        ("amqp://wren:hush7@[::g]", "put an IPv6 address in brackets"),
+        ("amqp://wren:hush7@[1:2]", "put an IPv6 address in brackets"),
+        ("amqp://wren:hush7@[127.0.0.1]", "put an IPv6 address in brackets"),
         ("amqp://wren:hush7@broker..example", "not amqp://…"),
         ("amqp://wren:hush7@bro%6Ber", "not amqp://…"),
-        ("amqp://@broker", "not amqp://broker…: there is no user in front of the '@'"),
-        ("amqp://:hush7@broker", "not amqp://broker…: there is no user in front of the '@'"),
-        ("amqp://wren:hu/sh7@broker:7", "not amqp://broker:7…: in a user, password or vhost '@' is %40 and '/' is %2F"),
-        ("amqp://wren:hu@sh7@broker", "not amqp://…: in a user, password or vhost '@' is %40 and '/' is %2F"),
-        ("amqp://wren:hu?sh7@broker", "not amqp://broker…: a query or a fragment has no meaning"),
-        ("amqp://wren:hu#sh7@broker", "not amqp://broker…: a query or a fragment has no meaning"),
-        ("amqp://wren@broker?password=hush7", "not amqp://broker…: a query or a fragment has no meaning"),
-        ("amqp://wren:hush7@broker/shop#hush7", "not amqp://broker…: a query or a fragment has no meaning"),
-        ("amqp://wren:hush7@broker/a/b", "not amqp://broker…: the path is one virtual host; '/' in its name is %2F"),
-        ("amqp://wren:hush7@broker//", "not amqp://broker…: the path is one virtual host; '/' in its name is %2F"),
-        ("amqp://wren:hush7@broker\n", "not amqp://…: a space, a control character or one beyond ASCII is percent-"),
+        ("amqp://@broker", "not amqp://broker…: the user is missing before '@'"),
+        ("amqp://:hush7@broker", "not amqp://broker…: the user is missing before '@'"),
+        (
+            "amqp://wren:hu/sh7@broker:7",
+            "not amqp://broker:7…: in a user, password or vhost, write '@' as %40 and '/' as %2F",
+        ),
+        ("amqp://wren:hu@sh7@broker", "not amqp://…: in a user, password or vhost, write '@' as %40 and '/' as %2F"),
+        ("amqp://wren:hu?sh7@broker", "not amqp://broker…: queries and fragments are not supported"),
+        ("amqp://wren:hu#sh7@broker", "not amqp://broker…: queries and fragments are not supported"),
+        ("amqp://wren@broker?password=hush7", "not amqp://broker…: queries and fragments are not supported"),
+        ("amqp://wren:hush7@broker/shop#hush7", "not amqp://broker…: queries and fragments are not supported"),
+        (
+            "amqp://wren:hush7@broker/a/b",
+            "not amqp://broker…: the path must be a single virtual host; write '/' in its name as %2F",
+        ),
+        (
+            "amqp://wren:hush7@broker//",
+            "not amqp://broker…: the path must be a single virtual host; write '/' in its name as %2F",
+        ),
+        ("amqp://wren:hush7@broker\n", "not amqp://…: spaces, control characters and non-ASCII characters must be"),
         (
             "amqp://wren:hush7 @broker",
-            "not amqp://broker…: a space, a control character or one beyond ASCII is percent-",
+            "not amqp://broker…: spaces, control characters and non-ASCII characters must be",
         ),
         (
             "amqp://wren:hush7ä@broker",
-            "not amqp://broker…: a space, a control character or one beyond ASCII is percent-",
+            "not amqp://broker…: spaces, control characters and non-ASCII characters must be",
         ),
-        ("amqp://wren:hush7@bröker", "not amqp://…: a space, a control character or one beyond ASCII is percent-"),
-        ("amqp://wren:hush7%@broker", "not amqp://broker…: what is percent-encoded must be UTF-8, and no NUL"),
-        ("amqp://wren:hush7%zz@broker", "not amqp://broker…: what is percent-encoded must be UTF-8, and no NUL"),
-        ("amqp://wren:hush7%ff@broker", "not amqp://broker…: what is percent-encoded must be UTF-8, and no NUL"),
-        ("amqp://wr%00en:hush7@broker", "not amqp://broker…: what is percent-encoded must be UTF-8, and no NUL"),
-        ("amqp://wren:hush7@broker/%c3", "not amqp://broker…: what is percent-encoded must be UTF-8, and no NUL"),
+        ("amqp://wren:hush7@bröker", "not amqp://…: spaces, control characters and non-ASCII characters must be"),
+        ("amqp://wren:hush7%@broker", "not amqp://broker…: percent-encoded text must be UTF-8 without NUL"),
+        ("amqp://wren:hush7%zz@broker", "not amqp://broker…: percent-encoded text must be UTF-8 without NUL"),
+        ("amqp://wren:hush7%ff@broker", "not amqp://broker…: percent-encoded text must be UTF-8 without NUL"),
+        ("amqp://wr%00en:hush7@broker", "not amqp://broker…: percent-encoded text must be UTF-8 without NUL"),
+        ("amqp://wren:hush7@broker/%c3", "not amqp://broker…: percent-encoded text must be UTF-8 without NUL"),
     ],
 )
 def test_a_malformed_url_is_refused_with_the_legal_form(url: str, why: str) -> None:
@@ -199,7 +208,7 @@ def test_a_password_may_come_later() -> None:
     assert login(parse("amqp://u:p@localhost"), password=later) == Login("PLAIN", "u", "")
     with pytest.raises(ValueError, match="plain_text=True"):
         login(parse("amqp://u@broker"), password=later)
-    with pytest.raises(ValueError, match="password is for PLAIN"):
+    with pytest.raises(ValueError, match="password requires SASL PLAIN"):
         login(parse("amqp://localhost"), password=later)
 
 
@@ -232,7 +241,7 @@ def test_a_password_goes_to_another_machine_by_tls_alone(host: str, is_loopback:
     if is_loopback:
         assert login(target) == welcome
     else:
-        with pytest.raises(ValueError, match=r"url must be amqps://.*plain_text=True") as refused:
+        with pytest.raises(ValueError, match=r"use an amqps:// URL.*plain_text=True") as refused:
             login(target)
         assert target.name in str(refused.value)
         assert USER not in str(refused.value)
@@ -244,16 +253,16 @@ def test_a_password_goes_to_another_machine_by_tls_alone(host: str, is_loopback:
     [
         ("amqp://localhost", "PLAIN", None, "sasl must be 'anonymous', 'plain' or 'external', not 'PLAIN'"),
         ("amqp://localhost", "", None, "sasl must be 'anonymous', 'plain' or 'external', not ''"),
-        ("amqp://localhost", "plain", None, "sasl='plain' needs a user in url"),
-        ("amqp://localhost", "plain", "hush7", "sasl='plain' needs a user in url"),
-        ("amqp://localhost", None, "hush7", "password is for PLAIN, and amqp://localhost:5672 is logged in to by ANON"),
-        ("amqp://wren@localhost", "anonymous", "hush7", "password is for PLAIN"),
-        ("amqps://wren@localhost", "external", "hush7", "password is for PLAIN"),
-        ("amqp://wren:hush7@localhost", "external", None, "url must be amqps://…, not amqp://localhost:5672"),
-        ("amqp://wren@localhost", None, None, "password is missing: amqp://localhost:5672"),
-        ("amqp://wren@localhost", None, "hush7\0", "password must be a text that UTF-8 can say, without NUL"),
-        ("amqp://wren@localhost", None, "hush7\udc80", "password must be a text that UTF-8 can say, without NUL"),
-        ("amqp://wren@localhost", None, b"hush7", "password must be a str, or a function that gives one, not bytes"),
+        ("amqp://localhost", "plain", None, "sasl='plain' requires a user in the URL"),
+        ("amqp://localhost", "plain", "hush7", "sasl='plain' requires a user in the URL"),
+        ("amqp://localhost", None, "hush7", "password requires SASL PLAIN, but amqp://localhost:5672 uses ANONYMOUS"),
+        ("amqp://wren@localhost", "anonymous", "hush7", "password requires SASL PLAIN"),
+        ("amqps://wren@localhost", "external", "hush7", "password requires SASL PLAIN"),
+        ("amqp://wren:hush7@localhost", "external", None, "requires an amqps:// URL, not amqp://localhost:5672"),
+        ("amqp://wren@localhost", None, None, "password is missing for amqp://localhost:5672"),
+        ("amqp://wren@localhost", None, "hush7\0", "password must be Unicode text without NUL"),
+        ("amqp://wren@localhost", None, "hush7\udc80", "password must be Unicode text without NUL"),
+        ("amqp://wren@localhost", None, b"hush7", "password must be a str or a function that returns one, not bytes"),
     ],
 )
 def test_a_login_that_cannot_be_meant_is_refused(url: str, sasl: str | None, password: str | None, why: str) -> None:

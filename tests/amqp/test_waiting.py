@@ -136,7 +136,7 @@ async def test_a_password_that_was_changed_is_what_the_link_waits_for(autojump_c
         embedded.peers[0].break_off("cut")
         await trio.sleep(5.0)
         (mark,) = runtime.statistics()["orders"].degraded
-        assert "the peer has refused the login by PLAIN" in mark
+        assert "SASL PLAIN authentication failed" in mark
         assert "old" not in mark
         embedded.users["anna"] = "old"
         await until(lambda: runtime.statistics()["orders"].degraded == ())
@@ -154,6 +154,8 @@ async def test_a_password_that_was_changed_on_rabbitmq_is_named(rabbit: Rabbit) 
             while not await rabbit.connections():  # it is not listed at once, and only then it can be closed
                 await trio.sleep(0.01)
         await rabbit.close_connections()
-        await until(lambda: any("refused the login by PLAIN" in each for each in runtime.statistics()[name].degraded))
+        await until(
+            lambda: any("SASL PLAIN authentication failed" in each for each in runtime.statistics()[name].degraded)
+        )
         await rabbit.put_user(rabbit.user, rabbit.user)
         await until(lambda: runtime.statistics()[name].degraded == ())

@@ -117,4 +117,4 @@ def numbered(count: int) -> list[bytes]:
 
 def often(patch: pytest.MonkeyPatch) -> None:
     """Let lives break often: so many are flapping, which a supervisor gives up."""
-    patch.setattr(actors.supervisor, "Restarts", partial(RestartPolicy, intensity=1000, period=1.0))
+    patch.setattr(actors.supervisor, "RestartPolicy", partial(RestartPolicy, intensity=1000, period=1.0))

@@ -117,7 +117,7 @@ class EmbeddedBroker(Exchange):
 
     def _tasks(self) -> trio.Nursery:
         if self._nursery is None:
-            raise RuntimeError("the broker does not run: enter broker.running() or broker.serve() first")
+            raise RuntimeError("the embedded broker is not running; enter broker.running() or broker.serve() first")
         return self._nursery
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

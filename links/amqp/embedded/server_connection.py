@@ -45,7 +45,9 @@ _AHEAD = 1 << 20
 """Bytes that are sent to a connection before the last ones are written."""
 _NOWHERE = Disposition(
     State.REJECTED,
-    condition=Condition("amqp:precondition-failed", "neither the link nor the message says where it goes"),
+    condition=Condition(
+        "amqp:precondition-failed", "the link has no target address and the message has no 'to' property"
+    ),
 )
 
 
@@ -192,7 +194,7 @@ class ServerConnection(Driver):
         refusal = self.broker.refusal(address)
         if end is None or refusal is not None or (address is None and (link.is_sender or end.dynamic)):
             condition = refusal or Condition(
-                "amqp:not-implemented", "an address is needed; dynamic ones there are none"
+                "amqp:not-implemented", "an address is required; dynamic nodes are not supported"
             )
             if self.broker.refuses_by_session:
                 self.engine.end(link.session, condition)

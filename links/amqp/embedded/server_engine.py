@@ -71,13 +71,13 @@ class ServerEngine(Engine):
         if not self.sasl.done:
             data = self.sasl.receive(data)
             if self.sasl.refused:
-                self.fail(Condition("amqp:unauthorized-access", "who are you?"))
+                self.fail(Condition("amqp:unauthorized-access", "authentication failed"))
         if not data:
             return
         try:
             self._receive(data)
         except (ValueError, IndexError) as error:  # no frame, or one that is cut short, or lacks what it must have
-            self.fail(Condition("amqp:decode-error", f"the client has sent what is no AMQP: {error}"))
+            self.fail(Condition("amqp:decode-error", f"the client sent invalid AMQP data: {error}"))
 
     def _receive(self, data: bytes) -> None:
         kept, given = len(self._frames_in.kept), 0
@@ -170,7 +170,7 @@ def _check_range(frame: Frame) -> None:
     """Proton goes through a range number by number: one of 2^31 is a minute for all other clients."""
     first, last = (*(scalar(field, 0) for field in fields_of(frame)[1:3]), None, None)[:2]
     if isinstance(first, int) and isinstance(last, int) and (last - first) & 0xFFFFFFFF > _RANGE:
-        raise WireError(f"a disposition of {(last - first) & 0xFFFFFFFF} deliveries")
+        raise WireError(f"a disposition covers {(last - first) & 0xFFFFFFFF} deliveries; the limit is {_RANGE}")
 
 
 def _int(field: bytes) -> int:

@@ -127,7 +127,7 @@ class Driver:
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
         finally:
-            self._finish(ConnectionBroken("the connection was dropped by this side"), None)
+            self._finish(ConnectionBroken("the connection was closed locally"), None)
             await trio.aclose_forcefully(self.stream)
         if self.over is not None and not self._is_goodbye():
             raise self.over from self._cause
@@ -142,7 +142,7 @@ class Driver:
             try:
                 data = await stream.receive_some(_CHUNK)
             except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-                self.break_off("the connection was cut", error)
+                self.break_off("the connection was lost", error)
                 return
             if data:
                 engine.receive_bytes(data)
@@ -154,7 +154,7 @@ class Driver:
             if engine.blocked:
                 self.kick()
             if not data and self.over is None:
-                self.break_off("the peer has ended the stream")
+                self.break_off("the peer closed the stream")
                 return
             if self._frames:
                 self._frames.unpark_all()
@@ -179,7 +179,7 @@ class Driver:
                     await stream.send_all(data)
                 except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
                     if self.over is None:
-                        self.break_off("the connection was cut", error)
+                        self.break_off("the connection was lost", error)
                     self._scope.cancel()
                     return
             self._writing.set()
@@ -212,7 +212,7 @@ class Driver:
         ended = engine.ended
         if ended is not None and self.over is None:
             refused = not isinstance(ended, Closed) and ended.refused and not self._opened
-            why = "the peer has closed the connection" if ended.condition is None else str(ended.condition)
+            why = "the peer closed the connection" if ended.condition is None else str(ended.condition)
             self._finish(LinkRefused(why) if refused else ConnectionBroken(why), None)
             self._scope.deadline = trio.current_time() + LAST_WORDS
             self.hurry()

@@ -121,7 +121,7 @@ class Engine:
     def _input_is_over(self) -> None:
         """Proton says why by an event, but for some frames that it cannot decode."""
         if self.ended is None:
-            self._reader.fail(Condition("amqp:decode-error", "the peer has sent what is no AMQP"))
+            self._reader.fail(Condition("amqp:decode-error", "the peer sent invalid AMQP data"))
 
     def data_to_send(self) -> bytes:
         """What is to be written now: whole frames."""
@@ -152,7 +152,7 @@ class Engine:
                 self._heard, self._heard_at = False, now
             silent = self._heard_at + self.settings.idle_timeout * 1.5
             if now >= silent:
-                silence = f"nothing was heard for {now - self._heard_at:g} s"
+                silence = f"no data received for {now - self._heard_at:g} s"
                 self._reader.fail(Condition("amqp:resource-limit-exceeded", silence))
             deadline = silent if deadline is None else min(deadline, silent)
         self._reader.read()

@@ -35,7 +35,7 @@ __all__ = ["HUNG_UP", "TOO_LONG", "EventReader"]
 TOO_LONG = "amqp:link:message-size-exceeded"
 _ABORTED = "connection aborted"
 _ABORTED_READ = -11  # PN_ABORTED, which the binding does not name
-HUNG_UP = Condition("", "the peer has hung up, without a close")
+HUNG_UP = Condition("", "the peer disconnected without an AMQP close frame")
 
 _DELIVERY = lib.PN_DELIVERY
 _CHUNK = 65536
@@ -316,7 +316,7 @@ class EventReader:
                 whole += raw
                 size = len(whole)
             if self.max_message is not None and size > self.max_message:
-                why = Condition(TOO_LONG, f"more than {self.max_message} bytes")
+                why = Condition(TOO_LONG, f"the message exceeds the limit of {self.max_message} bytes")
                 put_condition(lib.pn_disposition_condition(lib.pn_delivery_local(delivery)), why)
                 lib.pn_delivery_update(delivery, int(State.REJECTED))
                 self._give_up(link, delivery, arrivals)

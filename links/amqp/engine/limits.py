@@ -21,13 +21,18 @@ _HANDLE_MAX, _MOST = 4, 0xFFFFFFFF
 def check_sessions(used: int, allowed: int | None) -> None:
     """Raise `LinkRefused` where no more sessions are allowed; None: the peer has not said yet."""
     if allowed is not None and used >= allowed:
-        raise LinkRefused(f"the peer allows {allowed} sessions on a connection, and all are in use")
+        raise LinkRefused(
+            f"the peer allows {allowed} sessions on a connection, and all are in use; raise the broker's limit, or "
+            "move some subscriptions to a second AmqpBroker"
+        )
 
 
 def check_links(session: SessionHandle) -> None:
     """Raise `LinkRefused` where no more links are allowed on this session."""
     if session.room <= 0:
-        raise LinkRefused(f"the peer allows {session.allowed} links on a session, and all are in use")
+        raise LinkRefused(
+            f"the peer allows {session.allowed} links on a session, and all are in use; raise the broker's limit"
+        )
 
 
 def note_links(begun: list[SessionHandle], frames: Iterable[Frame]) -> None:

@@ -116,7 +116,7 @@ class Receiver(LinkEnd):
         """
         handle = self._handle
         if handle is None:
-            raise self.broken or LinkBroken(self.address)
+            raise self.broken or LinkBroken(f"{self.address}: the link is not attached")
         if self._answers is not False:
             number = self.driver.engine.echo(handle)
             self.driver.hurry()

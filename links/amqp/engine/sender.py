@@ -98,7 +98,7 @@ class Sender(LinkEnd):
         finally:
             self.waiting.pop(turn, None)
         if turn.sent is None:
-            raise self.broken or LinkBroken(self.address)
+            raise self.broken or LinkBroken(f"{self.address}: the link is not attached")
         return turn.sent
 
     async def until_credit(self) -> None:
@@ -122,7 +122,7 @@ class Sender(LinkEnd):
 
     def _check(self, raw: bytes) -> None:
         if self.max_message is not None and len(raw) > self.max_message:
-            raise LinkRefused(f"a message of {len(raw)} bytes, and the peer takes {self.max_message} at most")
+            raise LinkRefused(f"the message is {len(raw)} bytes, over the broker's limit of {self.max_message} bytes")
 
     def _send(self, handle: LinkHandle, raw: bytes) -> Sent:
         self.credit -= 1

@@ -97,7 +97,7 @@ class Frames:
                 continue
             length = int.from_bytes(data[at : at + 4], "big")
             if not _HEADER <= length <= self.most:
-                raise WireError(f"there is no frame of {length} bytes")
+                raise WireError(f"invalid frame size: {length} bytes")
             if size - at < length:
                 break
             start, begin, end = at, at + 4 * data[at + 4], at + length

@@ -96,16 +96,16 @@ def _name(name: str) -> bytes:
     try:
         return name.encode()
     except UnicodeEncodeError:
-        raise ValueError(f"AMQP carries names and keys that are Unicode text, not {name!r}") from None
+        raise ValueError(f"AMQP header names and keys must be Unicode text, not {name!r}") from None
 
 
 def _well_known(name: str, field: int, value: bytes) -> bytes:
     if field == _CONTENT_TYPE:
         if not value.isascii():
-            raise ValueError(f"AMQP carries {name!r} as a symbol: it must be ASCII text")
+            raise ValueError(f"header {name!r} must be ASCII text, because AMQP encodes it as a symbol")
         return variable(SYMBOL, value)
     if not _is_utf8(value):
-        raise ValueError(f"AMQP carries {name!r} as a string: it must be UTF-8 text")
+        raise ValueError(f"header {name!r} must be UTF-8 text, because AMQP encodes it as a string")
     return string(value)
 
 
@@ -177,7 +177,10 @@ def with_annotation(raw: bytes, name: str, value: int) -> bytes:
     try:
         entry = _Entry(name, symbol(name), unsigned(value))
     except (UnicodeEncodeError, OverflowError):
-        raise ValueError(f"AMQP has no message annotation {name!r} of {value}: ASCII, and 64 bits") from None
+        raise ValueError(
+            f"cannot set message annotation {name!r} to {value}: the name must be ASCII and the value must fit in 64 "
+            "bits"
+        ) from None
     before = 0
     for code, start, at, end in walk(raw):
         if code == MESSAGE_ANNOTATIONS:

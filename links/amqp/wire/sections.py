@@ -94,7 +94,7 @@ def walk(raw: bytes) -> list[Part]:
 def _descriptor(raw: bytes, at: int, end: int) -> tuple[int, int]:
     """A descriptor in one of its longer forms: ulong of nine bytes, symbol."""
     if raw[at]:
-        raise Undecodable(f"a section is due at byte {at}, not a value of type {NAMES.get(raw[at], hex(raw[at]))}")
+        raise Undecodable(f"expected a section at byte {at}, not a value of type {NAMES.get(raw[at], hex(raw[at]))}")
     behind = skip(raw, at + 1, end)
     value = scalar(raw, at + 1)
     match value:
@@ -110,9 +110,9 @@ def _check_order(last: int, code: int, at: int) -> None:
     if code == last and code in (DATA, SEQUENCE):
         return
     if not HEADER <= code <= FOOTER:
-        raise Undecodable(f"the section at byte {at} is none of an AMQP 1.0 message")
+        raise Undecodable(f"the section at byte {at} is not an AMQP 1.0 message section")
     names = {code: name.decode().split(":")[1] for name, code in _SYMBOLIC.items()}
-    raise Undecodable(f"the section {names[code]} at byte {at} comes after {names[last]}")
+    raise Undecodable(f"the section {names[code]} at byte {at} must not come after {names[last]}")
 
 
 def split(raw: bytes) -> Sections:
@@ -152,7 +152,7 @@ def _count(raw: bytes, header: int) -> int:
     if count is None:
         return 0
     if not isinstance(count, int) or isinstance(count, bool) or count < 0:
-        raise Undecodable(f"delivery-count is a whole number, not a value of type {type(count).__name__}")
+        raise Undecodable(f"delivery-count must be a non-negative integer (got a value of type {type(count).__name__})")
     return count
 
 
@@ -321,13 +321,14 @@ class Sections:
                 return self._data(at, self._end)
             return b"".join([self._data(at, end) for code, _, at, end in walk(self.raw) if code == DATA])
         if self._kind == SEQUENCE:
-            raise Undecodable("the body is an amqp-sequence; links.amqp reads data sections, binaries and strings")
+            raise Undecodable("the body is an amqp-sequence; only data sections, binaries and strings are supported")
         kind = self.raw[at]
         if kind == NULL:
             return b""
         if kind not in (BINARY, LONG_BINARY, STRING, LONG_STRING):
             raise Undecodable(
-                f"the body is an amqp-value of type {NAMES[kind]}; links.amqp reads data sections, binaries and strings"
+                f"the body is an amqp-value of type {NAMES[kind]}; only data sections, binaries and strings are "
+                "supported"
             )
         return text(self.raw, at) or b""
 
@@ -341,7 +342,7 @@ class Sections:
             return self.raw[at + 2 : end]
         if code == LONG_BINARY:
             return self.raw[at + 5 : end]
-        raise Undecodable(f"a data section holds a binary, not a value of type {NAMES[code]}")
+        raise Undecodable(f"a data section must contain a binary, not a value of type {NAMES[code]}")
 
     def _field(self, field: int) -> Value:
         at = element(self.raw, self._header, field) if self._header else None

@@ -135,11 +135,11 @@ def skip(raw: bytes, at: int, end: int) -> int:
         elif width == _SEVERAL:
             return _skip_described(raw, at, end)
         else:
-            raise Undecodable(f"there is no AMQP type 0x{raw[at]:02x} (at byte {at})")
+            raise Undecodable(f"unknown AMQP type 0x{raw[at]:02x} at byte {at}")
     except IndexError:
-        raise Undecodable(f"cut short: a value is missing at byte {at}") from None
+        raise Undecodable(f"truncated data: a value is missing at byte {at}") from None
     if at > end:
-        raise Undecodable(f"cut short: a value ends at byte {at}, and there are {end}")
+        raise Undecodable(f"truncated data: a value ends at byte {at}, but the data ends at byte {end}")
     return at
 
 
@@ -148,7 +148,7 @@ def _skip_described(raw: bytes, at: int, end: int) -> int:
     due = 1
     while due:
         if at >= end:
-            raise Undecodable(f"cut short: a value is missing at byte {at}")
+            raise Undecodable(f"truncated data: a value is missing at byte {at}")
         if raw[at] == _DESCRIBED:
             at, due = at + 1, due + 1
         else:
@@ -171,9 +171,9 @@ def opened(raw: bytes, at: int, code: int) -> tuple[int, int, int]:
     elif found == NULL or (found == _LIST_0 and code == LIST):
         return 0, at + 1, at + 1
     else:
-        raise Undecodable(f"a {NAMES[code]} is due at byte {at}, not a value of type {_name(found)}")
+        raise Undecodable(f"expected a {NAMES[code]} at byte {at}, not a value of type {_name(found)}")
     if first > end:
-        raise Undecodable(f"the {NAMES[code]} at byte {at} is smaller than its own count")
+        raise Undecodable(f"the {NAMES[code]} at byte {at} is too short to contain its count field")
     return count, first, end
 
 
@@ -202,7 +202,7 @@ def check(raw: bytes, at: int, code: int) -> int:
         at = -1
     if at != end or (code == MAP and count % 2):
         what = "keys and values" if code == MAP else "values"
-        raise Undecodable(f"the {NAMES[code]} before byte {end} has not as many {what} as it says")
+        raise Undecodable(f"the {NAMES[code]} ending at byte {end} does not contain the declared number of {what}")
     return end
 
 
@@ -229,7 +229,7 @@ def elements(raw: bytes, at: int) -> list[int]:
     except IndexError:
         at = -1
     if at != end:
-        raise Undecodable(f"the list before byte {end} has not as many values as it says")
+        raise Undecodable(f"the list ending at byte {end} does not contain the declared number of values")
     return found
 
 
@@ -257,7 +257,7 @@ def items(raw: bytes, at: int) -> dict[str, int]:
     except IndexError:
         at = -1
     if at != end or count % 2:
-        raise Undecodable(f"the map before byte {end} has not as many keys and values as it says")
+        raise Undecodable(f"the map ending at byte {end} does not contain the declared number of keys and values")
     return found
 
 
