@@ -1,12 +1,13 @@
-"""AMQP 1.0: RabbitMQ 4 (tested), and by the standard others. Needs python-qpid-proton (the extra `amqp`).
+"""The AMQP 1.0 transport.
 
-A broker without a server, for tests and first steps, is `EmbeddedBroker`.
+It is tested against RabbitMQ 4 and uses standard AMQP 1.0 with other brokers. It requires python-qpid-proton, which the
+`amqp` extra installs. Start with `AmqpBroker`. `EmbeddedBroker` is an in-process broker for tests and examples.
 """
 
 from links import extras as _extras
 
 try:
-    import proton  # noqa: F401  # pyright: ignore[reportUnusedImport] -- what is missing is called by its name
+    import proton  # noqa: F401  # pyright: ignore[reportUnusedImport] -- checks that the extra is installed
 except ModuleNotFoundError as missing:
     raise _extras.missing_extra("amqp", "links.amqp", missing) from missing
 

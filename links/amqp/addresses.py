@@ -1,7 +1,7 @@
-"""Where messages come from and go to: a queue, a topic, or an address as it stands. Pure.
+"""Queue, topic and raw addresses.
 
-What a name means is known when the peer is: RabbitMQ has its queues under `/queues/`, percent-encoded; elsewhere the
-name is the address.
+The address on the wire depends on the broker. RabbitMQ addresses a queue as `/queues/<percent-encoded name>`, while
+other brokers use the name itself.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ _DEFAULT_EXCHANGE = "/exchanges/amq.default/"
 
 
 def is_text(text: str) -> bool:
-    """Can a name on the wire say it? C would cut it at a NUL, into the name of something else."""
+    """Return whether `text` is valid Unicode without NUL, at which proton would silently truncate a name."""
     try:
         return b"\0" not in text.encode()
     except UnicodeEncodeError:
         return False
 
 
-def _name(name: str) -> str:
-    given: object = name
-    if not isinstance(given, str) or not given:
-        raise ValueError(f"name must be a non-empty str, not {given!r}")
+def _validate_name(name: str) -> str:
+    value: object = name
+    if not isinstance(value, str) or not value:
+        raise ValueError(f"name must be a non-empty str, not {value!r}")
     if not is_text(name):
         raise ValueError(f"name must be Unicode text without NUL, not {name!r}")
     return name
@@ -38,45 +38,82 @@ def _name(name: str) -> str:
 
 @attrs.frozen
 class Address:
-    """An address. A `Destination` by its name. Raises `ValueError` for an empty one.
+    """The base class of `Queue`, `Topic` and `Raw`.
 
     Attributes:
-        name: How it is spelled: 1 character or more, Unicode without NUL.
+        name: The name of the address.
+
+    Raises:
+        ValueError: If `name` is empty, contains NUL or is not valid Unicode.
     """
 
-    name: str = attrs.field(converter=_name)
+    name: str = attrs.field(converter=_validate_name)
 
-    def on(self, peer: Peer) -> Terminus:  # noqa: ARG002 -- subclasses ask
-        """The source or target of a link to this peer."""
+    def on(self, peer: Peer) -> Terminus:  # noqa: ARG002 -- used by subclasses
+        """Resolve this address for a broker.
+
+        Args:
+            peer: The broker's product and version.
+
+        Returns:
+            The source or target to attach a link to.
+        """
         return Terminus(self.name)
 
-    def queue(self, peer: Peer) -> str | None:  # noqa: ARG002 -- the same
-        """The name of the queue, as the management of this peer knows it; None: it is no queue."""
+    def queue(self, peer: Peer) -> str | None:  # noqa: ARG002 -- used by subclasses
+        """Return the queue name to use in management requests.
+
+        Args:
+            peer: The broker's product and version.
+
+        Returns:
+            The name, or None if this address is not known to be a queue.
+        """
         return None
 
-    def is_place_of(self, other: Address) -> bool:
-        """May a message to this address come out of the other one, however each is spelled, and whoever the peer is?"""
+    def overlaps(self, other: Address) -> bool:
+        """Check whether two addresses can refer to the same destination.
+
+        Args:
+            other: The address to compare with.
+
+        Returns:
+            True if the addresses are equal, or if they are different spellings of one queue on some broker.
+        """
         return self == other or bool(self._queues() & other._queues())
 
     def _queues(self) -> frozenset[str]:
-        """The queues that it may mean."""
+        """Return the names of the queues that this address can refer to."""
         return frozenset()
+
+    # Released names; see docs/compatibility.md.
+    is_place_of = overlaps
 
 
 @attrs.frozen
 class Queue(Address):
-    """A queue by its name.
+    """The address of a queue.
 
     Attributes:
-        name: Its name as it is, not percent-encoded: 1 character or more, Unicode without NUL.
+        name: The queue name, without percent-encoding.
+
+    Raises:
+        ValueError: If `name` is empty, contains NUL or is not valid Unicode.
     """
 
     def on(self, peer: Peer) -> Terminus:
-        """As `Address.on`."""
+        """Resolve this address for a broker.
+
+        Args:
+            peer: The broker's product and version.
+
+        Returns:
+            A terminus with the `queue` capability: `/queues/<name>` on RabbitMQ, and the name itself elsewhere.
+        """
         return Terminus(_QUEUES + quote(self.name, safe="") if peer.is_rabbitmq else self.name, ("queue",))
 
     def queue(self, peer: Peer) -> str | None:  # noqa: ARG002
-        """As `Address.queue`."""
+        """Return the queue name, which is the same for every `peer`."""
         return self.name
 
     def _queues(self) -> frozenset[str]:
@@ -85,32 +122,49 @@ class Queue(Address):
 
 @attrs.frozen
 class Topic(Address):
-    """A topic: each link that takes from it gets every message (RabbitMQ 4 has none to take from).
+    """The address of a topic, which delivers every message to every subscriber.
+
+    RabbitMQ 4 does not support consuming from a topic. Bind a queue to an exchange instead.
 
     Attributes:
-        name: Its address, which goes out as it stands: 1 character or more, Unicode without NUL.
+        name: The topic's address, which is sent to the broker unchanged.
+
+    Raises:
+        ValueError: If `name` is empty, contains NUL or is not valid Unicode.
     """
 
     def on(self, peer: Peer) -> Terminus:  # noqa: ARG002
-        """As `Address.on`."""
+        """Return a terminus with the `topic` capability, which is the same for every `peer`."""
         return Terminus(self.name, ("topic",))
 
 
 @attrs.frozen
 class Raw(Address):
-    """An address that goes out as it stands, such as RabbitMQ's `/exchanges/<exchange>/<key>`.
+    """An address that is sent to the broker unchanged, such as RabbitMQ's `/exchanges/<exchange>/<key>`.
 
     Attributes:
-        name: The address, percent-encoded where the peer wants it so: 1 character or more, Unicode without NUL.
+        name: The address, already percent-encoded if the broker requires that.
+
+    Raises:
+        ValueError: If `name` is empty, contains NUL or is not valid Unicode.
     """
 
     def queue(self, peer: Peer) -> str | None:
-        """As `Address.queue`."""
+        """Return the queue name to use in management requests.
+
+        Args:
+            peer: The broker's product and version.
+
+        Returns:
+            The decoded name if this is a RabbitMQ `/queues/<name>` address, otherwise None.
+        """
         if peer.is_rabbitmq and self.name.startswith(_QUEUES):
             return unquote(self.name.removeprefix(_QUEUES))
         return None
 
     def _queues(self) -> frozenset[str]:
-        """As it stands, and as RabbitMQ reads it: its default exchange routes by the queue's name."""
-        ours = [self.name.removeprefix(start) for start in (_QUEUES, _DEFAULT_EXCHANGE) if self.name.startswith(start)]
-        return frozenset((self.name, *map(unquote, ours)))
+        """Return the literal name, and the queue that RabbitMQ routes it to directly or by the default exchange."""
+        names = [
+            self.name.removeprefix(prefix) for prefix in (_QUEUES, _DEFAULT_EXCHANGE) if self.name.startswith(prefix)
+        ]
+        return frozenset((self.name, *map(unquote, names)))

@@ -1,7 +1,7 @@
-"""An AMQP 1.0 broker as far as it connects: one connection at a time, what its sources and publishers stand on.
+"""Connection handling for `AmqpBroker`, in a base class that sources and publishers can import.
 
-Owns which host comes next, and the letters that wait for a life. Each life dials one host, logs in by one pinned
-mechanism, and looks at who answers: a RabbitMQ older than 4.0 is refused, since any *modified* ends its session.
+The broker has one connection at a time. Each attempt uses the next URL and a single SASL mechanism. RabbitMQ before 4.0
+is refused, because it ends the session on any *modified* disposition.
 """
 
 from __future__ import annotations
@@ -18,30 +18,31 @@ import trio
 
 from links.abc import Broker
 from links.amqp.addresses import Address, is_text
-from links.amqp.connection import ConnectionLife
+from links.amqp.connection import AmqpConnection
 from links.amqp.dial import check_context, dial, explain
 from links.amqp.durability import DurabilityCheck
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.settings import Login, Settings
 from links.amqp.rabbitmq import Peer
-from links.amqp.send_queue import Letters
+from links.amqp.send_queue import SendQueue
 from links.amqp.urls import Target, login, parse
 from links.errors import ConnectionBroken, LinkError, LinkRefused
+from settlement.aliases import AttributeAlias
 from settlement.attempts import RETRY_HEADER
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import seconds
 
-__all__ = ["ConnectingBroker", "Password"]
+__all__ = ["BaseBroker", "Password"]
 
 Password: TypeAlias = str | Callable[[], str | Awaitable[str]]
 
-DIAL: Final = 10.0
-"""Seconds for a connection to be made, and as many for the peer's answer to our open."""
+CONNECT_TIMEOUT: Final = 10.0
+"""Seconds allowed for connecting, and again for the peer's open frame."""
 
 
-class ConnectingBroker(Broker):
-    """A broker, by its URL, or by several of which one is tried after the other. Its options are `AmqpBroker`'s."""
+class BaseBroker(Broker):
+    """The connection and send queues of an `AmqpBroker`, which documents the arguments."""
 
     def __init__(
         self,
@@ -79,99 +80,123 @@ class ConnectingBroker(Broker):
         self.identity = identity
         self.retry_header = retry_header
         self.user: bytes | None = None
-        """Who is logged in, or was last: a copy may keep this user-id."""
-        self.life: ConnectionLife
-        """The present connection, or the last one; for sources and publishers, behind `until_up`."""
-        self._letters: WeakValueDictionary[Address, Letters] = WeakValueDictionary()
+        """The most recently used SASL user name. A republished message keeps its user-id only if it matches."""
+        self.connection: AmqpConnection
+        """The current or most recent connection. It is not set until `until_up` has returned."""
+        self._send_queues: WeakValueDictionary[Address, SendQueue] = WeakValueDictionary()
         self._password = password if callable(password) else None
         self._ssl_context = ssl_context
         self._connect = connect
         self._settings = Settings(container_id, idle_timeout=seconds("heartbeat", heartbeat, zero=False))
-        self._turn = 0
+        self._next_index = 0
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}: {self.presence.value}>"
 
-    def shares_queues_with(self, other: ConnectingBroker) -> bool:
-        """Do both lead to one virtual host of one broker, as far as can be told without asking?"""
+    def shares_queues_with(self, other: BaseBroker) -> bool:
+        """Check, without I/O, whether two broker objects connect to the same virtual host.
+
+        Args:
+            other: The broker to compare with.
+
+        Returns:
+            True if both have the same `connect` function and a host, port and virtual host in common.
+        """
         if self is other:
             return True
         if self._connect != other._connect:
-            return False  # a tunnel leads to where it leads
+            return False  # a custom `connect` can lead anywhere, regardless of the URL
         return self.connects_to_any(other._targets)
 
     def connects_to_any(self, targets: Sequence[Target]) -> bool:
         """Return whether one of this broker's URLs has the host, port and virtual host of one of `targets`."""
-        return bool({each.place for each in self._targets} & {each.place for each in targets})
+        return bool({each.location for each in self._targets} & {each.location for each in targets})
 
-    def letters(self, address: Address) -> Letters:
-        """The queue of all publishers to one address; each keeps it alive."""
-        return self._letters.setdefault(address, Letters(self, lambda: self.life, address))
+    def send_queue(self, address: Address) -> SendQueue:
+        """Return the send queue that all publishers to an address share.
 
-    # --- one life
+        Args:
+            address: The destination.
+
+        Returns:
+            The queue. The broker holds only a weak reference to it.
+        """
+        return self._send_queues.setdefault(address, SendQueue(self, lambda: self.connection, address))
+
+    # --- connecting
 
     async def run(
         self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """As `Broker.run`, with the next host.
+        """Connect to the next URL and keep the connection open until it fails or is cancelled.
 
-        Raises `LinkRefused` for a failed login, a failed TLS handshake, a peer that speaks something else or is too
-        old; `ConnectionBroken` for one that is not there, or falls silent.
+        `open_runtime` and `actors.connected` call this method, and call it again to reconnect.
 
-        Cancellation: the connection is closed within `close_timeout`, shielded.
+        Args:
+            close_timeout: The time allowed for closing the connection, in seconds or as a `timedelta`.
+            task_status: Notified once the connection is open, for `nursery.start`.
+
+        Raises:
+            LinkRefused: If authentication or the TLS handshake fails, or if the peer is not a supported AMQP 1.0
+                broker.
+            ConnectionBroken: If the broker is unreachable, stops responding or closes the connection.
+            ValueError: If the `password` function returns an invalid value.
+
+        Cancellation:
+            Closes the connection, shielded for up to `close_timeout`.
         """
-        turn, self._turn = self._turn, (self._turn + 1) % len(self._targets)
-        target = self._targets[turn]
-        who = await self._login(turn)
-        self.user = who.user.encode() or None
-        stream = await self._dialled(target)
-        settings = attrs.evolve(self._settings, hostname=target.hostname, login=who)
-        connection = ClientConnection(stream, Engine(settings))
-        moving = trio.CancelScope(shield=True)
+        index, self._next_index = self._next_index, (self._next_index + 1) % len(self._targets)
+        target = self._targets[index]
+        credentials = await self._login(index)
+        self.user = credentials.user.encode() or None
+        stream = await self._open_stream(target)
+        settings = attrs.evolve(self._settings, hostname=target.hostname, login=credentials)
+        client = ClientConnection(stream, Engine(settings))
+        io_scope = trio.CancelScope(shield=True)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(partial(_move, connection, moving))
+                nursery.start_soon(partial(_run_io, client, io_scope))
                 try:
-                    self.life = ConnectionLife(connection, await self._peer(connection), self.lives + 1)
+                    self.connection = AmqpConnection(client, await self._identify_peer(client), self.lives + 1)
                     with self.up():
                         task_status.started()
                         await trio.sleep_forever()
                 finally:
-                    moving.deadline = trio.current_time() + close_timeout
-                    connection.close()
+                    io_scope.deadline = trio.current_time() + close_timeout
+                    client.close()
         except BaseExceptionGroup as group:
             error = alone(group)
             if isinstance(error, LinkError):
-                opened = connection.remote is not None
-                raise explain(error, target, who, opened=opened, logged_in=connection.engine.logged_in) from error
+                opened = client.remote is not None
+                raise explain(error, target, credentials, opened=opened, logged_in=client.engine.logged_in) from error
             raise_bare(error)
         raise ConnectionBroken(f"{target.name}: the connection was closed")
 
-    async def _dialled(self, target: Target) -> trio.abc.Stream:
+    async def _open_stream(self, target: Target) -> trio.abc.Stream:
         if self._connect is None:
-            return await dial(target, self._ssl_context, within=DIAL)
+            return await dial(target, self._ssl_context, within=CONNECT_TIMEOUT)
         try:
             return await self._connect()
-        except (OSError, trio.BrokenResourceError) as error:  # a tunnel's weather is weather
+        except (OSError, trio.BrokenResourceError) as error:  # transient, like any failure to connect
             raise ConnectionBroken(f"{target.name}: cannot connect: {error}") from error
 
-    async def _login(self, turn: int) -> Login:
-        """Who logs in now. What the function for the password raises goes on, and so does `ValueError` for no text."""
-        who = self._logins[turn]
+    async def _login(self, index: int) -> Login:
+        """Return the credentials for a URL. Exceptions from the password function propagate."""
+        credentials = self._logins[index]
         if self._password is None:
-            return who
-        given: Any = self._password()
-        if inspect.isawaitable(given):
-            given = await given
-        if not isinstance(given, str):
-            raise ValueError(f"the password function must return a str, not {type(given).__name__}")
-        return login(self._targets[turn], sasl="plain", password=given, plain_text=True)
+            return credentials
+        password: Any = self._password()
+        if inspect.isawaitable(password):
+            password = await password
+        if not isinstance(password, str):
+            raise ValueError(f"the password function must return a str, not {type(password).__name__}")
+        return login(self._targets[index], sasl="plain", password=password, plain_text=True)
 
-    async def _peer(self, connection: ClientConnection) -> Peer:
-        """Wait for the peer's open, and look at who it is. What the connection raises it raises itself."""
-        with trio.move_on_after(DIAL):
+    async def _identify_peer(self, client: ClientConnection) -> Peer:
+        """Wait for the open frame and identify the peer. Connection errors are raised by the I/O task instead."""
+        with trio.move_on_after(CONNECT_TIMEOUT):
             try:
-                opened = await connection.opened()
+                opened = await client.opened()
             except LinkError:
                 await trio.sleep_forever()
             peer = Peer.of(opened.properties)
@@ -181,12 +206,16 @@ class ConnectingBroker(Broker):
                     "RabbitMQ 4.0 or newer"
                 )
             return peer
-        connection.break_off(f"no answer to the AMQP open within {DIAL:g} s")
+        client.abort(f"no answer to the AMQP open within {CONNECT_TIMEOUT:g} s")
         await trio.sleep_forever()
         raise AssertionError("unreachable: the connection raises")
 
+    # Released names; see docs/compatibility.md.
+    letters = send_queue
+    life = AttributeAlias("connection")
 
-async def _move(connection: ClientConnection, scope: trio.CancelScope) -> None:
-    """Move bytes in a shield of its own: a cancellation is heard by the goodbye, which sets the deadline."""
+
+async def _run_io(client: ClientConnection, scope: trio.CancelScope) -> None:
+    """Run the connection's I/O in a shielded scope, whose deadline is set when closing starts."""
     with scope:
-        await connection.run()
+        await client.run()

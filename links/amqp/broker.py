@@ -1,4 +1,4 @@
-"""An AMQP 1.0 broker, as a user has it: what there is on it, by name."""
+"""`AmqpBroker`, which creates sources and publishers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
 from links.amqp.addresses import Address, Queue, Raw, Topic
-from links.amqp.base_broker import ConnectingBroker
+from links.amqp.base_broker import BaseBroker
 from links.amqp.management import Management, management
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import AmqpSource
@@ -18,26 +18,34 @@ __all__ = ["AmqpBroker"]
 _COPIES = Copies()
 
 
-class AmqpBroker(ConnectingBroker):
-    """A broker, by its URL, or by several of which one is tried after the other.
+class AmqpBroker(BaseBroker):
+    """A client for an AMQP 1.0 broker.
 
-    `url`: `amqp://[user:password@]host[:port][/vhost]`, or `amqps://` for TLS. `sasl`: "anonymous", "plain" or
-    "external", pinned; None: plain where there is a user, else anonymous. `password`: instead of the URL's; a
-    function is called, and awaited, for each connection. `plain_text`: a password may go to another machine without
-    TLS. `ssl_context`: instead of Python's default, which checks the certificate and the host name. `container_id`:
-    what this client calls itself. `heartbeat`: seconds of silence after which the connection is taken for dead, above
-    0 (RabbitMQ: 2 or more), noticed within twice as long. `retry_header`: the application property in which copies
-    count. `connect`: how to get a stream to the peer instead of dialling the URL (a tunnel, `EmbeddedBroker.connect`);
-    an `OSError` of it is a transient failure.
+    Creating one does no I/O. `open_runtime` or `actors.connected` opens the connection and reconnects after a failure.
+    The password never appears in an error, log record or repr.
 
-    `durable`: True marks every message to survive a broker restart, retry copies included. None marks only dead
-    letters and the messages of `forward`, an outbox and `Stored`, and warns once if a restart could lose a plain
-    publish. False marks nothing and does not warn. A copy of a durable AMQP message always stays durable.
+    Args:
+        url: `amqp://[user:password@]host[:port][/vhost]`, or `amqps://` for TLS. Given a sequence of URLs, each
+            connection attempt uses the next one.
+        sasl: The only SASL mechanism to try: "anonymous", "plain" or "external". The default is "plain" if the URL has
+            a user, otherwise "anonymous".
+        password: Overrides the password in the URL. A sync or async function is called for each connection attempt.
+        plain_text: Whether a password may be sent to another machine without TLS.
+        ssl_context: The TLS settings. The default context verifies the certificate and the host name.
+        container_id: The AMQP container id of this client.
+        heartbeat: How long the broker may be silent before the connection is considered lost, in seconds or as a
+            `timedelta`. It must be positive, and at least 2 seconds for RabbitMQ. Detection can take twice as long.
+        durable: True marks every message to survive a broker restart, retry copies included. None marks only dead
+            letters and the messages of `forward`, an outbox and `Stored`, and warns once if a restart could lose a
+            plain publish. False marks nothing and does not warn. A copy of a durable AMQP message always stays durable.
+        identity: A stable name for this broker and virtual host, recorded in `Stored` rows. Without one, rows are
+            matched to their broker by URL. Set it if all hosts may change, or if equal URLs lead to different brokers.
+        retry_header: The application property that holds the attempt count of a retry copy.
+        connect: An async function that returns a stream to the broker, such as a tunnel or `EmbeddedBroker.connect`. It
+            replaces the TCP and TLS connection to the URL. An `OSError` from it is a transient failure.
 
-    `identity`: a stable name for this broker and virtual host, recorded in `Stored` rows. Without one, rows are matched
-    to their broker by URL. Set it if all hosts may change, or if equal URLs lead to different brokers.
-
-    Raises `ValueError` that names the argument and its legal range; the password is in no error, log or repr.
+    Raises:
+        ValueError: If an argument is invalid.
     """
 
     def queue(
@@ -49,12 +57,24 @@ class AmqpBroker(ConnectingBroker):
         credit: int | None = None,
         count: str = "broker",
     ) -> AmqpSource:
-        """A queue: `/queues/<name>` on RabbitMQ, the name itself elsewhere. No I/O.
+        """Create a source that consumes from a queue. This does no I/O.
 
-        `delays`: who keeps a message while `RetryAfter` runs (`settlement.amqp`). `settle`: `AT_LEAST_ONCE`, or
-        `AT_MOST_ONCE`: accepted on arrival. `credit`: how many deliveries may be unsettled at once, 1 or more; None:
-        2 × concurrency (× size). `count`: "broker"; or "copies" where the broker does not count redeliveries and does
-        not say so: then a capped `Retry` publishes a copy. Raises `ValueError` that names the argument.
+        Args:
+            name: The queue name. The address is `/queues/<name>` on RabbitMQ, and the name itself on other brokers.
+            delays: Where a message waits during a `RetryAfter` delay: `Copies`, `Hold`, `Native`, `Scheduled` or
+                `Stored`. With the default, `Copies()`, it waits in memory and is lost if the process crashes.
+            settle: `AT_LEAST_ONCE` settles a message after its handler returns. `AT_MOST_ONCE` accepts it on arrival.
+            credit: The maximum number of unsettled deliveries, at least 1. The default is twice the subscription's
+                concurrency, multiplied by its batch size. `Hold` adds its `max_held`.
+            count: How attempts are counted. "broker" uses the broker's delivery count if there is one. Pass "copies" if
+                the broker reports a count but never increments it; under a retry limit, `Retry` then publishes a retry
+                copy.
+
+        Returns:
+            A source for a `Subscription` or `BatchSubscription`.
+
+        Raises:
+            ValueError: If an argument is invalid.
         """
         return AmqpSource(self, Queue(name), delays=delays, settle=settle, credit=credit, count=count)
 
@@ -67,7 +87,24 @@ class AmqpBroker(ConnectingBroker):
         credit: int | None = None,
         count: str = "broker",
     ) -> AmqpSource:
-        """A topic: every subscription gets each message that is published while it is attached. As `queue`."""
+        """Create a source that subscribes to a topic. This does no I/O.
+
+        Each subscription receives every message published while it is attached, including the retry copies of other
+        subscriptions. On RabbitMQ, attaching raises `LinkRefused`; bind a queue to an exchange instead.
+
+        Args:
+            name: The topic's address.
+            delays: Where a message waits during a `RetryAfter` delay. See `queue`.
+            settle: `AT_LEAST_ONCE` or `AT_MOST_ONCE`.
+            credit: The maximum number of unsettled deliveries. See `queue`.
+            count: How attempts are counted: "broker" or "copies". See `queue`.
+
+        Returns:
+            A source for a `Subscription` or `BatchSubscription`.
+
+        Raises:
+            ValueError: If an argument is invalid.
+        """
         return AmqpSource(self, Topic(name), delays=delays, settle=settle, credit=credit, count=count)
 
     def raw(
@@ -79,23 +116,53 @@ class AmqpBroker(ConnectingBroker):
         credit: int | None = None,
         count: str = "broker",
     ) -> AmqpSource:
-        """An address as it stands, without a capability. As `queue`."""
+        """Create a source that consumes from a broker-specific address. This does no I/O.
+
+        Args:
+            address: The address, which is sent unchanged and without a `queue` or `topic` capability.
+            delays: Where a message waits during a `RetryAfter` delay. See `queue`.
+            settle: `AT_LEAST_ONCE` or `AT_MOST_ONCE`.
+            credit: The maximum number of unsettled deliveries. See `queue`.
+            count: How attempts are counted: "broker" or "copies". See `queue`.
+
+        Returns:
+            A source for a `Subscription` or `BatchSubscription`.
+
+        Raises:
+            ValueError: If an argument is invalid.
+        """
         return AmqpSource(self, Raw(address), delays=delays, settle=settle, credit=credit, count=count)
 
     def publisher(self, to: str | Address) -> AmqpPublisher:
-        """A publisher to a queue, by its name, or to a `Topic(name)` or `Raw(address)`. No I/O.
+        """Create a publisher. This does no I/O.
 
-        Raises `ValueError` for an empty name.
+        Args:
+            to: A queue name, or a `Queue`, `Topic` or `Raw` address.
+
+        Returns:
+            A publisher, which can also be used as a dead-letter destination.
+
+        Raises:
+            ValueError: If the name is empty, contains NUL or is not valid Unicode.
         """
         return AmqpPublisher(self, to if isinstance(to, Address) else Queue(to))
 
     @asynccontextmanager
     async def management(self) -> AsyncGenerator[Management, None]:
-        """RabbitMQ's management: `queue`, `declare`, `delete`, `purge`, `bind`, `count`; for set-up and tests.
+        """Open a client that manages RabbitMQ queues, for set-up and tests.
 
-        Raises `LinkRefused` where the peer is no RabbitMQ from 4.0 on; `NotConnected`, `ConnectionBroken`,
-        `LinkBroken`. Cancellation: as the end of the block.
+        Yields:
+            A `Management` client, with the methods `queue`, `count`, `declare`, `delete`, `purge` and `bind`.
+
+        Raises:
+            NotConnected: If the broker is not open.
+            LinkRefused: If the broker is not RabbitMQ 4.0 or newer, or allows no more sessions.
+            LinkBroken: If the broker does not respond within 10 seconds.
+            ConnectionBroken: If the connection is lost.
+
+        Cancellation:
+            Ends the management session without waiting for the broker.
         """
         await self.until_up()
-        async with management(self.life.connection) as manage:
-            yield manage
+        async with management(self.connection.client) as client:
+            yield client

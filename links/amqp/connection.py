@@ -1,11 +1,11 @@
-"""One life of a broker's connection: who the peer is, and the sessions that all publishers share; on a RabbitMQ one
-more for the questions to its management, and one more in which a link to an address is tried first, since many a
-refusal ends the session (no permission; 4.0: each).
+"""State that lasts for one connection: the peer's identity, and the sessions and links that publishers share.
 
-Owns the sender links, one per address, attached on first use. Where a peer allows no more links on a session, one that
-was not used for a while is detached; where all are in use, one more session is begun. Hears publishers and
-sources by plain calls. When the connection is over everything here raises `ConnectionBroken`; the next life has links
-of its own.
+Each address has one sender link, attached on first use. When the sessions are full, an idle link is detached, or
+another session is begun if none is idle.
+
+On RabbitMQ there are two more sessions: one for management requests, and one in which each sender link is tried first.
+A refused attach can end its session (always on 4.0, and later for a missing permission), which would break every other
+publisher in it.
 """
 
 from __future__ import annotations
@@ -27,78 +27,85 @@ from links.amqp.engine.session import Session
 from links.amqp.management import Management
 from links.amqp.rabbitmq import Peer, QueueInfo
 from links.errors import LinkBroken, LinkRefused
+from settlement.aliases import AttributeAlias
 
-__all__ = ["AGAIN", "ATTACH", "ConnectionLife"]
+__all__ = ["ATTACH_TIMEOUT", "LOOKUP_RETRY_INTERVAL", "AmqpConnection"]
 
-AGAIN: Final = 5.0
-"""Seconds for which a management that did not answer is not asked again."""
+LOOKUP_RETRY_INTERVAL: Final = 5.0
+"""Seconds to wait after a failed queue lookup before sending another."""
 
-ATTACH: Final = 30.0
-"""Seconds within which a peer answers an attach."""
-IDLE: Final = 1.0
-"""Seconds for which an address was not published to, before its link makes room for another one."""
-SESSIONS: Final = 8
-"""So many sessions, at most, for the links of publishers: the others are left to subscriptions."""
+ATTACH_TIMEOUT: Final = 30.0
+"""Seconds allowed for the peer to answer a begin, attach or detach."""
+MIN_IDLE_TIME: Final = 1.0
+"""Seconds after its last use at which a sender link is evicted in preference to beginning another session."""
+MAX_SENDER_SESSIONS: Final = 8
+"""The maximum number of sessions for sender links. The rest are reserved for subscriptions."""
 
 
 @attrs.define(eq=False)
-class _Way:
-    """The link to one address."""
+class _SenderEntry:
+    """The cached sender link for one address."""
 
     attaching: trio.Lock = attrs.field(factory=trio.Lock)
     sender: Sender | None = None
-    used: float = 0.0
-    """When a message was last asked for, on trio's clock."""
+    last_used: float = 0.0
+    """When the link was last requested, on trio's clock."""
 
     @property
     def idle(self) -> bool:
-        """Is there a link that nobody uses now?"""
+        """Whether the link exists and is not in use."""
         return self.sender is not None and self.sender.idle and not self.attaching.locked()
 
 
-class ConnectionLife:
-    """From the peer's open to the end of the connection."""
+class AmqpConnection:
+    """One open connection. Once it ends, operations raise `ConnectionBroken`."""
 
-    def __init__(self, connection: ClientConnection, peer: Peer, number: int) -> None:
-        self.connection = connection
+    def __init__(self, client: ClientConnection, peer: Peer, number: int) -> None:
+        self.client = client
         self.peer = peer
         self.number = number
-        """As `Broker.lives`."""
-        self._asking = trio.Lock()
+        """The sequence number of this connection, as used by `Broker.until_up`."""
+        self._lookup_lock = trio.Lock()
         self._manager: Management | None = None
-        self._mute: LinkBroken | None = None
-        self._asked = -math.inf
+        self._lookup_error: LinkBroken | None = None
+        self._lookup_failed_at = -math.inf
         self._token = secrets.token_hex(4)
-        self._links = count(1)
+        self._link_numbers = count(1)
         self._sessions: list[Session] = []
-        self._placing = trio.Lock()
-        self._trying = trio.Lock()
-        self._trial: Session | None = None
-        self._ways: dict[Address, _Way] = {}
+        self._session_lock = trio.Lock()
+        self._trial_lock = trio.Lock()
+        self._trial_session: Session | None = None
+        self._senders: dict[Address, _SenderEntry] = {}
 
-    def link_name(self, what: str) -> str:
-        """A name that no other link has, also of another process with the same container id."""
-        return f"{self._token}-{next(self._links)}-{what}"
+    def link_name(self, role: str) -> str:
+        """Return a link name that is unique even among processes with the same container id."""
+        return f"{self._token}-{next(self._link_numbers)}-{role}"
 
     async def queue(self, name: str) -> QueueInfo:
-        """Ask the management of a RabbitMQ what this queue is like.
+        """Look up a RabbitMQ queue.
 
-        Raises `LinkRefused` where there is none, `ConnectionBroken`; `LinkBroken` where it does not say, and then at
-        once for every queue, for 5 s: others need not wait for it as well. Cancellation: nothing was done.
+        Raises:
+            LinkRefused: If the queue does not exist.
+            LinkBroken: If the lookup fails. All lookups then fail immediately for `LOOKUP_RETRY_INTERVAL`, so that
+                callers do not each wait for a timeout.
+            ConnectionBroken: If the connection is lost.
+
+        Cancellation:
+            Has no side effects.
         """
-        async with self._asking:
-            if self._mute is not None and trio.current_time() < self._asked + AGAIN:
-                raise LinkBroken(str(self._mute)) from self._mute
+        async with self._lookup_lock:
+            if self._lookup_error is not None and trio.current_time() < self._lookup_failed_at + LOOKUP_RETRY_INTERVAL:
+                raise LinkBroken(str(self._lookup_error)) from self._lookup_error
             try:
-                return await self._ask(name)
+                return await self._lookup(name)
             except LinkBroken as error:
-                self._mute, self._asked = error, trio.current_time()
+                self._lookup_error, self._lookup_failed_at = error, trio.current_time()
                 raise
 
-    async def _ask(self, name: str) -> QueueInfo:
-        if self._manager is None or self._manager.is_broken:  # one that is mute is kept: its session may be stuck
-            session = await self.connection.begin()
-            manager = Management(self.connection, session)
+    async def _lookup(self, name: str) -> QueueInfo:
+        if self._manager is None or self._manager.is_broken:  # reused after a timeout: its session may never end
+            session = await self.client.begin()
+            manager = Management(self.client, session)
             try:
                 await manager.attached()
             except BaseException:
@@ -108,127 +115,136 @@ class ConnectionLife:
         return await self._manager.queue(name)
 
     def sender_now(self, address: Address) -> Sender | None:
-        """The link to this address, where there is one and nobody else waits for it."""
-        way = self._ways.get(address)
-        if way is None or way.attaching.locked():
+        """Return the cached link to `address`, or None if there is none or another task is attaching it."""
+        entry = self._senders.get(address)
+        if entry is None or entry.attaching.locked():
             return None
-        way.used = trio.current_time()
-        return way.sender
+        entry.last_used = trio.current_time()
+        return entry.sender
 
     async def sender(self, address: Address) -> Sender:
-        """The link to this address, attached. Raises `LinkRefused`, `LinkBroken`, `ConnectionBroken`.
+        """Return an attached link to `address`, or raise `LinkRefused`, `LinkBroken` or `ConnectionBroken`.
 
-        Cancellation: it is detached, or stays.
+        Cancellation:
+            A link that is still attaching is detached.
         """
-        way = self._ways.setdefault(address, _Way())
-        way.used = trio.current_time()
-        async with way.attaching:
-            if way.sender is None or way.sender.broken is not None:
-                way.sender = await self._attached_to(address, way)
-            return way.sender
+        entry = self._senders.setdefault(address, _SenderEntry())
+        entry.last_used = trio.current_time()
+        async with entry.attaching:
+            if entry.sender is None or entry.sender.broken is not None:
+                entry.sender = await self._attach_or_forget(address, entry)
+            return entry.sender
 
-    def most(self, address: Address) -> int | None:
-        """The longest message, in bytes, that may be sent to this address, as far as it is known; None: no limit."""
-        way = self._ways.get(address)
-        if way is not None and way.sender is not None and way.sender.remote is not None:
-            return way.sender.max_message
-        return self.connection.max_message
+    def max_message(self, address: Address) -> int | None:
+        """Return the message size limit for `address` in bytes, or None if no limit is known."""
+        entry = self._senders.get(address)
+        if entry is not None and entry.sender is not None and entry.sender.remote is not None:
+            return entry.sender.max_message
+        return self.client.max_message
 
-    async def _attached_to(self, address: Address, way: _Way) -> Sender:
+    async def _attach_or_forget(self, address: Address, entry: _SenderEntry) -> Sender:
         try:
             return await self._attach(address)
         except BaseException:
-            if not way.attaching.statistics().tasks_waiting:
-                self._ways.pop(address, None)  # else a refused address were kept for the whole life
+            if not entry.attaching.statistics().tasks_waiting:
+                self._senders.pop(address, None)  # do not accumulate entries for refused addresses
             raise
 
     async def _attach(self, address: Address) -> Sender:
-        to = address.on(self.peer)
+        target = address.on(self.peer)
         if self.peer.is_rabbitmq:
-            await self._try(to)
-        async with self._placing:
-            sender = self.connection.attach_sender(await self._place(), to, name=self.link_name("sender"))
-        return await self._attached(sender)
+            await self._trial_attach(target)
+        async with self._session_lock:
+            sender = self.client.attach_sender(await self._available_session(), target, name=self.link_name("sender"))
+        return await self._wait_attached(sender)
 
-    async def _place(self) -> Session:
-        """A session with room for one more link. There is no checkpoint behind the look at it."""
+    async def _available_session(self) -> Session:
+        """Return a session that can take another link. No checkpoint follows the capacity check."""
         while True:
             self._sessions = [each for each in self._sessions if each.broken is None and each.ended_at is None]
             for session in self._sessions:
-                await _opened(session)
-                if session.broken is None and session.handle.room > 0:
+                await _wait_opened(session)
+                if session.broken is None and session.handle.capacity > 0:
                     return session
-            if await self._make_room(IDLE):
+            if await self._evict_idle_link(MIN_IDLE_TIME):
                 continue
             try:
-                if len(self._sessions) < SESSIONS:
-                    self._sessions.append(await self.connection.begin())
+                if len(self._sessions) < MAX_SENDER_SESSIONS:
+                    self._sessions.append(await self.client.begin())
                     continue
             except LinkRefused:
                 if not self._sessions:
                     raise
-            if not await self._make_room(0.0):
+            if not await self._evict_idle_link(0.0):
                 links = sum(session.handle.allowed for session in self._sessions)
                 raise LinkRefused(
                     f"the peer allows {links} links on {len(self._sessions)} sessions, and all are in use; publish "
                     "to fewer addresses at once, or use a second AmqpBroker"
                 )
 
-    async def _make_room(self, unused: float) -> bool:
-        """Detach the link that was not used for the longest time, `unused` seconds or more; False: there is none."""
-        before = trio.current_time() - unused
-        idle = [(way.used, address) for address, way in self._ways.items() if way.used <= before and way.idle]
+    async def _evict_idle_link(self, min_idle: float) -> bool:
+        """Detach the least recently used link that has been idle for `min_idle` seconds. Return False if none has."""
+        cutoff = trio.current_time() - min_idle
+        idle = [
+            (entry.last_used, address)
+            for address, entry in self._senders.items()
+            if entry.last_used <= cutoff and entry.idle
+        ]
         if not idle:
             return False
-        sender = self._ways.pop(min(idle, key=lambda each: each[0])[1]).sender
-        assert sender is not None  # noqa: S101 -- else it were not idle
+        sender = self._senders.pop(min(idle, key=lambda each: each[0])[1]).sender
+        assert sender is not None  # noqa: S101 -- an idle entry has a sender
         sender.detach()
-        with trio.move_on_after(ATTACH):
+        with trio.move_on_after(ATTACH_TIMEOUT):
             await sender.detached()
-            await self.connection.written()  # the answer to the peer's own detach is what frees a handle, too
+            await self.client.written()  # the handle is free only once the local detach is written
             return True
-        raise LinkBroken(f"the broker did not answer the detach request within {ATTACH:g} s")
+        raise LinkBroken(f"the broker did not answer the detach request within {ATTACH_TIMEOUT:g} s")
 
-    async def _try(self, to: Terminus) -> None:
-        """A refusal may end the session, of all publishers: so the link is tried in one in which nobody is."""
-        async with self._trying:
-            trial = self._trial
+    async def _trial_attach(self, target: Terminus) -> None:
+        """Try the attach in a separate session, so that a refusal cannot end the session that publishers share."""
+        async with self._trial_lock:
+            trial = self._trial_session
             if trial is None or trial.broken is not None:
-                trial = self._trial = await self.connection.begin()
-            sender = self.connection.attach_sender(trial, to, name=self.link_name("sender"))
+                trial = self._trial_session = await self.client.begin()
+            sender = self.client.attach_sender(trial, target, name=self.link_name("sender"))
             try:
-                (await self._attached(sender)).detach()
+                (await self._wait_attached(sender)).detach()
             finally:
                 if sender.remote is None and sender.broken is None:
-                    # no answer yet: it may never come here, or be a refusal that ends the session under the next one
-                    self._trial = None
+                    # A late refusal could end this session during the next trial, so do not reuse it.
+                    self._trial_session = None
                     trial.end()
 
-    async def _attached(self, sender: Sender) -> Sender:
+    async def _wait_attached(self, sender: Sender) -> Sender:
         try:
-            with trio.move_on_after(ATTACH):
+            with trio.move_on_after(ATTACH_TIMEOUT):
                 await sender.attached()
                 return sender
         except BaseException:
             sender.detach()
             raise
         sender.detach()
-        raise LinkBroken(f"the broker did not answer the attach request within {ATTACH:g} s")
+        raise LinkBroken(f"the broker did not answer the attach request within {ATTACH_TIMEOUT:g} s")
+
+    # Released names; see docs/compatibility.md.
+    connection = AttributeAlias("client")
 
 
-async def _opened(session: Session) -> None:
-    """Wait until the peer has opened it, and so has said how many links it allows. Raises `LinkBroken`.
+async def _wait_opened(session: Session) -> None:
+    """Wait for the peer's begin frame, which gives the link limit. Raise `LinkBroken` on timeout.
 
-    One that was not opened by then is ended: a begin can get lost, and nobody shall wait for that one again.
+    A begin can be lost, so a session that times out is ended to keep other tasks from waiting for it.
 
-    Cancellation: the same.
+    Cancellation:
+        Ends the session if it is not open yet.
     """
     try:
-        with trio.move_on_after(ATTACH):
-            with suppress(LinkBroken):  # it has ended: the next look passes it over
+        with trio.move_on_after(ATTACH_TIMEOUT):
+            with suppress(LinkBroken):  # the caller skips a session that has ended
                 await session.opened()
             return
     finally:
         if not session.handle.opened:
             session.end()
-    raise LinkBroken(f"the broker did not answer the request to begin a session within {ATTACH:g} s")
+    raise LinkBroken(f"the broker did not answer the request to begin a session within {ATTACH_TIMEOUT:g} s")

@@ -1,4 +1,4 @@
-"""What came in, as deliveries; and verbs, as the dispositions that say them. Pure."""
+"""Conversion of incoming messages to deliveries, and of settlement actions to dispositions."""
 
 from __future__ import annotations
 
@@ -21,49 +21,58 @@ __all__ = ["can_be_counted", "disposition", "due_at", "raw_of", "received"]
 def received(
     arrivals: Sequence[Arrival], *, source: str, before: int, retry_header: str, counts: bool
 ) -> list[Received[bytes]]:
-    """Arrivals as deliveries, in order. `counts`: this peer's delivery-count grows.
+    """Convert arrivals to deliveries, in order.
 
-    `before`: how many came before; a message that has no id is named by its number.
+    An undecodable message also becomes a delivery, with the error in `unreadable`. It keeps its headers if only the
+    body is unsupported, and can always be dead-lettered in its raw form. It uses the broker's delivery count, so that
+    `Retry` sends *modified*, because it may be impossible to write a retry count into it.
 
-    What cannot be read is a delivery all the same, with its reason in `unreadable`: with its headers where
-    only the body has no bytes, else with nothing but its raw form, which a dead letter passes on. Such a one reads as
-    counted by the broker, so that `Retry` is *modified*: no count of ours could be written into it.
+    Args:
+        arrivals: The incoming messages.
+        source: The name of the source.
+        before: The number of earlier messages on the link, used to number messages that have no id.
+        retry_header: The application property that holds the retry count.
+        counts: Whether the broker increments delivery-count.
     """
-    handed: list[Received[bytes]] = []
-    retry = retry_header.encode()
-    shortest = len(retry)
+    results: list[Received[bytes]] = []
+    header_name = retry_header.encode()
+    header_length = len(header_name)
     for number, arrival in enumerate(arrivals, before + 1):
         raw, unreadable = arrival.raw, None
-        if (usual := quick(raw)) is not None:
-            count, properties, named, end = usual
+        if (parsed := quick(raw)) is not None:
+            count, properties, app_properties, end = parsed
             body = raw[end + 5 :] if raw[end] == LONG_BINARY else raw[end + 2 :]
         else:
             sections, body, unreadable = _read(raw)
-            count, properties, named = sections.delivery_count, sections.properties_at, sections.named_at
+            count, properties, app_properties = (
+                sections.delivery_count,
+                sections.properties_at,
+                sections.app_properties_at,
+            )
             end = len(raw)
         if not counts and unreadable is None:
             count = None
-        copied = 0
-        if named and end - named > shortest and raw.find(retry, named, end) >= 0:
-            copied = copies(raw, named, retry_header)
-        name, key = identity(raw, properties)
+        retry_count = 0
+        if app_properties and end - app_properties > header_length and raw.find(header_name, app_properties, end) >= 0:
+            retry_count = copies(raw, app_properties, retry_header)
+        message_id, key = identity(raw, properties)
         delivery = new_delivery(
             body,
             body,
-            Headers(raw, properties, named),
-            attempt(copied, count),
+            Headers(raw, properties, app_properties),
+            attempt(retry_count, count),
             count,
             source,
-            f"#{number}" if name is None else name,
+            f"#{number}" if message_id is None else message_id,
             key,
             arrival,
         )
-        handed.append(Received(delivery, arrival, None, False, unreadable))
-    return handed
+        results.append(Received(delivery, arrival, None, False, unreadable))
+    return results
 
 
 def _read(raw: bytes) -> tuple[Sections, bytes, Undecodable | None]:
-    """The sections of a message, its body, and why there is none."""
+    """Return a message's sections, its body and the decoding error, if any."""
     try:
         sections = split(raw)
     except Undecodable as error:
@@ -75,7 +84,7 @@ def _read(raw: bytes) -> tuple[Sections, bytes, Undecodable | None]:
 
 
 def _count(raw: bytes) -> int:
-    """The broker's count of a message that is broken behind its header section: so a cap is reached all the same."""
+    """Read delivery-count from the header of an otherwise malformed message, so that retry limits still apply."""
     try:
         return split(raw[: skip(raw, 3, len(raw))]).delivery_count or 0
     except Undecodable:
@@ -83,13 +92,13 @@ def _count(raw: bytes) -> int:
 
 
 def raw_of(delivery: Any) -> bytes | None:
-    """The encoded message behind a delivery of this transport; None: it came from elsewhere."""
+    """Return the encoded message of an AMQP delivery, or None for any other value."""
     handle = delivery._handle if isinstance(delivery, Delivery) else None  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     return handle.raw if isinstance(handle, Arrival) else None
 
 
 def can_be_counted(delivery: Delivery[Any]) -> bool:
-    """Can a retry count be written into a copy of it? Not where its sections cannot be told apart."""
+    """Return whether the message is well-formed enough to write a retry count into a copy of it."""
     raw = raw_of(delivery)
     try:
         return raw is None or bool(walk(raw)) or not raw
@@ -98,13 +107,13 @@ def can_be_counted(delivery: Delivery[Any]) -> bool:
 
 
 def due_at(wall: float, delay: float) -> Timestamp:
-    """The time of an annotation: milliseconds since 1970, at most what 64 bits hold."""
-    return Timestamp(min(round(min((wall + delay) * 1000, 2.0**63)), 2**63 - 1))  # 1e306 s are no float of ms
+    """Return `wall + delay` in milliseconds since the Unix epoch, clamped to 64 bits."""
+    return Timestamp(min(round(min((wall + delay) * 1000, 2.0**63)), 2**63 - 1))  # the product can be infinite
 
 
-def disposition(verb: object, wall: float) -> Disposition:
-    """How a verb is said. `wall`: seconds since 1970, for *modified* with a time."""
-    match verb:
+def disposition(action: object, wall: float) -> Disposition:
+    """Return the disposition for a settlement action. `wall` is the Unix time from which a delay starts."""
+    match action:
         case Accepted():
             return ACCEPTED
         case Rejected():
@@ -116,5 +125,5 @@ def disposition(verb: object, wall: float) -> Disposition:
             return Disposition(State.MODIFIED, failed=True, annotations={DELIVERY_TIME: due})
         case _:
             raise TypeError(
-                f"{verb!r} is not an AMQP settlement action; use Accepted, Rejected or Modified from settlement.amqp"
+                f"{action!r} is not an AMQP settlement action; use Accepted, Rejected or Modified from settlement.amqp"
             )

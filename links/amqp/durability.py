@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from links.amqp.addresses import Address
-from links.amqp.connection import ConnectionLife
+from links.amqp.connection import AmqpConnection
 from links.amqp.rabbitmq import persists_by_default
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 
@@ -29,7 +29,7 @@ class DurabilityCheck:
         self._checked: set[Address] = set()
         self._warned = False
 
-    async def check(self, connection: ConnectionLife, address: Address) -> None:
+    async def check(self, connection: AmqpConnection, address: Address) -> None:
         """Warn unless `address` is known to persist a message without a header section.
 
         Only the first call for a RabbitMQ queue waits, to read the queue's type. A failed lookup raises nothing.
@@ -60,7 +60,7 @@ class DurabilityCheck:
             )
 
 
-async def _queue_type(connection: ConnectionLife, address: Address) -> str | None:
+async def _queue_type(connection: AmqpConnection, address: Address) -> str | None:
     """Return the type of the RabbitMQ queue at `address`, or None if it is unknown."""
     name = address.queue(connection.peer)
     if name is not None and connection.peer.is_rabbitmq:

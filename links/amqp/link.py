@@ -1,11 +1,11 @@
-"""One attached receiver: deliveries come as credit was given, a disposition and its credit go out together.
+"""The `Link` implementation for an attached AMQP receiver.
 
-Credit stands for the free places of the subscription: `receive` gives as much as it was told that there is room for,
-`settle` gives back one for each verb, behind it on the wire. So the peer never has more than the limit unsettled here,
-also while what was said is not written yet; at most once it is the handler's end that gives credit back.
+Link credit mirrors the subscription's free in-flight slots. `receive` tops the credit up to its limit, and `settle`
+grants one credit per delivery, written after the disposition. The broker therefore never sees more unsettled deliveries
+than the limit, even while dispositions are buffered. With `AT_MOST_ONCE`, credit is granted when the handler finishes.
 
-Cancellation: a settlement is with the engine when `settle` returns, and goes out; the goodbye detaches, shielded and
-bounded, and what is unsettled goes back to the queue.
+Once `settle` returns, cancellation does not stop its dispositions from being written. Closing the link is shielded and
+has a timeout, and the broker then requeues unsettled deliveries.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
-from links.amqp.queue_type_probe import Unlearned
+from links.amqp.queue_type_probe import QueueTypeProbe
 from links.errors import AlreadySettled, LeaseLost, LinkBroken
 from settlement.amqp import Accepted
 from settlement.groups import alone, raise_bare
@@ -30,18 +30,18 @@ from settlement.ledger import FinalStatus
 
 __all__ = ["AmqpLink"]
 
-PATIENCE: Final = 1.0
-"""Seconds for which an unknown peer may leave the first echo unanswered, before it counts as one that answers none."""
-PROOF: Final = 60.0
-"""Seconds within which a peer shows that it saw what was said; it answers an echo in milliseconds."""
-DRAINED: Final = 1.0
-"""Seconds within which a peer answers a drain, in milliseconds if at all."""
-TAKING: Final = 1.0
-"""Seconds for which the accepting of what was received at most once is written in spite of a cancellation."""
+ECHO_TIMEOUT: Final = 1.0
+"""Seconds to wait for an unknown broker's first echo reply before assuming that it does not support echo."""
+CONFIRM_TIMEOUT: Final = 60.0
+"""Seconds allowed for the broker to confirm dispositions. This normally takes milliseconds."""
+DRAIN_TIMEOUT: Final = 1.0
+"""Seconds allowed for a drain. Brokers reply within milliseconds or not at all."""
+ACCEPT_WRITE_TIMEOUT: Final = 1.0
+"""Seconds for which writing `AT_MOST_ONCE` acceptances is shielded from cancellation."""
 
 
 class AmqpLink(Link[bytes]):
-    """One life."""
+    """One link session, from attach to detach."""
 
     proves = True
 
@@ -53,82 +53,86 @@ class AmqpLink(Link[bytes]):
         retry_header: str,
         counts: bool,
         at_most_once: bool,
-        echoes: bool,
+        supports_echo: bool,
         lost: Lost,
-        unlearned: Unlearned | None = None,
+        probe: QueueTypeProbe | None = None,
     ) -> None:
         self._receiver = receiver
         self._source = source
         self._retry_header = retry_header
         self.counts = counts
-        """May change while it is attached: what was not known counts as no."""
-        self._unlearned = unlearned
+        """Whether the broker counts deliveries. False until the queue type is known, so it can change."""
+        self._probe = probe
         self._at_most_once = at_most_once
-        self._echoes = echoes
-        self._numbers = 0
+        self._supports_echo = supports_echo
+        self._received_count = 0
         self._stopped = False
         self._lost = accepting_line(lost)
-        self._held: dict[Arrival, Received[bytes]] = {}
-        """What was handed over at least once, and was neither settled nor forgotten."""
+        self._in_flight: dict[Arrival, Received[bytes]] = {}
+        """The at-least-once deliveries that `receive` returned and that are not yet settled or forgotten."""
         receiver.superseded = self._superseded
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        """As `Link.receive`. What came before a break is not handed over: it is with the queue again.
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        """Wait for up to `limit` deliveries. See `Link.receive`.
 
-        At most once each is accepted, and that is written, before it is handed over.
+        Deliveries that were buffered when the link broke are not returned, because the broker requeues them. With
+        `AT_MOST_ONCE`, *accepted* is written before the deliveries are returned.
 
-        Cancellation: nothing was taken; what is being accepted is handed over all the same (shielded, 1 s).
+        Cancellation:
+            Consumes no deliveries. If some were already accepted, they are returned after a shielded wait of up to one
+            second.
         """
         receiver = self._receiver
         self._check()
-        await trio.lowlevel.checkpoint_if_cancelled()  # no credit goes out in front of the goodbye
-        if not self._stopped and (short := room - receiver.ahead) > 0:
-            receiver.grant(short)
-        arrivals = await receiver.receive(room)
+        await trio.lowlevel.checkpoint_if_cancelled()  # do not grant credit just before closing
+        if not self._stopped and (shortfall := limit - receiver.outstanding) > 0:
+            receiver.grant(shortfall)
+        arrivals = await receiver.receive(limit)
         self._check()
-        if self._unlearned is not None:
-            self._unlearned.look(arrivals)
+        if self._probe is not None:
+            self._probe.check_not_stream(arrivals)
         if self._at_most_once:
             for arrival in arrivals:
                 receiver.settle(arrival, ACCEPTED)
-            await self._taken()
-        before = self._numbers
-        self._numbers += len(arrivals)
-        handed = received(
+            await self._flush_accepted()
+        before = self._received_count
+        self._received_count += len(arrivals)
+        deliveries = received(
             arrivals, source=self._source, before=before, retry_header=self._retry_header, counts=self.counts
         )
         if not self._at_most_once:
-            self._held.update(zip(arrivals, handed, strict=True))
-        return handed
+            self._in_flight.update(zip(arrivals, deliveries, strict=True))
+        return deliveries
 
-    async def _taken(self) -> None:
-        """Wait until it is written; behind a cancellation no longer than `TAKING`, else as long as the peer stalls."""
-        waits = True
-        while waits:
-            with trio.move_on_after(TAKING, shield=True) as scope:
+    async def _flush_accepted(self) -> None:
+        """Wait for the write to complete. After cancellation, wait at most `ACCEPT_WRITE_TIMEOUT`."""
+        waiting = True
+        while waiting:
+            with trio.move_on_after(ACCEPT_WRITE_TIMEOUT, shield=True) as scope:
                 await self._receiver.driver.written()
-            waits = scope.cancelled_caught and trio.current_effective_deadline() > trio.current_time()
+            waiting = scope.cancelled_caught and trio.current_effective_deadline() > trio.current_time()
 
-    def _superseded(self, which: frozenset[object]) -> None:
-        """The peer has taken these back, or has settled them: RabbitMQ's consumer timeout says *released*."""
-        taken = [(arrival, held) for arrival, held in self._held.items() if arrival.pointer in which]
-        for arrival, held in taken:
-            del self._held[arrival]
-            self._receiver.concede(arrival)
+    def _superseded(self, pointers: frozenset[object]) -> None:
+        """Report deliveries that the broker settled or reclaimed, as RabbitMQ's consumer timeout does."""
+        superseded = [(arrival, held) for arrival, held in self._in_flight.items() if arrival.pointer in pointers]
+        for arrival, held in superseded:
+            del self._in_flight[arrival]
+            self._receiver.settle_as_remote(arrival)
             self._lost(held, FinalStatus.SUPERSEDED)
 
     def stop(self) -> None:
-        """Take the credit back; what comes all the same is released."""
+        """Revoke credit, and release any deliveries that still arrive."""
         self._stopped = True
-        self._receiver.take_back()
+        self._receiver.revoke_credit()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        """As `Link.settle`: each disposition is with the engine, in order, and written within 2 ms.
+        """Queue dispositions in order, to be written within 2 ms. See `Link.settle`.
 
-        There is no checkpoint here.
+        Cancellation:
+            This method has no checkpoint.
         """
         self._check()
-        receiver, held = self._receiver, self._held
+        receiver, held = self._receiver, self._in_flight
         arrivals: list[Arrival] = []
         accepted = True
         for settlement in settlements:
@@ -138,10 +142,10 @@ class AmqpLink(Link[bytes]):
             if type(settlement.plan.verb) is not Accepted:
                 accepted = False
         if accepted:
-            unsaid = receiver.accept_all(arrivals)
+            skipped = receiver.accept_all(arrivals)
         else:
             wall, settle = time.time(), receiver.settle
-            unsaid = [
+            skipped = [
                 arrival
                 for arrival, settlement in zip(arrivals, settlements, strict=True)
                 if not settle(arrival, disposition(settlement.plan.verb, wall))
@@ -149,96 +153,105 @@ class AmqpLink(Link[bytes]):
         if not self._stopped:
             receiver.grant(len(settlements))
         verdicts: list[Verdict] = [None] * len(arrivals)
-        for arrival in unsaid:
+        for arrival in skipped:
             index = arrivals.index(arrival)
-            verdicts[index] = self._unsaid(settlements[index], arrival)
+            verdicts[index] = self._skipped_verdict(settlements[index], arrival)
         return verdicts
 
-    def _unsaid(self, settlement: Settlement, arrival: Arrival) -> Verdict:
-        what = f"{self._source}: delivery {settlement.received.delivery.id}"
+    def _skipped_verdict(self, settlement: Settlement, arrival: Arrival) -> Verdict:
+        prefix = f"{self._source}: delivery {settlement.received.delivery.id}"
         if not arrival.settled:
-            return LeaseLost(f"{what} was already settled or belongs to another link, so its outcome was not applied")
+            return LeaseLost(f"{prefix} was already settled or belongs to another link, so its outcome was not applied")
         if isinstance(settlement.plan.verb, Accepted):
             return None
         return AlreadySettled(
-            f"{what} arrived pre-settled, so its outcome was not applied and the broker will not redeliver it; "
+            f"{prefix} arrived pre-settled, so its outcome was not applied and the broker will not redeliver it; "
             "configure the broker to send unsettled, or subscribe with settle=AT_MOST_ONCE"
         )
 
     def forget(self, received: Received[bytes]) -> None:
-        """As `Link.forget`: where it is settled (at most once, superseded) its credit goes out again.
+        """Stop tracking a delivery. See `Link.forget`.
 
-        What nothing was said for goes by the detach.
+        If it is already settled (at most once, or superseded), its credit is replaced. Otherwise the broker requeues it
+        when the link detaches.
         """
-        self._held.pop(received.token, None)
+        self._in_flight.pop(received.token, None)
         if received.token.pointer is None and not self._stopped:
             self._receiver.grant(1)
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        """As `Link.give_back`: *released* for what no handler began; the rest goes back by the detach.
+        """Release deliveries that no handler started. The broker requeues the rest when the link detaches.
 
-        There is no checkpoint here: it is written at once, in front of whatever is ordered afterwards.
+        Cancellation:
+            This method has no checkpoint, so the dispositions precede any later operation.
         """
         self._check()
-        unbegun = [each for each in unsettled if not each.started]
-        for each in unbegun:
+        unstarted = [each for each in unsettled if not each.started]
+        for each in unstarted:
             self._release(each.token)
         if not self._stopped:
-            self._receiver.grant(len(unbegun))
+            self._receiver.grant(len(unstarted))
         self._receiver.driver.hurry()
 
     def _release(self, arrival: Arrival) -> None:
-        self._held.pop(arrival, None)
+        self._in_flight.pop(arrival, None)
         self._receiver.settle(arrival, RELEASED)
 
     async def flush(self) -> None:
-        """As `Link.flush`: all is written, at once."""
+        """Write all pending dispositions now. See `Link.flush`."""
         await self._receiver.driver.written()
 
     async def proved(self) -> None:
-        """As `Link.proved`: the peer has answered a flow with echo (weaker where it answers none: README).
+        """Wait until the broker confirms earlier dispositions by answering an echo request.
 
-        Raises `LinkBroken` after 60 s without a proof: then nobody knows what the peer has seen.
+        If the broker does not support echo, any frame received after the write counts, which is weaker evidence.
+
+        Raises:
+            LinkBroken: If there is no confirmation within 60 seconds. The result of the settlements is then unknown.
         """
-        with trio.move_on_after(PROOF):
-            await self._receiver.proved(math.inf if self._echoes else PATIENCE)
+        with trio.move_on_after(CONFIRM_TIMEOUT):
+            await self._receiver.proved(math.inf if self._supports_echo else ECHO_TIMEOUT)
             return
         raise LinkBroken(
-            f"{self._source}: the broker did not confirm settlements within {PROOF:g} s; those messages may be "
-            "redelivered"
+            f"{self._source}: the broker did not confirm settlements within {CONFIRM_TIMEOUT:g} s; "
+            "those messages may be redelivered"
         )
 
     async def until_broken(self) -> NoReturn:
-        """As `Link.until_broken`; beside it, what was not known is asked again: `LinkRefused` where it is a no."""
+        """Wait until the link fails, then raise the reason.
+
+        Meanwhile, keep looking up an unknown queue type, and raise `LinkRefused` if the queue is missing or
+        unsupported.
+        """
         try:
             async with trio.open_nursery() as nursery:
-                if self._unlearned is not None:
-                    nursery.start_soon(self._learn, self._unlearned)
+                if self._probe is not None:
+                    nursery.start_soon(self._run_probe, self._probe)
                 await self._receiver.until_broken()
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
 
-    async def _learn(self, unlearned: Unlearned) -> None:
-        if await unlearned.ask():
-            self._unlearned = None
+    async def _run_probe(self, probe: QueueTypeProbe) -> None:
+        if await probe.run():
+            self._probe = None
 
     async def say_goodbye(self, close_timeout: float) -> None:
-        """Detach and end the session, within `close_timeout` seconds; shielded. After it every call raises
-        `LinkBroken`.
+        """Detach the link and end its session. Later operations raise `LinkBroken`.
 
-        What no handler began is released in front of that, which no broker takes for a try; the detach may be one.
-        So what is still on its way is waited for: for half of the goodbye, and no longer than 1 s, since there are
-        peers that never answer a drain.
+        Deliveries that no handler started are released first, because a broker may count a detach as a failed attempt.
+        That includes deliveries in transit. Some brokers never answer a drain, so the wait for those is limited to half
+        of `close_timeout` or one second, whichever is shorter.
 
-        Cancellation: not heard before the deadline; then the end of the connection says the same.
+        Cancellation:
+            Shielded for up to `close_timeout` seconds. After that, closing the connection ends the link.
         """
         receiver = self._receiver
         with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
-            for arrival in [arrival for arrival, held in self._held.items() if not held.started]:
+            for arrival in [arrival for arrival, held in self._in_flight.items() if not held.started]:
                 self._release(arrival)
-            receiver.take_back()
-            with trio.move_on_after(min(close_timeout / 2, DRAINED)):
-                await receiver.emptied()
+            receiver.revoke_credit()
+            with trio.move_on_after(min(close_timeout / 2, DRAIN_TIMEOUT)):
+                await receiver.until_drained()
             receiver.detach()
             receiver.session.end()
             await receiver.session.ended()

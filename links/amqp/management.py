@@ -1,14 +1,12 @@
-"""RabbitMQ's `/management` over AMQP 1.0 (from 4.0 on): what a queue is like, and declare, delete, purge, bind.
+"""A client for the `/management` node of RabbitMQ 4.0 and newer.
 
-A request and its response are HTTP written as messages, on two links that have one name and are a pair:
+The protocol is HTTP over AMQP 1.0, on a pair of links with the same name:
 
-    | | properties | body |
-    |---|---|---|
-    | request | message-id; to: the path; subject: the verb; reply-to `$me` | an amqp-value: a map, or null (not none) |
-    | response | correlation-id; subject: the status | an amqp-value: a map, a null, or a text that says why not |
+* A request has a message-id, the path in `to`, the method in `subject`, and `$me` in `reply-to`. Its body is a
+  mandatory amqp-value that holds a map or null.
+* A response has a correlation-id, and the status code in `subject`. Its amqp-value is a map, null or an error message.
 
-The response needs a credit that the broker knew before the request, else it ends the session. It ends it as well where
-the user lacks a permission.
+RabbitMQ ends the session if a request arrives before the credit for its response, or if the user lacks a permission.
 """
 
 from __future__ import annotations
@@ -34,55 +32,59 @@ from links.errors import LinkBroken, LinkRefused
 
 __all__ = ["Management", "management"]
 
-PATIENCE: Final = 10.0
-"""Seconds for which an answer is waited for."""
-_SLOW: Final = 0.25
-"""Seconds for which RabbitMQ waits for a quorum queue's count."""
-_TIMES: Final = 5
-"""How often a count is asked for, at most."""
+REQUEST_TIMEOUT: Final = 10.0
+"""Seconds to wait for a response."""
+_COUNT_TIMEOUT: Final = 0.25
+"""Seconds after which RabbitMQ stops waiting for a quorum queue's message count and reports 0."""
+_COUNT_ATTEMPTS: Final = 5
+"""The maximum number of requests for one message count."""
 _ADDRESS: Final = "/management"
 _PAIR: Final = {"paired": True}
-_NOTHING: Final[Mapping[str, object]] = MappingProxyType({})
+_NO_ARGUMENTS: Final[Mapping[str, object]] = MappingProxyType({})
 _NULL = bytes((NULL,))
 _TRUE, _FALSE, _LONG = b"\x41", b"\x42", b"\x81"
 _LONGS = range(-(2**63), 2**63)
 _MAPS = (MAP, 0xD1)
-"""With a size of one byte, of four."""
+"""The map8 and map32 constructors."""
 _SUCCESS = range(200, 300)
-_LOST = ("", ".", "..")
-_AGAIN: Final = "the broker may be overloaded"
+_INVALID_NAMES = ("", ".", "..")
+_TIMEOUT_HINT: Final = "the broker may be overloaded"
 
 
 @asynccontextmanager
 async def management(connection: ClientConnection) -> AsyncGenerator[Management, None]:
-    """A client of the peer's management, for the block, on a session of its own. Wait for `connection.opened()` first.
+    """Open a management client on a dedicated session.
 
-    Raises `LinkRefused` where the peer is no RabbitMQ from 4.0 on (another one may take `/management` for a queue) or
-    allows no more sessions, `LinkBroken` where it does not answer within 10 s, `ConnectionBroken`. An exception of the
-    block leaves bare.
+    Raises:
+        LinkRefused: If the peer allows no more sessions, or is not RabbitMQ 4.0 or newer. Another broker could treat
+            `/management` as a queue.
+        LinkBroken: If the peer does not respond within 10 seconds.
+        ConnectionBroken: If the connection is lost.
 
-    Cancellation: as the end of the block: the session is ended, nothing is waited for.
+    Cancellation:
+        Ends the session without waiting for the peer.
     """
     peer = Peer.of((await connection.opened()).properties)
     if not peer.is_rabbitmq or peer.too_old:
         raise LinkRefused(f"{_ADDRESS} requires RabbitMQ 4.0 or later, not {peer.name}")
     session = await connection.begin()
     try:
-        manage = Management(connection, session)
-        await manage.attached()
-        yield manage
+        client = Management(connection, session)
+        await client.attached()
+        yield client
     finally:
         session.end()
 
 
 class Management:
-    """Asks the management of one RabbitMQ; made by `management`. Tasks that share it take turns.
+    """A client that manages RabbitMQ queues. Get one from `AmqpBroker.management`.
 
-    Every coroutine raises `LinkRefused` with the broker's reason where it says no; `LinkBroken` where no answer comes
-    within 10 s, the answer cannot be read, or the broker ends the session (the user lacks a permission); and
-    `ConnectionBroken`.
+    Tasks can share a client, which sends one request at a time. Every request can raise these errors:
 
-    Cancellation: what was asked for is done or not.
+    * `LinkRefused` if the broker rejects the request.
+    * `LinkBroken` if there is no valid response within 10 seconds, or if the broker ends the session because the user
+      lacks a permission.
+    * `ConnectionBroken` if the connection is lost.
     """
 
     def __init__(self, connection: ClientConnection, session: Session) -> None:
@@ -94,89 +96,166 @@ class Management:
             session, Terminus(_ADDRESS), source=_ADDRESS, name=_ADDRESS, properties=_PAIR, presettled=True
         )
         self._numbers = itertools.count(1)
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
     @property
     def is_broken(self) -> bool:
-        """Can nothing be asked here any more?"""
+        """Whether either link has ended, which makes the client unusable."""
         return self._receiver.broken is not None or self._sender.broken is not None
 
     async def attached(self) -> None:
-        """Wait until both links are attached."""
-        with trio.move_on_after(PATIENCE):
+        """Wait until both links are attached. `AmqpBroker.management` does this for you.
+
+        Raises:
+            LinkBroken: If the broker does not respond within 10 seconds.
+
+        Cancellation:
+            Has no side effects.
+        """
+        with trio.move_on_after(REQUEST_TIMEOUT):
             await self._receiver.attached()
             await self._sender.attached()
             return
-        raise LinkBroken(f"{_ADDRESS}: the broker did not answer the attach request within {PATIENCE:g} s; {_AGAIN}")
+        raise LinkBroken(
+            f"{_ADDRESS}: the broker did not answer the attach request within {REQUEST_TIMEOUT:g} s; {_TIMEOUT_HINT}"
+        )
 
     async def queue(self, name: str) -> QueueInfo:
-        """What a queue is like. Raises `LinkRefused` where there is none of this name."""
+        """Look up a queue.
+
+        Args:
+            name: The queue name.
+
+        Returns:
+            The queue's type and arguments.
+
+        Raises:
+            LinkRefused: If the queue does not exist.
+
+        Cancellation:
+            Has no side effects.
+        """
         return queue_info(await self._get(name))
 
     async def count(self, name: str) -> int:
-        """How many messages of a queue are ready. Raises as `queue`. That of a stream lags, and may stay 0.
+        """Count the messages that are ready for delivery.
 
-        RabbitMQ says 0 as well where a quorum queue does not answer it within 0.25 s; so a 0 that took as long is
-        asked for again, four times at most.
+        RabbitMQ also reports 0 if a quorum queue does not respond within 0.25 seconds, so a request that takes that
+        long and returns 0 is repeated up to four times.
+
+        Args:
+            name: The queue name.
+
+        Returns:
+            The number of ready messages. For a stream, the number lags and may stay 0.
+
+        Raises:
+            LinkRefused: If the queue does not exist.
+
+        Cancellation:
+            Has no side effects.
         """
-        for _ in range(_TIMES):
-            asked = trio.current_time()
+        for _ in range(_COUNT_ATTEMPTS):
+            started = trio.current_time()
             found = (await self._get(name)).get("message_count")
             if not isinstance(found, int):
                 raise LinkBroken(f"queue {name!r}: the {_ADDRESS} response has no message count")
-            if found or trio.current_time() - asked < _SLOW:
+            if found or trio.current_time() - started < _COUNT_TIMEOUT:
                 return found
         return 0
 
-    async def declare(self, name: str, *, kind: str = "quorum", arguments: Mapping[str, object] = _NOTHING) -> None:
-        """Declare a durable queue; nothing happens where there is the same one.
+    async def declare(
+        self, name: str, *, kind: str = "quorum", arguments: Mapping[str, object] = _NO_ARGUMENTS
+    ) -> None:
+        """Declare a durable queue, unless an identical one exists.
 
-        The values of arguments are bool, int and str. Raises `LinkRefused` where there is one with other arguments, or
-        RabbitMQ does not take these; `ValueError` for a value that is none of the three.
+        Args:
+            name: The queue name.
+            kind: The queue type, such as "quorum" or "classic".
+            arguments: Queue arguments, such as `x-delivery-limit`, with bool, int or str values.
+
+        Raises:
+            LinkRefused: If the queue exists with different arguments, or RabbitMQ rejects the arguments.
+            ValueError: If a value in `arguments` cannot be encoded.
+
+        Cancellation:
+            The queue may or may not be declared.
         """
-        asked = {"durable": True, "arguments": {**arguments, "x-queue-type": kind}}
+        body = {"durable": True, "arguments": {**arguments, "x-queue-type": kind}}
         hint = "check the name, kind and arguments; to change an existing queue, delete it first"
-        await self._ask(f"queue {name!r} was not declared", "PUT", _path(name), asked, hint=hint)
+        await self._request(f"queue {name!r} was not declared", "PUT", _path(name), body, hint=hint)
 
     async def delete(self, name: str) -> None:
-        """Delete a queue with all that is in it; nothing happens where there is none."""
-        await self._ask(f"queue {name!r} was not deleted", "DELETE", _path(name), hint="correct its name")
+        """Delete a queue and its messages, if it exists.
+
+        Args:
+            name: The queue name.
+
+        Raises:
+            LinkRefused: If the name is invalid or the broker rejects the request.
+
+        Cancellation:
+            The queue may or may not be deleted.
+        """
+        await self._request(f"queue {name!r} was not deleted", "DELETE", _path(name), hint="correct its name")
 
     async def purge(self, name: str) -> None:
-        """Throw away what is ready in a queue. Raises `LinkRefused` where there is none, and for a stream."""
+        """Discard the messages that are ready for delivery.
+
+        Args:
+            name: The queue name.
+
+        Raises:
+            LinkRefused: If the queue does not exist or is a stream.
+
+        Cancellation:
+            The queue may or may not be purged.
+        """
         hint = "check the name; to empty a stream, delete it and declare it again"
-        await self._ask(f"queue {name!r} was not purged", "DELETE", f"{_path(name)}/messages", hint=hint)
+        await self._request(f"queue {name!r} was not purged", "DELETE", f"{_path(name)}/messages", hint=hint)
 
     async def bind(self, queue: str, exchange: str, key: str) -> None:
-        """Bind a queue to an exchange; nothing happens where it is bound. Raises `LinkRefused` where one is missing."""
-        asked = {"source": exchange, "destination_queue": queue, "binding_key": key, "arguments": _NOTHING}
-        what = f"queue {queue!r} was not bound to exchange {exchange!r}"
-        await self._ask(what, "POST", "/bindings", asked, hint="declare both first, or correct their names")
+        """Bind a queue to an exchange, unless the binding exists.
+
+        Args:
+            queue: The queue name.
+            exchange: The exchange name.
+            key: The binding key.
+
+        Raises:
+            LinkRefused: If the queue or the exchange does not exist.
+
+        Cancellation:
+            The binding may or may not be created.
+        """
+        body = {"source": exchange, "destination_queue": queue, "binding_key": key, "arguments": _NO_ARGUMENTS}
+        context = f"queue {queue!r} was not bound to exchange {exchange!r}"
+        await self._request(context, "POST", "/bindings", body, hint="declare both first, or correct their names")
 
     async def _get(self, name: str) -> Mapping[str, object]:
         hint = "declare it, or correct its name or the virtual host"
-        return await self._ask(f"queue {name!r}", "GET", _path(name), hint=hint)
+        return await self._request(f"queue {name!r}", "GET", _path(name), hint=hint)
 
-    async def _ask(
-        self, what: str, verb: str, path: str, fields: Mapping[str, object] | None = None, *, hint: str
+    async def _request(
+        self, context: str, method: str, path: str, fields: Mapping[str, object] | None = None, *, hint: str
     ) -> Mapping[str, object]:
         number = str(next(self._numbers))
-        raw = request(number, verb, path, fields)
-        async with self._turn:
+        raw = request(number, method, path, fields)
+        async with self._lock:
             try:
-                answer = await self._answer(number, raw)
+                response = await self._round_trip(number, raw)
             except (LinkBroken, Undecodable) as error:
-                raise LinkBroken(f"{what}: {error}") from error
-        if answer is None:
-            raise LinkBroken(f"{what}: no answer from {_ADDRESS} within {PATIENCE:g} s; {_AGAIN}")
-        if answer.status not in _SUCCESS:
-            raise LinkRefused(f"{what}: {answer.reason} ({answer.status}); {hint}")
-        return answer.fields
+                raise LinkBroken(f"{context}: {error}") from error
+        if response is None:
+            raise LinkBroken(f"{context}: no answer from {_ADDRESS} within {REQUEST_TIMEOUT:g} s; {_TIMEOUT_HINT}")
+        if response.status not in _SUCCESS:
+            raise LinkRefused(f"{context}: {response.reason} ({response.status}); {hint}")
+        return response.fields
 
-    async def _answer(self, number: str, raw: bytes) -> Response | None:
-        with trio.move_on_after(PATIENCE):
+    async def _round_trip(self, number: str, raw: bytes) -> Response | None:
+        with trio.move_on_after(REQUEST_TIMEOUT):
             self._receiver.grant(1)
-            await self._connection.written()  # in one flush the engine would write the credit behind the request
+            await self._connection.written()  # in a single write, the credit would follow the request
             await self._sender.send(raw)
             while True:
                 for arrival in await self._receiver.receive(1):
@@ -186,18 +265,18 @@ class Management:
         return None
 
 
-# --- HTTP as messages
+# --- HTTP over AMQP
 
 
 @attrs.frozen
 class Response:
-    """What the broker said.
+    """A management response.
 
     Attributes:
-        status: That of HTTP, 100 to 599.
-        fields: A map of the body, and in it `arguments` as a map; what else is no single value is an `Other`. Empty
-            where the body is no map.
-        reason: The body where it is a text; else empty.
+        status: The HTTP status code.
+        fields: The body if it is a map, otherwise empty. One level of nested maps is decoded, and any other compound
+            value is an `Other`.
+        reason: The body if it is a string, otherwise empty.
     """
 
     status: int
@@ -205,15 +284,15 @@ class Response:
     reason: str
 
 
-def request(number: str, verb: str, path: str, fields: Mapping[str, object] | None) -> bytes:
-    """A request as a message. Raises `ValueError` for a value that is no bool, int of 64 bits, str or map."""
-    listed = string(number.encode()), _NULL, string(path.encode()), string(verb.encode()), string(b"$me")
-    properties = compound(LIST, len(listed), b"".join(listed))
+def request(number: str, method: str, path: str, fields: Mapping[str, object] | None) -> bytes:
+    """Encode a request. Raise `ValueError` for a value that is not a bool, 64-bit int, str or mapping."""
+    values = string(number.encode()), _NULL, string(path.encode()), string(method.encode()), string(b"$me")
+    properties = compound(LIST, len(values), b"".join(values))
     return b"\x00\x53%c%b\x00\x53%c%b" % (PROPERTIES, properties, VALUE, _NULL if fields is None else _map(fields))
 
 
 def response_to(number: str, raw: bytes) -> Response | None:
-    """Read a response; None: to another request, one that nobody waits for any more. Raises `Undecodable`."""
+    """Decode a response, or raise `Undecodable`. Return None if it belongs to another, abandoned request."""
     properties = split(raw).properties
     if properties.correlation_id != number:
         return None
@@ -257,7 +336,7 @@ def _encoded(name: str, value: object) -> bytes:
 
 
 def _path(name: str) -> str:
-    """The path of a queue. Raises `LinkRefused` for a name that is lost in a path: RabbitMQ resolves the dots."""
-    if name in _LOST:
+    """Return a queue's path. Raise `LinkRefused` for a name that RabbitMQ's path normalization would remove."""
+    if name in _INVALID_NAMES:
         raise LinkRefused(f"queue {name!r}: this name cannot be used in a RabbitMQ {_ADDRESS} path; rename the queue")
     return "/queues/" + quote(name, safe="")

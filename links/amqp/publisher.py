@@ -1,4 +1,4 @@
-"""Publishes to one address; a message is confirmed when the peer has accepted it."""
+"""`AmqpPublisher`, which publishes to one address and waits for the broker to accept each message."""
 
 from __future__ import annotations
 
@@ -9,127 +9,179 @@ import attrs
 
 from links.abc import Publisher
 from links.amqp.addresses import Address
-from links.amqp.base_broker import ConnectingBroker
+from links.amqp.base_broker import BaseBroker
 from links.amqp.deliveries import due_at, raw_of
 from links.amqp.engine.events import State
 from links.amqp.engine.sender import Sent
 from links.amqp.wire.messages import copy, encode, with_annotation
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
+from settlement.aliases import keyword_aliases
 from settlement.attempts import header_count
 from settlement.delivery import OutgoingMessage, check_message
 from settlement.plans import TooLong
 
 __all__ = ["AmqpPublisher", "Encoded"]
 
-_ADDED: Final = 1024
-"""Bytes, at most, that a copy is longer than its original, without the name of the header."""
+_COPY_OVERHEAD: Final = 1024
+"""An upper bound on the bytes that republishing adds to a message, excluding the retry header's name."""
 
 
 @attrs.frozen(eq=False)
 class Encoded(OutgoingMessage):
-    """A letter whose body is a whole message, as this transport encoded it before: it goes out as it is.
+    """An outgoing message that is already encoded as AMQP.
 
     Attributes:
-        body: The message; what follows is nobody's concern.
-        headers: None by default.
-        key: None by default.
-        deliver_after: None by default.
-        original: None by default.
+        body: The whole encoded message.
+        headers: Ignored.
+        key: Ignored.
+        deliver_after: Ignored.
+        original: Not used for encoding.
         durable: As in `OutgoingMessage`.
     """
 
 
 class AmqpPublisher(Publisher):
-    """Made by `AmqpBroker.publisher`. `annotation`: how this broker is told when a message is due (`Scheduled`)."""
+    """A publisher to one AMQP address. Create one with `AmqpBroker.publisher`.
 
-    def __init__(self, broker: ConnectingBroker, address: Address, *, annotation: str | None = None) -> None:
+    Args:
+        broker: The broker to publish to.
+        address: The destination.
+        annotation: The message annotation that makes the broker delay delivery, as given to `Scheduled`.
+    """
+
+    def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None = None) -> None:
         self.broker = self._broker = broker
         self.name = address.name
         self.address = address
         self._annotation = annotation
-        self._letters = broker.letters(address)
+        self._send_queue = broker.send_queue(address)
 
     def __repr__(self) -> str:
         return f"<AmqpPublisher to {self.name!r} on {self.broker.name}>"
 
-    def reaches(self, source: Address, broker: ConnectingBroker) -> bool:
-        """May what it publishes come out of this source, of this broker?"""
-        return self.address.is_place_of(source) and self._broker.shares_queues_with(broker)
+    def reaches(self, source: Address, broker: BaseBroker) -> bool:
+        """Check, without I/O, whether this publisher's messages can arrive at a source.
 
-    async def send(self, letter: OutgoingMessage) -> None:
-        """Send one message and wait until it is accepted; others may be on their way at the same time.
+        Args:
+            source: The source's address.
+            broker: The source's broker.
 
-        A copy of a delivery of this transport is spliced from its raw form. Raises `PublishNotAccepted` where the peer
-        answers with another outcome (RabbitMQ's *released*: no queue is bound) or refuses a link to the address, and
-        where AMQP cannot carry the letter; else as `Publisher.publish`.
+        Returns:
+            True if both can refer to the same destination on the same virtual host. Exchange bindings are not checked.
+        """
+        return self.address.overlaps(source) and self._broker.shares_queues_with(broker)
 
-        Cancellation: the message was sent or not; one that had no credit yet was not.
+    async def send(self, message: OutgoingMessage) -> None:
+        """Publish a message and wait until the broker accepts it.
+
+        Concurrent calls are pipelined. During an outage, the call waits for the reconnect without a timeout. A copy of
+        an AMQP delivery is built from its encoded form, which preserves its AMQP types.
+
+        Args:
+            message: The message to publish.
+
+        Raises:
+            PublishNotAccepted: If the message is too large or cannot be encoded, a link cannot be attached, or the
+                outcome is not *accepted*. RabbitMQ replies *released* if no queue is bound to the address.
+            LinkBroken: If the link or connection fails after sending. The message may have been published, and is not
+                resent.
+            NotConnected: If the broker is not open.
+            RuntimeError: If the broker is open in a different `trio.run`.
+
+        Cancellation:
+            A message that is still waiting for a connection or credit is not sent. Otherwise it may be published.
         """
         try:
-            raw = self.encoded(letter)
-        except ValueError as mistake:
-            raise PublishNotAccepted(f"{self.name!r}: {mistake}; the message was not sent") from None
-        sent = await self._sent(raw)
+            raw = self.encoded(message)
+        except ValueError as error:
+            raise PublishNotAccepted(f"{self.name!r}: {error}; the message was not sent") from None
+        sent = await self._transmit(raw)
         try:
-            answer = await sent.answered()
+            disposition = await sent.answered()
         except (ConnectionBroken, LinkBroken) as error:
             text = (
                 f"{self.name!r} on {self.broker.name}: {error}; the message may or may not have been published, so "
                 "publishing it again can create a duplicate"
             )
             raise LinkBroken(text) from error
-        if answer is None or answer.state is not State.ACCEPTED:
-            answered = "settled without an outcome" if answer is None else str(answer)
-            why = f": {answer.condition}" if answer is not None and answer.condition is not None else ""
-            unrouted = (
+        if disposition is None or disposition.state is not State.ACCEPTED:
+            outcome = "settled without an outcome" if disposition is None else str(disposition)
+            reason = (
+                f": {disposition.condition}" if disposition is not None and disposition.condition is not None else ""
+            )
+            hint = (
                 "; check that a queue is bound to this address"
-                if answer is not None and answer.state is State.RELEASED
+                if disposition is not None and disposition.state is State.RELEASED
                 else ""
             )
             raise PublishNotAccepted(
-                f"{self.name!r} on {self.broker.name}: the broker did not accept the message "
-                f"({answered}{why}){unrouted}"
+                f"{self.name!r} on {self.broker.name}: the broker did not accept the message ({outcome}{reason}){hint}"
             )
         broker = self._broker
-        if broker.durable is None and not letter.durable and raw_of(letter.original) is None:
-            await broker.durability_check.check(broker.life, self.address)  # last, so that it cannot reorder messages
+        if broker.durable is None and not message.durable and raw_of(message.original) is None:
+            await broker.durability_check.check(
+                broker.connection, self.address
+            )  # last, so that it cannot reorder messages
 
-    def excess(self, letter: OutgoingMessage) -> TooLong | None:
-        """How much too long a letter is for what is known of the peer; None: it fits, or nothing is known. Plain."""
-        most = self._broker.life.most(self.address) if self._broker.lives else None
-        raw = raw_of(letter.original)
-        if most is None or (raw is not None and len(raw) + len(self._broker.retry_header) + _ADDED <= most):
+    @keyword_aliases(message="letter")
+    def excess(self, message: OutgoingMessage) -> TooLong | None:
+        """Check a message against the broker's size limit, without I/O.
+
+        Args:
+            message: The message to check.
+
+        Returns:
+            The size and the limit if the message is too large. None if it fits, no limit is known or it cannot be
+            encoded.
+        """
+        max_message = self._broker.connection.max_message(self.address) if self._broker.lives else None
+        raw = raw_of(message.original)
+        if max_message is None or (
+            raw is not None and len(raw) + len(self._broker.retry_header) + _COPY_OVERHEAD <= max_message
+        ):
             return None
         try:
-            length = len(self.encoded(letter))
+            length = len(self.encoded(message))
         except ValueError:
-            return None  # `send` says why it cannot be encoded
-        return TooLong(self.name, length, most) if length > most else None
+            return None  # `send` reports the encoding error
+        return TooLong(self.name, length, max_message) if length > max_message else None
 
-    async def _sent(self, raw: bytes) -> Sent:
-        """Send in this life of the connection, or the next one. Whatever it raises, nothing was sent."""
+    async def _transmit(self, raw: bytes) -> Sent:
+        """Send on the current connection or a later one. If this raises, the message was not sent."""
         try:
-            return await self._letters.send(raw)
+            return await self._send_queue.send(raw)
         except (LinkRefused, LinkBroken) as error:
             text = f"{self.name!r} on {self.broker.name}: {error}; the message was not sent"
             raise PublishNotAccepted(text) from error
 
-    def encoded(self, letter: OutgoingMessage) -> bytes:
-        """The message that is sent for it. Raises `ValueError` for what AMQP cannot carry. Plain."""
-        check_message(letter)
-        durable = letter.durable if self._broker.durable is None else self._broker.durable
-        if isinstance(letter, Encoded):  # whoever is logged in now may be another than when it was stored
-            return copy(letter.body, user=self._broker.user, lasting=False, durable=durable)
-        raw = raw_of(letter.original)
+    @keyword_aliases(message="letter")
+    def encoded(self, message: OutgoingMessage) -> bytes:
+        """Encode a message as `send` would, without I/O.
+
+        Args:
+            message: The message to encode.
+
+        Returns:
+            The encoded AMQP message.
+
+        Raises:
+            ValueError: If AMQP cannot represent the message, or if `deliver_after` is set and this publisher has no
+                `annotation`.
+        """
+        check_message(message)
+        durable = message.durable if self._broker.durable is None else self._broker.durable
+        if isinstance(message, Encoded):  # the user may have changed since the message was stored
+            return copy(message.body, user=self._broker.user, strip_ttl=False, durable=durable)
+        raw = raw_of(message.original)
         if raw is None:
-            raw = encode(letter, durable=durable)
-        elif letter.headers is letter.original.headers:
+            raw = encode(message, durable=durable)
+        elif message.headers is message.original.headers:
             raw = copy(raw, user=self._broker.user, durable=durable)
         else:
             name = self._broker.retry_header
-            count = header_count(letter.headers, name)
+            count = header_count(message.headers, name)
             raw = copy(raw, retry_header=name, attempt=count, user=self._broker.user, durable=durable)
-        if letter.deliver_after is None:
+        if message.deliver_after is None:
             return raw
         if self._annotation is None:
             raise ValueError(
@@ -137,5 +189,5 @@ class AmqpPublisher(Publisher):
                 "delays=Scheduled(annotation) can be scheduled)"
             )
         if self._annotation.endswith("time"):
-            return with_annotation(raw, self._annotation, due_at(time.time(), letter.deliver_after))
-        return with_annotation(raw, self._annotation, int(due_at(0.0, letter.deliver_after)))
+            return with_annotation(raw, self._annotation, due_at(time.time(), message.deliver_after))
+        return with_annotation(raw, self._annotation, int(due_at(0.0, message.deliver_after)))

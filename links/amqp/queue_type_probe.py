@@ -1,7 +1,7 @@
-"""What a link attached without knowing: the type of its queue, where RabbitMQ's management did not answer.
+"""Background lookup of a RabbitMQ queue's type, for a link that attached without knowing it.
 
-Owned by the link, which asks again beside its work: what could not be learned is weather, and never a *no*.
-Meanwhile copies count, and what a stream says of itself in its messages is heard.
+A failed lookup is a transient failure, not a refusal. Until a lookup succeeds, attempts are counted with retry copies,
+and streams are detected by their message annotations.
 """
 
 from __future__ import annotations
@@ -12,54 +12,58 @@ from typing import Final
 import attrs
 import trio
 
-from links.amqp.connection import AGAIN, ConnectionLife
+from links.amqp.connection import LOOKUP_RETRY_INTERVAL, AmqpConnection
 from links.amqp.engine.handles import Arrival
-from links.amqp.rabbitmq import IS_A_STREAM, QueueInfo
+from links.amqp.rabbitmq import STREAM_UNSUPPORTED, QueueInfo
 from links.amqp.wire.sections import MESSAGE_ANNOTATIONS, walk
 from links.amqp.wire.values import Undecodable, items
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 
-__all__ = ["Unlearned"]
+__all__ = ["QueueTypeProbe"]
 
 _OFFSET: Final = "x-stream-offset"
 
 
 @attrs.frozen(eq=False)
-class Unlearned:
-    """One queue, of one life of the connection.
+class QueueTypeProbe:
+    """Determines the type of one queue on one connection.
 
     Attributes:
-        life: That life: it asks the management.
-        queue: The name of that queue.
-        learned: Hears what the queue is like. Raises `LinkRefused` where such a queue is none to take from.
-        named: Makes of a refusal one that names the subscription.
+        connection: The connection to use for lookups.
+        queue: The queue name.
+        on_result: Called with the result. It raises `LinkRefused` if the queue is unsupported.
+        add_context: Adds the subscription's name to a refusal.
     """
 
-    life: ConnectionLife
+    connection: AmqpConnection
     queue: str
-    learned: Callable[[QueueInfo], None]
-    named: Callable[[LinkRefused], LinkRefused]
+    on_result: Callable[[QueueInfo], None]
+    add_context: Callable[[LinkRefused], LinkRefused]
 
-    async def ask(self) -> bool:
-        """Ask until there is an answer, each 5 s or later; False: the connection is over.
+    async def run(self) -> bool:
+        """Repeat the lookup until it succeeds. Return False if the connection ends first.
 
-        Raises `LinkRefused` where the queue is gone, or none to take from. Cancellation: nothing was done.
+        Raises:
+            LinkRefused: If the queue is missing or unsupported.
+
+        Cancellation:
+            Has no side effects.
         """
         while True:
-            await trio.sleep(AGAIN)
+            await trio.sleep(LOOKUP_RETRY_INTERVAL)
             try:
-                info = await self.life.queue(self.queue)
-                self.learned(info)
+                info = await self.connection.queue(self.queue)
+                self.on_result(info)
             except LinkBroken:
                 continue
             except ConnectionBroken:
                 return False
             except LinkRefused as error:
-                raise self.named(error) from error
+                raise self.add_context(error) from error
             return True
 
-    def look(self, arrivals: Sequence[Arrival]) -> None:
-        """Raise `LinkRefused` where these come from a stream: each has its offset among the message annotations."""
+    def check_not_stream(self, arrivals: Sequence[Arrival]) -> None:
+        """Raise `LinkRefused` if any message has a stream offset annotation."""
         for arrival in arrivals:
             try:
                 found = any(
@@ -69,4 +73,4 @@ class Unlearned:
             except Undecodable:
                 continue
             if found:
-                raise self.named(LinkRefused(IS_A_STREAM))
+                raise self.add_context(LinkRefused(STREAM_UNSUPPORTED))

@@ -1,9 +1,8 @@
-"""The letters for one address, of all publishers to it, in the order in which they were asked for.
+"""The FIFO queue of outgoing messages that all publishers to one address share.
 
-Outlives the lives of the connection: what waits for one, for the attach or for credit keeps its place over a reconnect.
-Owns no task: whoever is first attaches, waits for credit, and then sends for all who stand behind, so that a thousand
-tasks cost one hand-over for each credit and not for each letter. Cancelled, a letter leaves the queue and was not sent;
-the next one is first.
+Messages that are waiting for a connection, a link or credit keep their order across reconnects. The queue has no
+background task. The first caller attaches the link, waits for credit and then sends for the other callers too, which
+costs one task switch per credit grant instead of one per message. If that caller is cancelled, the next takes over.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ import trio
 
 from links.abc import Broker, ConnectionState
 from links.amqp.addresses import Address
-from links.amqp.connection import ConnectionLife
+from links.amqp.connection import AmqpConnection
 from links.amqp.engine.sender import Sender, Sent
 from links.errors import ConnectionBroken, LinkError
 
-__all__ = ["Letters"]
+__all__ = ["SendQueue"]
 
 
-class _Letter:
-    """One that waits."""
+class _PendingMessage:
+    """A message that is waiting to be sent."""
 
     __slots__ = ("error", "lot", "raw", "sent")
 
@@ -34,72 +33,75 @@ class _Letter:
         self.error: LinkError | None = None
 
 
-class Letters:
-    """The queue."""
+class SendQueue:
+    """Sends messages to one address in the order of the calls to `send`."""
 
-    def __init__(self, broker: Broker, life: Callable[[], ConnectionLife], address: Address) -> None:
+    def __init__(self, broker: Broker, connection: Callable[[], AmqpConnection], address: Address) -> None:
         self._broker = broker
-        self._life = life
+        self._connection = connection
         self._address = address
-        self._waiting: OrderedDict[_Letter, None] = OrderedDict()  # whose first one is found at once
+        self._waiting: OrderedDict[_PendingMessage, None] = OrderedDict()  # unlike dict, finds its head in O(1)
 
     async def send(self, raw: bytes) -> Sent:
-        """Send in this life of the connection, or the next one, behind those that were asked for before.
+        """Send a message after all earlier ones, waiting for a connection if necessary.
 
-        Whatever it raises, nothing was sent: `LinkRefused`, `LinkBroken`, `NotConnected`. Cancellation: the same.
+        If this raises `LinkRefused`, `LinkBroken` or `NotConnected`, the message was not sent.
+
+        Cancellation:
+            A message that is still queued is removed and not sent.
         """
         if not self._waiting and self._broker.presence is ConnectionState.UP:
             self._broker.check_home()
             await trio.lowlevel.checkpoint_if_cancelled()
-            sender = self._life().sender_now(self._address)
+            sender = self._connection().sender_now(self._address)
             if sender is not None and not self._waiting and (sent := sender.send_nowait(raw)) is not None:
                 return sent
-        letter = _Letter(raw)
-        self._waiting[letter] = None
+        pending = _PendingMessage(raw)
+        self._waiting[pending] = None
         try:
-            while letter.sent is None and letter.error is None:
-                if next(iter(self._waiting)) is letter:
-                    await self._carry(letter)
+            while pending.sent is None and pending.error is None:
+                if next(iter(self._waiting)) is pending:
+                    await self._send_when_ready(pending)
                 else:
-                    await letter.lot.park()
+                    await pending.lot.park()
         finally:
-            self._waiting.pop(letter, None)
+            self._waiting.pop(pending, None)
             for following in self._waiting:
                 following.lot.unpark()
                 break
-        if letter.error is not None:
-            raise letter.error
-        assert letter.sent is not None  # noqa: S101 -- the loop
-        return letter.sent
+        if pending.error is not None:
+            raise pending.error
+        assert pending.sent is not None  # noqa: S101 -- guaranteed by the loop condition
+        return pending.sent
 
-    async def _carry(self, first: _Letter) -> None:
-        """Send the first letter, and all for which there is credit then. Raises what keeps the first one."""
+    async def _send_when_ready(self, first: _PendingMessage) -> None:
+        """Wait for a link and credit, then send as many messages as possible. An error fails only `first`."""
         after = 0
         while True:
             await self._broker.until_up(after)
-            life = self._life()
+            connection = self._connection()
             try:
-                sender = await life.sender(self._address)
+                sender = await connection.sender(self._address)
                 await sender.until_credit()
             except ConnectionBroken:
-                after = life.number
+                after = connection.number
                 await trio.lowlevel.checkpoint()
                 continue
-            self._pour(sender, first)
+            self._send_available(sender, first)
             return
 
-    def _pour(self, sender: Sender, first: _Letter) -> None:
-        """Send while there is credit. Those behind the first are not woken before the outcome of theirs is known."""
+    def _send_available(self, sender: Sender, first: _PendingMessage) -> None:
+        """Send while there is credit. The other callers are not woken until their outcomes are known."""
         while self._waiting:
-            letter = next(iter(self._waiting))
-            if letter is first or letter.lot:  # else it was cancelled in this tick: nothing is sent
+            pending = next(iter(self._waiting))
+            if pending is first or pending.lot:  # the lot is empty if its task has just been cancelled
                 try:
-                    letter.sent = sender.send_nowait(letter.raw)
-                except LinkError as error:  # this one alone is none to be sent
-                    letter.error = error
-                    letter.lot.unpark()
+                    pending.sent = sender.send_nowait(pending.raw)
+                except LinkError as error:  # fails only this message
+                    pending.error = error
+                    pending.lot.unpark()
                 else:
-                    if letter.sent is None:
+                    if pending.sent is None:
                         return
-                    letter.sent.wakes(letter.lot)
-            del self._waiting[letter]
+                    pending.sent.use_lot(pending.lot)
+            del self._waiting[pending]

@@ -1,4 +1,4 @@
-"""What becomes of a plan whose copy or dead letter is longer than the peer takes. Pure."""
+"""The fallback for a retry copy or dead letter that exceeds the broker's message size limit."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from settlement.amqp import Modified, Verb
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Publish, TooLong, Wait
 
-__all__ = ["fitted"]
+__all__ = ["apply_size_limit"]
 
 
-def fitted(plan: Plan[Verb], excess: Callable[[Publish], TooLong | None]) -> Plan[Verb]:
-    """The plan, where each letter that it publishes fits; else the original goes back, after the plan's waits.
+def apply_size_limit(plan: Plan[Verb], excess: Callable[[Publish], TooLong | None]) -> Plan[Verb]:
+    """Return `plan` if all its messages fit, or else a plan that requeues the original after the same delays.
 
-    `excess` looks at one letter. At most once there is no original to go back: the plan stays.
+    `excess` checks one message. With `AT_MOST_ONCE` the original cannot be requeued, so the plan is unchanged.
     """
     if plan.verb is None:
         return plan
@@ -23,5 +23,5 @@ def fitted(plan: Plan[Verb], excess: Callable[[Publish], TooLong | None]) -> Pla
     if too_long is None:
         return plan
     waits = tuple(step for step in steps if isinstance(step, Wait))
-    line = FinalStatus.DELAYED if waits else FinalStatus.RETRIED
-    return Plan(line, Modified(), before=waits, instead=Modified() if waits else None, notice=too_long)
+    status = FinalStatus.DELAYED if waits else FinalStatus.RETRIED
+    return Plan(status, Modified(), before=waits, instead=Modified() if waits else None, notice=too_long)

@@ -1,4 +1,4 @@
-"""A queue, a topic or a raw address of an AMQP broker as a source of deliveries."""
+"""`AmqpSource`, which consumes from a queue, a topic or a raw address."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ import trio
 
 from links.abc import Broker, Link, Lost, Source
 from links.amqp.addresses import Address, Queue, Topic
-from links.amqp.base_broker import ConnectingBroker
-from links.amqp.connection import AGAIN, ATTACH, ConnectionLife
+from links.amqp.base_broker import BaseBroker
+from links.amqp.connection import ATTACH_TIMEOUT, LOOKUP_RETRY_INTERVAL, AmqpConnection
 from links.amqp.deliveries import can_be_counted
 from links.amqp.engine.receiver import Receiver
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
-from links.amqp.queue_type_probe import Unlearned
-from links.amqp.rabbitmq import IS_A_STREAM, QueueInfo, advice, counts, delays_natively
-from links.amqp.size_limits import fitted
-from links.amqp.stored import StoringPublisher, address_of, check_broker, letter_of
+from links.amqp.queue_type_probe import QueueTypeProbe
+from links.amqp.rabbitmq import STREAM_UNSUPPORTED, QueueInfo, counts, delays_natively, delivery_limit_warning
+from links.amqp.size_limits import apply_size_limit
+from links.amqp.stored import StoringPublisher, address_of, check_broker, message_of
 from links.errors import LinkBroken, LinkRefused
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, Verb, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
@@ -35,16 +35,28 @@ __all__ = ["AmqpSource"]
 
 _log = logging.getLogger("trio_settlement")
 
-PERSISTENT: Final = 60.0
-"""Seconds for which a life waits for a management that was mute before."""
+LOOKUP_RETRY_TIMEOUT: Final = 60.0
+"""Seconds for which an attach keeps repeating the queue lookup if that failed on the previous attach."""
 
 
 class AmqpSource(Source[bytes]):
-    """Made by `AmqpBroker.queue`, `.topic` and `.raw`."""
+    """An AMQP address to consume from. Create one with `AmqpBroker.queue`, `AmqpBroker.topic` or `AmqpBroker.raw`.
+
+    Args:
+        broker: The broker to consume from.
+        address: The queue, topic or raw address.
+        delays: Where a message waits during a `RetryAfter` delay.
+        settle: `AT_LEAST_ONCE` or `AT_MOST_ONCE`.
+        credit: The maximum number of unsettled deliveries, or None to derive it from the subscription.
+        count: How attempts are counted: "broker" or "copies".
+
+    Raises:
+        ValueError: If an argument is invalid.
+    """
 
     def __init__(
         self,
-        broker: ConnectingBroker,
+        broker: BaseBroker,
         address: Address,
         *,
         delays: Delays,
@@ -52,9 +64,9 @@ class AmqpSource(Source[bytes]):
         credit: int | None,
         count: str,
     ) -> None:
-        given: object = delays
-        if not isinstance(given, Copies | Hold | Native | Scheduled | Stored):
-            raise ValueError(f"delays must be Copies(), Hold(…), Native(), Scheduled(…) or Stored(…), not {given!r}")
+        value: object = delays
+        if not isinstance(value, Copies | Hold | Native | Scheduled | Stored):
+            raise ValueError(f"delays must be Copies(), Hold(…), Native(), Scheduled(…) or Stored(…), not {value!r}")
         if not isinstance(settle, Settle):
             raise ValueError(f"settle must be AT_LEAST_ONCE or AT_MOST_ONCE, not {settle!r}")
         if count not in ("broker", "copies"):
@@ -71,23 +83,23 @@ class AmqpSource(Source[bytes]):
         self._delays = delays
         self._counted_by_broker = count == "broker"
         if isinstance(delays, Stored):
-            delays = self._stored(delays.queue)
+            delays = self._set_up_store(delays.queue)
         to: str | Destination = address.name
         if isinstance(delays, Scheduled):
             to = AmqpPublisher(broker, address, annotation=delays.annotation)
         elif not isinstance(address, Queue):
             to = AmqpPublisher(broker, address)
         self._facts = Facts(to, delays, settle, broker.retry_header)
-        copied = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
-        self._uncounted = attrs.evolve(self._facts, delays=Hold(1)) if copied else None
-        self._advised: set[str] = set()
-        self._is_unlearned = False
+        uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
+        self._uncounted = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
+        self._warnings: set[str] = set()
+        self._lookup_failed = False
 
     def __repr__(self) -> str:
         return f"<AmqpSource {self.name!r} on {self.broker.name}>"
 
-    def _stored(self, queue: Destination) -> Stored:
-        """The delays of the decision table, which publishes: into the store. It is remembered as ours."""
+    def _set_up_store(self, queue: Destination) -> Stored:
+        """Set `store`, and return the `Stored` setting with which the decision table publishes to it."""
         if not isinstance(queue, Source):
             raise ValueError(
                 f"Stored(queue) requires a SQL queue, as returned by sql_broker.queue(table), not {queue!r}"
@@ -96,22 +108,51 @@ class AmqpSource(Source[bytes]):
         return Stored(StoringPublisher(into, AmqpPublisher(self._broker, self._address), self._broker.identity))
 
     def forwarded(self, delivery: Delivery[Any]) -> Publish:
-        """As `Source.forwarded`: the row names its broker and address."""
+        """Build the step that republishes a `Stored` row once it is due.
+
+        Args:
+            delivery: A delivery from `store`.
+
+        Returns:
+            A step that publishes the stored message to the address recorded in the row.
+
+        Raises:
+            ValueError: If the row is not a stored retry copy, or was stored for another broker.
+        """
         check_broker(delivery, self._broker)
         to = AmqpPublisher(self._broker, address_of(delivery))
-        return Publish(letter_of(delivery), to)
+        return Publish(message_of(delivery), to)
 
     def brokers(self) -> Sequence[Broker]:
-        """As `Source.brokers`."""
+        """List the brokers that must be open to use this source.
+
+        Returns:
+            The AMQP broker and, with `Stored` delays, the broker of the store.
+        """
         return (self.broker,) if self.store is None else (self.broker, self.store.broker)
 
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """The credit: as given, else 2 × concurrency × size; `Hold` adds the places of what it holds."""
-        share = 2 * concurrency * size if self._credit is None else self._credit
-        return share + (self._delays.max_held if isinstance(self._delays, Hold) else 0)
+        """Compute the maximum number of unsettled deliveries.
+
+        Args:
+            concurrency: The number of concurrent handlers.
+            size: The batch size.
+
+        Returns:
+            `credit`, or `2 * concurrency * size` by default. `Hold` adds its `max_held`.
+        """
+        credit = 2 * concurrency * size if self._credit is None else self._credit
+        return credit + (self._delays.max_held if isinstance(self._delays, Hold) else 0)
 
     def check(self, policy: Policy) -> None:
-        """Refuse, by `ValueError`, a dead letter that is the queue itself: it would go round for ever."""
+        """Check that a policy can be used with this source.
+
+        Args:
+            policy: The subscription's policy.
+
+        Raises:
+            ValueError: If the dead-letter destination is this source, which would redeliver dead letters forever.
+        """
         to = policy.dead_letter
         publisher = self._broker.publisher(to) if isinstance(to, str) else to
         if isinstance(publisher, AmqpPublisher) and publisher.reaches(self._address, self._broker):
@@ -120,17 +161,27 @@ class AmqpSource(Source[bytes]):
             )
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
-        """The decision table of `settlement.amqp`.
+        """Turn an outcome into a plan, without I/O.
 
-        But a message that cannot be read at all is held for the delay of a `RetryAfter`, since no count can be written
-        into a copy of it, which would go round for ever: the broker's own limit ends it. One whose copy or dead letter
-        is longer than the peer takes goes back itself.
+        This follows the decision table in `settlement.amqp`, with two exceptions:
+
+        * A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit
+          applies. A copy of it could not carry a retry count and would be retried forever.
+        * If a retry copy or dead letter would exceed the broker's size limit, the original is requeued instead.
+
+        Args:
+            outcome: The result of handling the delivery.
+            delivery: The delivery to settle.
+            policy: The subscription's policy.
+
+        Returns:
+            The settlement action, and the steps before and after it.
         """
         facts = self._facts
         if self._uncounted is not None and isinstance(outcome, RetryAfter) and not can_be_counted(delivery):
             facts = self._uncounted
         plan = decide(outcome, delivery, facts, policy)
-        return fitted(plan, self._excess) if plan.before or plan.after else plan
+        return apply_size_limit(plan, self._excess) if plan.before or plan.after else plan
 
     def _excess(self, step: Publish) -> TooLong | None:
         to = self._broker.publisher(step.to) if isinstance(step.to, str) else step.to
@@ -144,126 +195,150 @@ class AmqpSource(Source[bytes]):
         close_timeout: float,
         policy: Policy = Policy(),
         *,
-        limit: int = 1,  # noqa: ARG002 -- `receive` is told how much room there is
+        limit: int = 1,  # noqa: ARG002 -- `receive` is given the free capacity
         size: int = 1,  # noqa: ARG002
     ) -> AsyncGenerator[Link[bytes], None]:
-        """Ask the management of a RabbitMQ about the queue, begin a session, attach a receiver.
+        """Attach a receiver on a new session, after looking up the queue's type if the broker is RabbitMQ.
 
-        Raises `LinkRefused` where the peer refuses the address, has no `Native` delay there, or it is a stream;
-        `LinkBroken`, also where `Native` hangs on what cannot be learned now; `ConnectionBroken`. On the way out it
-        detaches: what is unsettled goes back.
+        Leaving the block detaches the link, and the broker requeues unsettled deliveries.
 
-        Cancellation: the session is ended; the goodbye is shielded, within `close_timeout`.
+        Args:
+            subscription: The subscription's name, for errors and logs.
+            lost: Called when the broker settles or reclaims a delivery that is in flight.
+            close_timeout: The time allowed for detaching, in seconds or as a `timedelta`.
+            policy: The subscription's policy, used to warn about risky settings.
+            limit: Not used by this transport.
+            size: Not used by this transport.
+
+        Yields:
+            The attached link.
+
+        Raises:
+            LinkRefused: If the broker refuses the address, the address is a stream or topic on RabbitMQ, or `Native`
+                delays are requested but unsupported.
+            LinkBroken: If the attach times out, or `Native` delays are requested and the queue's type cannot be read.
+            ConnectionBroken: If the connection is lost.
+            NotConnected: If the broker is not open.
+
+        Cancellation:
+            Detaches the link and ends the session, shielded for up to `close_timeout`.
         """
         await self._broker.until_up()
-        life = self._broker.life
-        named = partial(self._named, subscription)
+        connection = self._broker.connection
+        add_context = partial(self._add_context, subscription)
 
-        def learned(info: QueueInfo) -> None:
-            self._examine(life, info, subscription, policy)
-            link.counts = self._counted_by_broker and counts(life.peer, info.kind)
+        def on_result(info: QueueInfo) -> None:
+            self._check_support(connection, info, subscription, policy)
+            link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
             _log.info("subscription %r: queue %r is a %s queue", subscription, info.name, info.kind)
 
         try:
-            queue = self._address.queue(life.peer) if life.peer.is_rabbitmq else None
-            info = None if queue is None else await self._look(life, queue, subscription)
-            self._examine(life, info, subscription, policy)
-            unlearned = Unlearned(life, queue, learned, named) if info is None and queue is not None else None
-            link = await self._attached(life, info, lost, unlearned)
+            queue = self._address.queue(connection.peer) if connection.peer.is_rabbitmq else None
+            info = None if queue is None else await self._lookup_queue(connection, queue, subscription)
+            self._check_support(connection, info, subscription, policy)
+            probe = (
+                QueueTypeProbe(connection, queue, on_result, add_context)
+                if info is None and queue is not None
+                else None
+            )
+            link = await self._attach_link(connection, info, lost, probe)
         except LinkRefused as error:
-            raise named(error) from error
+            raise add_context(error) from error
         try:
             yield link
         finally:
-            await link.say_goodbye(close_timeout)  # noqa: ASYNC102 -- it shields itself, with a deadline
+            await link.say_goodbye(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
 
-    def _named(self, subscription: str, error: LinkRefused) -> LinkRefused:
+    def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")
 
-    async def _look(self, life: ConnectionLife, queue: str, subscription: str) -> QueueInfo | None:
-        """What the peer says of the queue; None: it does not say, and the link asks again.
+    async def _lookup_queue(self, connection: AmqpConnection, queue: str, subscription: str) -> QueueInfo | None:
+        """Look up the queue. Return None if that fails, in which case the link retries in the background.
 
-        Where `Native` hangs on it, that is weather: `LinkBroken`. Once it was said, the next lives are patient, so that
-        no backoff stands between the answer and them.
+        `Native` delays need the result, so with them a failure raises `LinkBroken`. Later attaches then keep trying for
+        `LOOKUP_RETRY_TIMEOUT`, so that the supervisor's backoff does not delay recovery.
         """
-        until = trio.current_time() + (PERSISTENT if self._is_unlearned else 0.0)
+        deadline = trio.current_time() + (LOOKUP_RETRY_TIMEOUT if self._lookup_failed else 0.0)
         while True:
             try:
-                info = await life.queue(queue)
+                info = await connection.queue(queue)
             except LinkBroken as error:
-                why = f"subscription {subscription!r}: cannot read the type of queue {queue!r} ({error})"
-                if not (isinstance(self._delays, Native) and delays_natively(life.peer, "quorum")):
-                    self._advise(
-                        f"{why}; the lookup is retried automatically, and until it succeeds, retries are counted by "
+                reason = f"subscription {subscription!r}: cannot read the type of queue {queue!r} ({error})"
+                if not (isinstance(self._delays, Native) and delays_natively(connection.peer, "quorum")):
+                    self._warn_once(
+                        f"{reason}; the lookup is retried automatically, and until it succeeds, retries are counted by "
                         "republishing the message"
                     )
                     return None
-                self._is_unlearned = True
-                if trio.current_time() >= until:
-                    raise LinkBroken(f"{why}; delays=Native() cannot be used until the type is known") from error
-                await trio.sleep(AGAIN)
+                self._lookup_failed = True
+                if trio.current_time() >= deadline:
+                    raise LinkBroken(f"{reason}; delays=Native() cannot be used until the type is known") from error
+                await trio.sleep(LOOKUP_RETRY_INTERVAL)
             else:
-                self._is_unlearned = False
+                self._lookup_failed = False
                 return info
 
-    def _examine(self, life: ConnectionLife, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
-        """Refuse what this peer cannot do, and say once what an operator should know."""
+    def _check_support(
+        self, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
+    ) -> None:
+        """Raise `LinkRefused` for settings that the broker does not support, and warn about risky ones."""
         kind = None if info is None else info.kind
         if kind == "stream":
-            raise LinkRefused(IS_A_STREAM)
-        if isinstance(self._delays, Native) and not delays_natively(life.peer, kind):
-            where = life.peer.name if kind is None else f"a {kind} queue on {life.peer.name}"
+            raise LinkRefused(STREAM_UNSUPPORTED)
+        if isinstance(self._delays, Native) and not delays_natively(connection.peer, kind):
+            actual = connection.peer.name if kind is None else f"a {kind} queue on {connection.peer.name}"
             raise LinkRefused(
-                f"delays=Native() requires a quorum queue on RabbitMQ 4.3 or newer, not {where}; use Hold(…) or "
+                f"delays=Native() requires a quorum queue on RabbitMQ 4.3 or newer, not {actual}; use Hold(…) or "
                 "Copies() instead"
             )
         if isinstance(self._address, Topic):
-            if life.peer.is_rabbitmq:
+            if connection.peer.is_rabbitmq:
                 raise LinkRefused(
                     "cannot consume from a topic on RabbitMQ; bind a queue to the exchange and consume from that queue"
                 )
             if policy.max_attempts is not None:
-                self._advise(
+                self._warn_once(
                     f"subscription {subscription!r}: retry copies for max_attempts={policy.max_attempts} are "
                     f"published to topic {self.name!r}, so every subscriber receives them, even one that "
                     "acknowledged the original; consume from a queue to avoid these duplicates"
                 )
         if info is not None:
             has_dead_letter = policy.dead_letter is not None
-            warning = advice(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)
-            if warning is not None:  # at every attach: it may be declared anew in between, and be lost all the same
+            warning = delivery_limit_warning(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)
+            if warning is not None:  # logged on every attach, because the queue may have been redeclared
                 _log.warning("subscription %r: %s", subscription, warning)
 
-    def _advise(self, warning: str) -> None:
-        """Once per source: every life looks again."""
-        if warning not in self._advised:
-            self._advised.add(warning)
+    def _warn_once(self, warning: str) -> None:
+        """Log a warning once per source instead of on every attach."""
+        if warning not in self._warnings:
+            self._warnings.add(warning)
             _log.warning("%s", warning)
 
-    async def _attached(
-        self, life: ConnectionLife, info: QueueInfo | None, lost: Lost, unlearned: Unlearned | None
+    async def _attach_link(
+        self, connection: AmqpConnection, info: QueueInfo | None, lost: Lost, probe: QueueTypeProbe | None
     ) -> AmqpLink:
-        session = await life.connection.begin()
+        session = await connection.client.begin()
         receiver: Receiver | None = None
         try:
-            terminus = self._address.on(life.peer)
-            receiver = life.connection.attach_receiver(session, terminus, name=life.link_name("receiver"))
-            with trio.move_on_after(ATTACH):
+            terminus = self._address.on(connection.peer)
+            receiver = connection.client.attach_receiver(session, terminus, name=connection.link_name("receiver"))
+            with trio.move_on_after(ATTACH_TIMEOUT):
                 await receiver.attached()
                 return AmqpLink(
                     receiver,
                     source=self.name,
                     retry_header=self._broker.retry_header,
-                    counts=self._counted_by_broker and counts(life.peer, None if info is None else info.kind),
+                    counts=self._counted_by_broker and counts(connection.peer, None if info is None else info.kind),
                     at_most_once=self.at_most_once,
-                    echoes=life.peer.is_rabbitmq or life.peer.is_embedded,
+                    supports_echo=connection.peer.is_rabbitmq or connection.peer.is_embedded,
                     lost=lost,
-                    unlearned=unlearned,
+                    probe=probe,
                 )
         except BaseException:
             session.end()
             raise
         session.end()
         raise LinkBroken(
-            f"{self.name!r} on {self.broker.name}: the broker did not answer the attach request within {ATTACH:g} s"
+            f"{self.name!r} on {self.broker.name}: "
+            f"the broker did not answer the attach request within {ATTACH_TIMEOUT:g} s"
         )

@@ -1,10 +1,8 @@
-"""Copies that wait as rows of a queue table (`Stored`): the whole message as it will go out, and whither. Pure, but for
-`StoringPublisher.send`.
+"""Retry copies that wait as rows of a queue table, for `Stored` delays.
 
-The payload is the message, encoded: its sections spliced as in any copy, its retry count set. One header of the row
-says the address: `amqp-queue`, `amqp-topic` or `amqp-raw`, with the name. `amqp-broker` holds the broker's URLs without
-credentials, and `amqp-broker-identity` its `identity`, if it has one. Any process with the same store and the same
-broker may publish the row.
+A row's payload is the whole encoded message, including its retry count. One of the headers `amqp-queue`, `amqp-topic`
+and `amqp-raw` holds the address. `amqp-broker` holds the broker's URLs without credentials, and `amqp-broker-identity`
+its `identity`, if it has one. Any process with the same store and the same broker may publish the row.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ import attrs
 
 from links.abc import Publisher
 from links.amqp.addresses import Address, Queue, Raw, Topic
-from links.amqp.base_broker import ConnectingBroker
+from links.amqp.base_broker import BaseBroker
 from links.amqp.publisher import AmqpPublisher, Encoded
 from links.amqp.urls import parse
 from links.amqp.wire.sections import walk
@@ -24,7 +22,7 @@ from links.errors import PublishNotAccepted
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.plans import TooLong
 
-__all__ = ["StoringPublisher", "address_of", "check_broker", "letter_of"]
+__all__ = ["StoringPublisher", "address_of", "check_broker", "message_of"]
 
 _KINDS: Final[dict[str, type[Address]]] = {"amqp-queue": Queue, "amqp-topic": Topic, "amqp-raw": Raw}
 _BROKER: Final = "amqp-broker"
@@ -32,7 +30,7 @@ _IDENTITY: Final = "amqp-broker-identity"
 
 
 class StoringPublisher(Publisher):
-    """Stores letters to one address. `into`: the store; `to`: who will publish them; `identity`: of its broker."""
+    """Writes messages to the store `into`, for `to` to publish later on the broker with this `identity`."""
 
     def __init__(self, into: Publisher, to: AmqpPublisher, identity: str | None = None) -> None:
         self.broker, self.name = into.broker, into.name
@@ -45,30 +43,32 @@ class StoringPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<StoringPublisher to {self.name!r} on {self.broker.name}, for {self._to.name!r}>"
 
-    async def send(self, letter: OutgoingMessage) -> None:
-        """Store one letter for its `deliver_after`; returns when that is committed.
+    async def send(self, message: OutgoingMessage) -> None:
+        """Store a message until its `deliver_after` has elapsed, and wait for the commit.
 
-        Raises as the store's publisher, and `PublishNotAccepted` where AMQP cannot carry the letter.
+        Raises:
+            PublishNotAccepted: If the message cannot be encoded. Errors from the store's publisher also propagate.
 
-        Cancellation: it was stored or not.
+        Cancellation:
+            The message may or may not be stored.
         """
         try:
-            raw = self._to.encoded(_at_once(letter))
-        except ValueError as mistake:
-            raise PublishNotAccepted(f"{self._to.name!r}: {mistake}; the message was not stored") from None
-        await self._into.send(OutgoingMessage(raw, self._headers, deliver_after=letter.deliver_after))
+            raw = self._to.encoded(_without_delay(message))
+        except ValueError as error:
+            raise PublishNotAccepted(f"{self._to.name!r}: {error}; the message was not stored") from None
+        await self._into.send(OutgoingMessage(raw, self._headers, deliver_after=message.deliver_after))
 
-    def excess(self, letter: OutgoingMessage) -> TooLong | None:
-        """As `AmqpPublisher.excess`: what could never be forwarded is not stored."""
-        return self._to.excess(_at_once(letter))
-
-
-def _at_once(letter: OutgoingMessage) -> OutgoingMessage:
-    """The letter as it goes out when its time has come."""
-    return attrs.evolve(letter, deliver_after=None, durable=True)
+    def excess(self, message: OutgoingMessage) -> TooLong | None:
+        """Check the AMQP broker's size limit, to avoid storing a message that could never be republished."""
+        return self._to.excess(_without_delay(message))
 
 
-def check_broker(delivery: Delivery[Any], broker: ConnectingBroker) -> None:
+def _without_delay(message: OutgoingMessage) -> OutgoingMessage:
+    """Return the message as it will be published once it is due."""
+    return attrs.evolve(message, deliver_after=None, durable=True)
+
+
+def check_broker(delivery: Delivery[Any], broker: BaseBroker) -> None:
     """Raise `ValueError` if a row was stored for another broker.
 
     Identities decide if both sides have one; otherwise one URL in common is enough. A row without an identity can be
@@ -88,17 +88,17 @@ def check_broker(delivery: Delivery[Any], broker: ConnectingBroker) -> None:
 
 
 def address_of(delivery: Delivery[Any]) -> Address:
-    """Where a row's message goes. Raises `ValueError` for a row that does not say it, or says it twice."""
-    said = [name for name in _KINDS if name in delivery.headers]
-    if len(said) != 1:
+    """Return a row's destination. Raise `ValueError` unless it has exactly one address header."""
+    names = [name for name in _KINDS if name in delivery.headers]
+    if len(names) != 1:
         raise ValueError(
             f"the row is not a stored retry copy: it must have exactly one of the headers {', '.join(_KINDS)}"
         )
-    return _KINDS[said[0]](delivery.headers[said[0]].decode())
+    return _KINDS[names[0]](delivery.headers[names[0]].decode())
 
 
-def letter_of(delivery: Delivery[Any]) -> OutgoingMessage:
-    """A row's message. Raises `ValueError` for what is none: a peer would break the connection at it."""
+def message_of(delivery: Delivery[Any]) -> OutgoingMessage:
+    """Return a row's message. Raise `ValueError` if it is malformed, since sending it would break the connection."""
     try:
         walk(delivery.body)
     except Undecodable as error:

@@ -1,10 +1,12 @@
-"""An AMQP URL, and who logs in by it. Pure: all of it is checked before there is any IO.
+"""Parsing and validation of AMQP URLs and credentials, without I/O.
+
+These forms are accepted::
 
     amqp://[user[:password]@]host[:port][/vhost]      port 5672
     amqps://[user[:password]@]host[:port][/vhost]     port 5671, TLS
 
-A URL may hold a password, and a malformed one may hold it anywhere: an error shows its scheme, and of the rest no more
-than a legal host and port, behind the last "@" if there is one.
+A malformed URL can have a password anywhere in it. Errors therefore show only the scheme and, if they are valid and
+unambiguous, the host and port.
 """
 
 from __future__ import annotations
@@ -21,15 +23,15 @@ from links.amqp.engine.settings import Login
 
 __all__ = ["Target", "login", "parse"]
 
-_LEGAL: Final = "amqp://[user[:password]@]host[:port][/vhost], or amqps:// for TLS"
+_URL_FORMAT: Final = "amqp://[user[:password]@]host[:port][/vhost], or amqps:// for TLS"
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _MECHANISMS: Final = {"anonymous": "ANONYMOUS", "plain": "PLAIN", "external": "EXTERNAL"}
 _HIGHEST_PORT: Final = 65535
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _LABEL = r"[A-Za-z0-9_-]{1,63}"
-_PLACE = re.compile(rf"(?:\[([0-9A-Fa-f:.]+)\]|({_LABEL}(?:\.{_LABEL})*\.?))(?::([0-9]{{1,5}}))?(?=[/?#]|\Z)")
-"""Host and port. A name has no other letters: one beyond ASCII is written as DNS has it, `xn--…`."""
+_HOST_PORT = re.compile(rf"(?:\[([0-9A-Fa-f:.]+)\]|({_LABEL}(?:\.{_LABEL})*\.?))(?::([0-9]{{1,5}}))?(?=[/?#]|\Z)")
+"""Matches a host and port. An internationalized name must be in its ASCII form, `xn--…`."""
 _AT_IN_PARAMETER = re.compile(r"[?&;]\w+=.*@", re.DOTALL)
 """In `?password=a@b`, what follows the '@' is not a host."""
 _STRAY_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
@@ -37,15 +39,15 @@ _STRAY_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 @attrs.frozen
 class Target:
-    """Where a URL leads to, and what it says of who comes.
+    """A parsed AMQP URL.
 
     Attributes:
-        tls: By TLS: the scheme is `amqps`.
-        host: A name or an address; of IPv6 without brackets.
-        port: 1 to 65535; where the URL says none, 5672, or 5671 by TLS.
-        vhost: The virtual host's name; None, the default: the one that the peer takes for its own.
-        user: Percent-decoded, and in no repr; None, the default: the URL has none.
-        password: The same.
+        tls: Whether the scheme is `amqps`.
+        host: A host name or IP address. An IPv6 address has no brackets.
+        port: The TCP port. It defaults to 5672, or to 5671 with TLS.
+        vhost: The virtual host, or None for the broker's default.
+        user: The percent-decoded user name, if any. It is omitted from the repr.
+        password: The percent-decoded password, if any. It is omitted from the repr.
     """
 
     tls: bool
@@ -63,20 +65,20 @@ class Target:
         return f"{'amqps' if self.tls else 'amqp'}://{host}:{self.port}{path}"
 
     @property
-    def place(self) -> tuple[str, int | None, str]:
-        """Where messages are: the same for each way to one virtual host of one broker, by TLS or not."""
+    def location(self) -> tuple[str, int | None, str]:
+        """The normalized host, port and virtual host, for comparing URLs with and without TLS."""
         host = "localhost" if self.is_loopback else self.host.lower().removesuffix(".")
         port = None if self.port == _PORTS["amqps" if self.tls else "amqp"] else self.port
         return host, port, self.vhost or "/"
 
     @property
     def hostname(self) -> str:
-        """What our open says. RabbitMQ reads a virtual host behind `vhost:`; anything else means its default one."""
+        """The hostname for the open frame. RabbitMQ uses its default virtual host unless this starts with `vhost:`."""
         return self.host if self.vhost is None else f"vhost:{self.vhost}"
 
     @property
     def is_loopback(self) -> bool:
-        """What is sent there does not leave this machine."""
+        """Whether the host is `localhost` or a loopback address."""
         if self.host.lower() == "localhost":
             return True
         try:
@@ -86,37 +88,39 @@ class Target:
 
 
 def parse(url: str) -> Target:
-    """Read a URL. Raises `ValueError` that shows no credential."""
+    """Parse a URL. If it is invalid, raise a `ValueError` that contains no credentials."""
     scheme, rest = _split(url)
-    shown = f"{scheme}://{_showable(rest)}"
+    shown = f"{scheme}://{_redact(rest)}"
 
-    def wrong(why: str) -> ValueError:
-        return ValueError(f"url must be {_LEGAL}, not {shown}: {why}")
+    def invalid(reason: str) -> ValueError:
+        return ValueError(f"url must be {_URL_FORMAT}, not {shown}: {reason}")
 
     if not (rest.isascii() and rest.isprintable()) or " " in rest:
-        raise wrong("spaces, control characters and non-ASCII characters must be percent-encoded")
+        raise invalid("spaces, control characters and non-ASCII characters must be percent-encoded")
     if "?" in rest or "#" in rest:
-        raise wrong(
+        raise invalid(
             "queries and fragments are not supported; in a user, password or vhost, write '?' as %3F and '#' as %23"
         )
     authority, _, path = rest.partition("/")
-    credentials, at, place = authority.rpartition("@")
+    credentials, at, location = authority.rpartition("@")
     if "@" in credentials or "@" in path:
-        raise wrong("in a user, password or vhost, write '@' as %40 and '/' as %2F")
+        raise invalid("in a user, password or vhost, write '@' as %40 and '/' as %2F")
     if "/" in path:
-        raise wrong("the path must be a single virtual host; write '/' in its name as %2F")
-    if not place:
-        raise wrong("the host is missing")
-    found = _place(place)
+        raise invalid("the path must be a single virtual host; write '/' in its name as %2F")
+    if not location:
+        raise invalid("the host is missing")
+    found = _parse_host_port(location)
     if found is None:
-        raise wrong(f"invalid host or port; use a port from 1 to {_HIGHEST_PORT}, and put an IPv6 address in brackets")
+        raise invalid(
+            f"invalid host or port; use a port from 1 to {_HIGHEST_PORT}, and put an IPv6 address in brackets"
+        )
     host, port = found
     user, colon, password = credentials.partition(":")
     if at and not user:
-        raise wrong("the user is missing before '@'")
-    texts = [_decoded(text) for text in (user, password, path)]
+        raise invalid("the user is missing before '@'")
+    texts = [_percent_decode(text) for text in (user, password, path)]
     if None in texts:
-        raise wrong("percent-encoded text must be UTF-8 without NUL; write '%' as %25")
+        raise invalid("percent-encoded text must be UTF-8 without NUL; write '%' as %25")
     return Target(
         scheme == "amqps",
         host,
@@ -128,19 +132,19 @@ def parse(url: str) -> Target:
 
 
 def _split(url: str) -> tuple[str, str]:
-    """The scheme and what follows `://`."""
+    """Return the scheme and the text after `://`."""
     found = _SCHEME.match(url) if isinstance(url, str) else None
     if found is None:
-        raise ValueError(f"url must be {_LEGAL}, but the scheme is missing")
+        raise ValueError(f"url must be {_URL_FORMAT}, but the scheme is missing")
     scheme = found[1].lower()
     if scheme not in _PORTS:
-        raise ValueError(f"url must be {_LEGAL}, but scheme {scheme!r} is not supported")
+        raise ValueError(f"url must be {_URL_FORMAT}, but scheme {scheme!r} is not supported")
     return scheme, url[found.end() :]
 
 
-def _place(text: str) -> tuple[str, int | None] | None:
-    """The host and port that `text` begins with, before its end, a path, a query or a fragment; None: no legal ones."""
-    found = _PLACE.match(text)
+def _parse_host_port(text: str) -> tuple[str, int | None] | None:
+    """Parse the host and port at the start of `text`. Return None if they are invalid."""
+    found = _HOST_PORT.match(text)
     if found is None:
         return None
     address, name, digits = found.groups()
@@ -154,15 +158,15 @@ def _place(text: str) -> tuple[str, int | None] | None:
     return address or name, None if digits is None else int(digits)
 
 
-def _showable(rest: str) -> str:
-    """What may be shown of a URL that is malformed."""
-    place = rest.rpartition("@")[2]
-    if rest.count("@") > 1 or _AT_IN_PARAMETER.search(rest) or _place(place) is None:
+def _redact(rest: str) -> str:
+    """Return the part of a possibly malformed URL that is safe to show."""
+    location = rest.rpartition("@")[2]
+    if rest.count("@") > 1 or _AT_IN_PARAMETER.search(rest) or _parse_host_port(location) is None:
         return "…"
-    return re.split("[/?#]", place, maxsplit=1)[0] + "…"
+    return re.split("[/?#]", location, maxsplit=1)[0] + "…"
 
 
-def _decoded(text: str) -> str | None:
+def _percent_decode(text: str) -> str | None:
     if _STRAY_PERCENT.search(text):
         return None
     try:
@@ -179,12 +183,17 @@ def login(
     password: str | Callable[[], object] | None = None,
     plain_text: bool = False,
 ) -> Login:
-    """Who logs in, by one mechanism that is pinned: `sasl`, else PLAIN where the URL has a user, else ANONYMOUS.
+    """Choose the SASL mechanism and credentials for a target.
 
-    `password` wins over the URL's. A function in its place says that it comes later: the login has an empty one then,
-    and is made again with what the function gave. `plain_text`: a password may go to another machine without TLS.
+    Args:
+        target: The parsed URL.
+        sasl: The mechanism. The default is PLAIN if the URL has a user, otherwise ANONYMOUS.
+        password: Overrides the URL's password. A function is not called and gives an empty password; call `login` again
+            with its result.
+        plain_text: Whether a password may be sent to another machine without TLS.
 
-    Raises `ValueError` that names the argument and what is legal, and shows no credential.
+    Raises:
+        ValueError: If the arguments are invalid or inconsistent. The message contains no credentials.
     """
     if sasl is not None and sasl not in _MECHANISMS:
         raise ValueError(f"sasl must be 'anonymous', 'plain' or 'external', not {sasl!r}")
@@ -192,7 +201,7 @@ def login(
     if mechanism == "EXTERNAL" and not target.tls:
         raise ValueError(f"sasl='external' uses a client certificate and requires an amqps:// URL, not {target.name}")
     if mechanism != "PLAIN":
-        if password is not None:  # never dropped in silence: somebody meant to log in by it
+        if password is not None:  # the caller meant to authenticate, so do not silently ignore it
             raise ValueError(
                 f"password requires SASL PLAIN, but {target.name} uses {mechanism}; put a user in the URL and omit "
                 "sasl=, or omit password="
@@ -205,23 +214,23 @@ def login(
             f"refusing to send a password unencrypted to {target.name}; use an amqps:// URL, or pass plain_text=True "
             "if the network is trusted"
         )
-    said = target.password if password is None else "" if callable(password) else password
-    if said is None:
+    secret = target.password if password is None else "" if callable(password) else password
+    if secret is None:
         raise ValueError(f"password is missing for {target.name}; put it in the URL or pass password=")
-    return Login(mechanism, target.user, _password(said))
+    return Login(mechanism, target.user, _validate_password(secret))
 
 
-def _password(said: object) -> str:
-    if not isinstance(said, str):
-        raise ValueError(f"password must be a str or a function that returns one, not {type(said).__name__}")
-    if "\0" in said or not _is_unicode(said):
+def _validate_password(secret: object) -> str:
+    if not isinstance(secret, str):
+        raise ValueError(f"password must be a str or a function that returns one, not {type(secret).__name__}")
+    if "\0" in secret or not _is_unicode(secret):
         raise ValueError("password must be Unicode text without NUL")
-    return said
+    return secret
 
 
 def _is_unicode(text: str) -> bool:
     try:
         text.encode()
-    except UnicodeEncodeError:  # it would show the text
+    except UnicodeEncodeError:  # the exception contains the password, so it must not propagate
         return False
     return True

@@ -205,7 +205,7 @@ async def test_a_delivery_that_is_given_up_half_way_is_no_delivery(place: Place,
         peer.hurry()
         await until(lambda: any(each.more for each in place.trace(TRANSFER, ours=False)))
         lib.pn_delivery_abort(delivery)
-        consumer.link.passed += 1  # the engine cannot do this, so it does not know
+        consumer.link.delivery_count += 1  # the engine cannot do this, so it does not know
         peer.hurry()
         await broker.publisher(name).publish(b"whole")
         await handler.has(b"whole")

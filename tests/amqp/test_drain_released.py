@@ -87,7 +87,7 @@ async def test_a_drop_releases_what_no_handler_began(place: Place, clock: Clock)
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A goodbye of `LONG` waits as long as it takes for a drain's answer: one that came too late would be a try."""
-    monkeypatch.setattr(link_module, "DRAINED", PATIENCE)
+    monkeypatch.setattr(link_module, "DRAIN_TIMEOUT", PATIENCE)
 
 
 async def test_a_polite_drain_uses_up_no_try(place: Place, clock: Clock, patient: None) -> None:
@@ -113,7 +113,7 @@ async def test_what_comes_behind_the_drain_is_released(place: Place, clock: Cloc
         receiver = link._receiver  # type: ignore[attr-defined]
         receiver.grant(4)
         link.stop()
-        await until(lambda: not receiver.ahead)
+        await until(lambda: not receiver.outstanding)
         await place.until_ready(name, 4)
     assert set(said(place.trace)) <= {RELEASED}
     async with broker.connect():

@@ -11,7 +11,7 @@ import trio.testing
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
-from links.amqp.embedded.store import recounted
+from links.amqp.embedded.store import with_delivery_count
 from links.amqp.engine.events import (
     ACCEPTED,
     FAILED,
@@ -218,11 +218,11 @@ async def test_our_own_message_has_no_header_until_it_comes_again(autojump_clock
 )
 def test_a_count_is_spliced_in(header: bytes, kept: bytes) -> None:
     for count in (0, 3, 300):
-        again = recounted(message(b"x", header), count)
+        again = with_delivery_count(message(b"x", header), count)
         assert kept in again[:20]
         assert (split(again).body, split(again).delivery_count) == (b"x", count)
         assert again.endswith(message(b"x"))
 
 
 def test_a_count_of_what_cannot_be_read_is_left_out() -> None:
-    assert recounted(b"\xff\x00garbage", 3) == b"\xff\x00garbage"
+    assert with_delivery_count(b"\xff\x00garbage", 3) == b"\xff\x00garbage"

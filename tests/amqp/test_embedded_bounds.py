@@ -70,7 +70,7 @@ async def test_big_messages_go_both_ways_within_the_bound(autojump_clock: trio.t
         def watched(consumer: Consumer, message: Message) -> None:
             nonlocal most
             deliver(consumer, message)
-            most = max(most, broker.peers[0].ahead)
+            most = max(most, broker.peers[0].buffered)
 
         broker.peers[0].deliver = watched  # type: ignore[method-assign]
         bodies = [bytes([number]) * 400_000 for number in range(30)]
@@ -99,7 +99,7 @@ async def test_a_client_that_only_reads_slowly_costs_no_more_than_the_bound(
         await trio.sleep(1)
         for _ in range(10_000):
             broker.publish("q", message(b"x" * 200))
-        assert broker.peers[0].ahead < 1_100_000
+        assert broker.peers[0].buffered < 1_100_000
         assert len(broker.store.queue("q")) > 5_000
         broker.peers[0].thaw()
         await trio.sleep(1)
@@ -135,7 +135,7 @@ async def test_dispositions_are_kept_for_a_look(autojump_clock: trio.testing.Moc
         for arrival in await receiver.receive(5):
             receiver.settle(arrival, REJECTED)
         await receiver.proved()
-        assert [(said.address, said.disposition) for said in broker.said] == [("q", REJECTED)] * 3
+        assert [(said.address, said.disposition) for said in broker.dispositions] == [("q", REJECTED)] * 3
     assert broker.peers == []
 
 
@@ -161,7 +161,7 @@ async def test_many_connections_at_once_lose_nothing(autojump_clock: trio.testin
                                 receiver.settle(arrival, (FAILED, RELEASED)[seed % 2])
                             receiver.grant(1)
                 if seed % 2:
-                    at.connection.break_off("cut by the test")
+                    at.connection.abort("cut by the test")
 
     async with broker.running():
         for number in range(200):
@@ -172,7 +172,7 @@ async def test_many_connections_at_once_lose_nothing(autojump_clock: trio.testin
                     nursery.start_soon(partial(worker, seed))
         await trio.sleep(100)
         assert (broker.ready("q"), broker.unsettled("q"), broker.peers) == ([], 0, [])
-        assert sum(said.disposition == ACCEPTED for said in broker.said) == 200
+        assert sum(said.disposition == ACCEPTED for said in broker.dispositions) == 200
         assert len(done) > 150  # the rest was accepted, and the proof was cut off
 
 

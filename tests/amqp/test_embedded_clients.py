@@ -99,7 +99,7 @@ async def test_protons_blocking_client() -> None:
     async with broker.serve() as url:
         await run_client(BLOCKING, url, "200", "ANONYMOUS")
     assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert [said.disposition for said in broker.said] == [ACCEPTED] * 200
+    assert [said.disposition for said in broker.dispositions] == [ACCEPTED] * 200
 
 
 async def test_protons_blocking_client_logs_in_by_plain() -> None:

@@ -28,7 +28,7 @@ OPENED = packed(OPEN, [string(b"client")])
 BEGUN = packed(BEGIN, [NULL, uint(0), uint(100), uint(100)])
 SOURCE = b"\x00\x53\x28" + compound(LIST, 1, string(b"orders"))
 TARGET = b"\x00\x53\x29" + compound(LIST, 1, string(b"orders"))
-TAKING = packed(ATTACH, [string(b"in"), uint(0), TRUE, NULL, NULL, SOURCE, TARGET])
+ACCEPT_WRITE_TIMEOUT = packed(ATTACH, [string(b"in"), uint(0), TRUE, NULL, NULL, SOURCE, TARGET])
 GIVING = packed(ATTACH, [string(b"out"), uint(1), FALSE, NULL, NULL, SOURCE, TARGET, NULL, NULL, uint(0)])
 CREDIT = packed(FLOW, [uint(0), uint(100), uint(0), uint(100), uint(0), uint(0), uint(5), NULL, FALSE, TRUE])
 
@@ -69,9 +69,15 @@ async def lives_on(data: bytes) -> None:
             HEADER + OPENED + BEGUN + packed(DISPOSITION, [TRUE, uint(1 << 31), uint(0xFFFFFFFF), TRUE]),
             id="an outcome of more deliveries than there can be",
         ),
-        pytest.param(HEADER + OPENED + BEGUN + TAKING + TAKING, id="one name, attached twice"),
         pytest.param(
-            HEADER + OPENED + packed(BEGIN, [NULL, uint(0), uint(100), uint(100), uint(0)]) + TAKING + GIVING,
+            HEADER + OPENED + BEGUN + ACCEPT_WRITE_TIMEOUT + ACCEPT_WRITE_TIMEOUT, id="one name, attached twice"
+        ),
+        pytest.param(
+            HEADER
+            + OPENED
+            + packed(BEGIN, [NULL, uint(0), uint(100), uint(100), uint(0)])
+            + ACCEPT_WRITE_TIMEOUT
+            + GIVING,
             id="more links than the client allows itself",
         ),
         pytest.param(
@@ -89,7 +95,7 @@ async def test_the_broker_outlives_a_client_that_sends_nonsense(
     await lives_on(data)
 
 
-WHOLE = HEADER + OPENED + BEGUN + TAKING + GIVING + CREDIT
+WHOLE = HEADER + OPENED + BEGUN + ACCEPT_WRITE_TIMEOUT + GIVING + CREDIT
 TAIL = [packed(DETACH, [uint(0), TRUE]), packed(DISPOSITION, [TRUE, uint(0), uint(1), TRUE]), packed(END, []), CREDIT]
 
 

@@ -20,8 +20,8 @@ from links.amqp.engine.events import (
     CreditGranted,
     DispositionOf,
     Drained,
+    EchoConfirmed,
     Failed,
-    Proved,
 )
 from links.amqp.engine.settings import Settings
 from links.amqp.wire.frames import (
@@ -91,7 +91,7 @@ def test_an_echo_is_answered_and_proves_what_went_before() -> None:
     for round_ in range(1, 4):
         pair.client.settle(delivered.arrivals[round_])
         number = pair.client.echo(delivered.link)
-        assert pair.take() == [Proved(delivered.link, number)]
+        assert pair.take() == [EchoConfirmed(delivered.link, number)]
         outcomes = [event for event in pair.took() if isinstance(event, DispositionOf)]
         assert [event.number for event in outcomes] == [delivered.numbers[round_]]
         pair.client.grant(delivered.link, 1)  # the session's numbers are right after the answer, too
@@ -123,7 +123,7 @@ def test_an_echo_of_each_link_and_of_several_sessions() -> None:
     pair.take()
     for ours, _ in pairs:
         pair.client.echo(ours)
-    assert {event.link for event in pair.take() if isinstance(event, Proved)} == {ours for ours, _ in pairs}
+    assert {event.link for event in pair.take() if isinstance(event, EchoConfirmed)} == {ours for ours, _ in pairs}
     assert [pair.server.credit(theirs) for _, theirs in pairs] == list(range(8))
     assert [pair.client.credit(ours) for ours, _ in pairs] == list(range(8))
 
@@ -143,7 +143,7 @@ def says(pair: Pair, delivery_count: int, credit: int, *, drain: bool = False) -
         0, b"\x43", incoming=0, outgoing=9, window=100, delivery_count=delivery_count, credit=credit, drain=drain
     )
     pair.client.receive_bytes(flow)
-    return [event for event in pair.client.events() if isinstance(event, Proved)]
+    return [event for event in pair.client.events() if isinstance(event, EchoConfirmed)]
 
 
 @pytest.mark.parametrize("asked_for", [True, False])
@@ -158,7 +158,7 @@ def test_a_flow_that_was_said_before_the_echo_proves_nothing(pair: Pair, asked_f
     pair.shuttle()
     assert says(pair, 3, 1) == []
     assert says(pair, 2, 2) == []
-    assert says(pair, 4, 1) == [Proved(delivered.link, number)]
+    assert says(pair, 4, 1) == [EchoConfirmed(delivered.link, number)]
     assert says(pair, 5, 0) == []
 
 
@@ -175,7 +175,7 @@ def test_each_flow_asks_while_an_echo_is_on_its_way(pair: Pair) -> None:
     pair.shuttle()
     assert [wants_echo(frame) for frame in pair.written if frame.code == FLOW] == [True]
     pair.codes()
-    assert says(pair, 3, 2) == [Proved(delivered.link, number)]
+    assert says(pair, 3, 2) == [EchoConfirmed(delivered.link, number)]
     pair.client.grant(delivered.link, 1)
     pair.shuttle()
     assert [wants_echo(frame) for frame in pair.written if frame.code == FLOW] == [False]
@@ -204,7 +204,7 @@ def test_no_echo_is_written_before_a_drain_is_answered(pair: Pair) -> None:
     assert says(pair, 3, 0, drain=True) == []
     pair.shuttle()
     assert [wants_echo(frame) for frame in pair.written if frame.code == FLOW][-1:] == [True]
-    assert says(pair, 3, 0) == [Proved(delivered.link, number)]
+    assert says(pair, 3, 0) == [EchoConfirmed(delivered.link, number)]
 
 
 def test_limits_are_serial_numbers() -> None:
@@ -287,7 +287,7 @@ def test_bytes_may_come_in_any_pieces() -> None:
         for arrival in delivered.arrivals:
             pair.client.settle(arrival, dice.choice([ACCEPTED, FAILED, REJECTED]))
         pair.client.echo(delivered.link)
-        assert kinds(pair.take()) == [Proved]
+        assert kinds(pair.take()) == [EchoConfirmed]
         assert len([event for event in pair.took() if isinstance(event, DispositionOf)]) == 5
 
 

@@ -139,7 +139,7 @@ async def cut_with_dispositions_on_the_wire(rabbit: Rabbit, freeze: str) -> Told
             getattr(network, freeze)()
             go.set()
             await until(lambda: said(trace) == PROVED + WRITTEN)
-            await broker.life.connection.written()
+            await broker.connection.client.written()
             if freeze == "freeze_to_client":
                 await rabbit.until_depth(name, 0)  # it has seen them
             acked = log.booked(FinalStatus.ACKED)

@@ -105,7 +105,7 @@ async def test_a_session_that_is_ended_at_once_ends_nothing_else(autojump_clock:
         await connection.opened()
         (await connection.begin()).end()
         await trio.sleep(1.0)
-        assert connection.over is None
+        assert connection.close_reason is None
         with trio.fail_after(10.0):
             await (await connection.begin()).opened()
         connection.close()

@@ -345,7 +345,7 @@ async def test_what_had_no_credit_was_not_sent_and_goes_in_order_in_the_next_lif
             async with trio.open_nursery() as nursery:
                 for number in range(300):
                     await nursery.start(publish, number)
-                await broker.life.connection.written()
+                await broker.connection.client.written()
                 assert not results
                 network.cut()
                 network.thaw()

@@ -109,7 +109,7 @@ async def test_settlements_of_many_reads_become_one_frame(autojump_clock: trio.t
                 seen += 1
         await receiver.proved()
         assert at.connection.pulls - pulls < 30
-        assert {said.disposition for said in at.broker.said} == {ACCEPTED}
+        assert {said.disposition for said in at.broker.dispositions} == {ACCEPTED}
 
 
 async def test_a_settlement_alone_is_written_within_the_linger(autojump_clock: trio.testing.MockClock) -> None:
@@ -120,7 +120,7 @@ async def test_a_settlement_alone_is_written_within_the_linger(autojump_clock: t
         [arrival] = await receiver.receive(1)
         began = trio.current_time()
         receiver.settle(arrival, FAILED)
-        while not at.broker.said:
+        while not at.broker.dispositions:
             await trio.sleep(0.0001)
         assert trio.current_time() - began < 0.003
 
@@ -137,7 +137,7 @@ async def test_a_peer_without_echo_gives_the_weaker_proof(
             receiver.grant(1)
             [arrival] = await receiver.receive(1)
             receiver.settle(arrival)
-            assert not await receiver.proved(patience=0.5)
+            assert not await receiver.proved(echo_timeout=0.5)
             assert at.peer.unsettled == 0
 
 
@@ -158,7 +158,7 @@ async def test_a_proof_waits_for_a_drains_answer_and_no_longer(autojump_clock: t
         [arrival] = await receiver.receive(1)
         at.broker.publish("orders", b"y")
         receiver.grant(1)
-        receiver.take_back()
+        receiver.revoke_credit()
         receiver.settle(arrival)
         with trio.fail_after(1):
             assert await receiver.proved(60.0)
@@ -234,7 +234,7 @@ async def test_a_bug_of_a_hearer_leaves_the_connection_as_it_is(autojump_clock: 
         def bug(_event: object) -> None:
             raise ZeroDivisionError
 
-        connection._hear = bug
+        connection._on_event = bug
         with pytest.raises(ZeroDivisionError):
             await connection.run()
         with pytest.raises(ConnectionBroken):

@@ -41,7 +41,7 @@ async def test_rhea_gets_what_rhea_sent(rhea: Rhea) -> None:
         got = await rhea.run("consume.js", url, "q", "--count", "1000", "--credit", "100")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
     assert sent == [{"sent": 1000, "accepted": 1000, "rejected": 0, "released": 0, "modified": 0}]
-    assert [said.disposition for said in broker.said] == [ACCEPTED] * 1000
+    assert [said.disposition for said in broker.dispositions] == [ACCEPTED] * 1000
     assert only(got, "answered") == [1000]
     assert [(fact["n"], fact["hash"]) for fact in got[1:-1]] == [(n, digest(n)) for n in range(1000)]
     assert got[2] == {
@@ -139,7 +139,7 @@ async def test_messages_that_are_sent_settled_come_and_no_outcome_goes(rhea: Rhe
         got = await rhea.run("consume.js", url, "q", "--settled", "--count", "1000")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
     assert seen(got) == [(n, None) for n in range(1000)]
-    assert list(broker.said) == []
+    assert list(broker.dispositions) == []
 
 
 # --- many
@@ -157,11 +157,11 @@ async def test_rhea_and_proton_share_a_queue(rhea: Rhea) -> None:
             await consumer.tells("attached")
         await until(lambda: len(granted(broker)) == 2 and min(granted(broker)) >= 10)  # proton's is 10 or 20, by chance
         await rhea.run("produce.js", url, "q", "--count", "1000")
-        await until(lambda: len(broker.said) == 1000)
+        await until(lambda: len(broker.dispositions) == 1000)
         for peer in broker.peers:
             peer.detach("q", Condition("amqp:resource-deleted"))
         ones, others = await one.ends(), await other.ends()
-    assert [said.disposition for said in broker.said] == [ACCEPTED] * 1000
+    assert [said.disposition for said in broker.dispositions] == [ACCEPTED] * 1000
     assert only(ones, "detached") == only(others, "detached") == ["amqp:resource-deleted"]
     assert min(len(only(ones, "n")), len(only(others, "n"))) >= 10
     assert sorted(only(ones, "n") + only(others, "n")) == list(range(1000))
@@ -269,7 +269,7 @@ async def test_rhea_settles_second_after_the_broker_has(rhea: Rhea) -> None:
     assert seen(got) == [(0, None), (0, 1), (1, None), (2, None)]
     assert only(got, "settled") == [0, 1, 2, 3]
     failed = Disposition(State.MODIFIED, failed=True, annotations={"x-opt-seen": "yes"})
-    assert [said.disposition for said in broker.said] == [failed, ACCEPTED, ACCEPTED, ACCEPTED]
+    assert [said.disposition for said in broker.dispositions] == [failed, ACCEPTED, ACCEPTED, ACCEPTED]
 
 
 # --- links

@@ -19,10 +19,10 @@ from links.amqp.embedded.broker import EmbeddedBroker
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import Condition, Failed, LinkAttached, Terminus
 from links.amqp.engine.handles import SessionHandle
-from links.amqp.engine.limits import note_links
+from links.amqp.engine.limits import record_link_limits
 from links.amqp.engine.receiver import Receiver
 from links.amqp.engine.settings import Settings
-from links.amqp.size_limits import fitted
+from links.amqp.size_limits import apply_size_limit
 from links.amqp.wire.frames import ATTACH, BEGIN, Frames, packed, uint
 from links.amqp.wire.values import LIST, compound, string
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
@@ -109,10 +109,10 @@ def test_begins_that_cannot_be_told_apart_set_no_limit() -> None:
     """Where fewer begins were read than sessions opened, nobody is refused by the limit of another session."""
     one, other = SessionHandle(None), SessionHandle(None)
     begin = next(Frames().feed(packed(BEGIN, [NULL, uint(0), uint(1), uint(1), uint(3)])))
-    note_links(begun := [one, other], [begin])
-    assert (one.room, other.room, begun) == (1 << 32, 1 << 32, [])
-    note_links([one], [begin])
-    assert (one.room, other.room) == (4, 1 << 32)
+    record_link_limits(begun := [one, other], [begin])
+    assert (one.capacity, other.capacity, begun) == (1 << 32, 1 << 32, [])
+    record_link_limits([one], [begin])
+    assert (one.capacity, other.capacity) == (4, 1 << 32)
 
 
 @pytest.mark.parametrize(("said", "expected"), [(b"\x80" + (900).to_bytes(8), 900), (NULL, None), (b"\x44", None)])
@@ -139,7 +139,7 @@ async def narrow(links: int, sessions: int) -> AsyncGenerator[tuple[AmqpBroker, 
     embedded = EmbeddedBroker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     async with embedded.running(), broker.connect():
-        connection = broker.life.connection
+        connection = broker.connection.client
         connection.engine._reader.sessions_allowed = sessions
         begin = connection.engine.begin
 
@@ -160,7 +160,7 @@ async def test_more_addresses_than_links_one_after_the_other(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An idle sender is detached and its handle used again; no session is begun beyond those that are there."""
-    monkeypatch.setattr("links.amqp.engine.engine.note_links", lambda begun, _: begun.clear())
+    monkeypatch.setattr("links.amqp.engine.engine.record_link_limits", lambda begun, _: begun.clear())
     async with narrow(links=3, sessions=2) as (broker, embedded):
         for number in [*range(20), *range(20)]:
             await publish_to(broker, number)
@@ -172,7 +172,7 @@ async def test_many_addresses_at_once_take_more_sessions(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is in use is not detached: the next link goes into one more session, and every message arrives."""
-    monkeypatch.setattr("links.amqp.engine.engine.note_links", lambda begun, _: begun.clear())
+    monkeypatch.setattr("links.amqp.engine.engine.record_link_limits", lambda begun, _: begun.clear())
     async with narrow(links=3, sessions=5) as (broker, embedded):
         async with trio.open_nursery() as nursery:
             for number in range(40):
@@ -184,7 +184,7 @@ async def test_a_link_too_many_in_use_names_the_limit(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where every link waits for its answer and no session is left, the message is nowhere, and the limit is named."""
-    monkeypatch.setattr("links.amqp.engine.engine.note_links", lambda begun, _: begun.clear())
+    monkeypatch.setattr("links.amqp.engine.engine.record_link_limits", lambda begun, _: begun.clear())
     async with narrow(links=1, sessions=1) as (broker, embedded):
         await publish_to(broker, 0)
         embedded.peers[0].freeze()
@@ -204,7 +204,7 @@ async def test_a_refused_address_leaves_nothing_behind(autojump_clock: trio.test
             embedded.refuse(f"to {number}", Condition("amqp:not-found"))
             with pytest.raises(PublishNotAccepted):
                 await publish_to(broker, number)
-        assert broker.life._ways == {}
+        assert broker.connection._senders == {}
 
 
 # --- long messages
@@ -282,8 +282,8 @@ LONG = TooLong("orders", 11, 10)
 )
 def test_a_plan_that_does_not_fit(plan: Plan[object], expected: Plan[object]) -> None:
     """The verb becomes *modified* behind the waits; where the original is gone already, nothing changes."""
-    assert fitted(plan, lambda _: LONG) == expected  # type: ignore[arg-type]
-    assert fitted(plan, lambda _: None) is plan  # type: ignore[arg-type]
+    assert apply_size_limit(plan, lambda _: LONG) == expected  # type: ignore[arg-type]
+    assert apply_size_limit(plan, lambda _: None) is plan  # type: ignore[arg-type]
 
 
 # --- a proof's deadline
@@ -303,7 +303,7 @@ async def test_a_proof_has_a_deadline(autojump_clock: trio.testing.MockClock, mo
         began = trio.current_time()
         with pytest.raises(LinkBroken, match="did not confirm settlements within 60 s"):
             await link.proved()
-        assert trio.current_time() - began == pytest.approx(link_module.PROOF)
+        assert trio.current_time() - began == pytest.approx(link_module.CONFIRM_TIMEOUT)
 
 
 # --- on RabbitMQ
@@ -343,9 +343,9 @@ async def test_a_message_too_long_for_rabbitmq_is_refused_here(rabbit: Rabbit) -
         async with broker.connect():
             publisher = broker.publisher(name)
             await publisher.publish(b"x")
-            life = broker.life
+            life = broker.connection
             with pytest.raises(PublishNotAccepted, match="limit of 16777216 bytes; the message was not sent"):
                 await publisher.publish(bytes(17 * 2**20))
             await publisher.publish(b"y")
-            assert broker.life is life
+            assert broker.connection is life
     await rabbit.until_depth(name, 2)

@@ -199,7 +199,7 @@ async def test_a_count_of_nothing_that_took_long_is_asked_for_again(
         await trio.sleep(seconds)
         return Response(200, {"message_count": ready}, "")
 
-    monkeypatch.setattr(Management, "_answer", answer)
+    monkeypatch.setattr(Management, "_round_trip", answer)
     async with claimed() as (_, connection), management(connection) as manage:
         assert await manage.count("orders") == count
 
@@ -240,7 +240,7 @@ async def test_what_breaks_during_a_request_ends_it(how: str, autojump_clock: tr
             broker.peers[0].thaw()
             broker.peers[0].detach("/management", Condition("amqp:not-allowed", "no"))
         else:
-            connection.break_off("the cable is out")
+            connection.abort("the cable is out")
 
 
 async def test_a_block_that_is_left_by_an_error_or_cancelled_ends_its_session(

@@ -16,7 +16,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, open_runtime
 from links.amqp.addresses import Queue, Raw, Topic
 from links.amqp.broker import AmqpBroker
-from links.amqp.connection import ConnectionLife
+from links.amqp.connection import AmqpConnection
 from links.amqp.deliveries import disposition
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.binding import lib
@@ -173,7 +173,7 @@ async def test_bytes_that_come_in_the_tick_of_a_break_are_nobodys(autojump_clock
     class Breaking(Relaying):
         def received(self, data: bytes) -> None:
             if BODY in data:
-                connections[0].break_off("the connection was lost")
+                connections[0].abort("the connection was lost")
 
     server = EmbeddedBroker()
     async with scene(server, Breaking) as (connection, session, ended):
@@ -230,7 +230,7 @@ async def test_publishers_share_a_session_also_where_beginning_it_takes_time(aut
     """A-5.6. A channel rests after the end of a session; three publishers begin meanwhile."""
     server = EmbeddedBroker()
     async with scene(server) as (connection, session, _):
-        life = ConnectionLife(connection, Peer(), 1)
+        life = AmqpConnection(connection, Peer(), 1)
 
         async def publish(name: str) -> None:
             await (await life.sender(Queue(name))).send(BODY)
@@ -320,7 +320,7 @@ async def test_of_a_delivery_that_came_settled_nothing_but_an_ack_is_booked(
             await trio.sleep(5)
             ledger = runtime.ledger("orders")
             assert (ledger.received, ledger.acked, ledger.retried, ledger.refused) == (1, acked, 0, refused)
-            engine = client.life.connection.engine
+            engine = client.connection.client.engine
             assert [lib.pn_link_unsettled(link.pointer) for link in engine._reader.links.values()] == [0]
 
 
@@ -375,7 +375,7 @@ async def test_after_a_drain_a_flow_that_was_said_before_proves_nothing(autojump
         await receiver.attached()
         receiver.grant(1)
         (arrival,) = await receiver.receive(1)
-        receiver.take_back()
+        receiver.revoke_credit()
         assert await receiver.proved(math.inf)
         peer = server.peers[0]
         peer.freeze()

@@ -14,7 +14,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
-from links.amqp.connection import ConnectionLife
+from links.amqp.connection import AmqpConnection
 from links.amqp.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
 from settlement import Copies, Delivery, FailFast, Native, Policy, Retry
@@ -53,10 +53,10 @@ def kind(name: str) -> QueueInfo:
 def manage(monkeypatch: pytest.MonkeyPatch) -> Management:
     management = Management()
 
-    async def ask(_: ConnectionLife, name: str) -> QueueInfo:
+    async def ask(_: AmqpConnection, name: str) -> QueueInfo:
         return await management.queue(name)
 
-    monkeypatch.setattr(ConnectionLife, "_ask", ask)
+    monkeypatch.setattr(AmqpConnection, "_lookup", ask)
     return management
 
 
@@ -99,7 +99,7 @@ async def test_native_says_what_it_waits_for(
         open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)) as runtime,
     ):
         manage.says = None
-        embedded.peers[0].break_off("cut")
+        embedded.peers[0].abort("cut")
         await trio.sleep(15.0)
         (why,) = runtime.statistics()["orders"].degraded
         assert "cannot read the type of queue 'orders'" in why

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from links.amqp.rabbitmq import Peer, QueueInfo, advice, counts, delays_natively, queue_info
+from links.amqp.rabbitmq import Peer, QueueInfo, counts, delays_natively, delivery_limit_warning, queue_info
 
 pytestmark = pytest.mark.amqp
 
@@ -184,14 +184,17 @@ def test_a_limit_is_warned_of_whatever_our_cap_is(
     limit: int | None, max_attempts: int | None, has_dead_letter: bool, warns: bool
 ) -> None:
     """DESIGN 6: crashes spend tries too, also of what is innocent beside a message that kills its process."""
-    said = advice(queue(limit), max_attempts=max_attempts, has_dead_letter=has_dead_letter)
+    said = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=has_dead_letter)
     assert (said is not None) is warns
 
 
 @pytest.mark.parametrize("max_attempts", [None, 3, 100])
 def test_a_queue_with_a_dead_letter_target_is_not_warned_of(max_attempts: int | None) -> None:
     """DESIGN 6: what the broker takes out is kept there."""
-    assert advice(queue(3, "queue 'orders.dead'"), max_attempts=max_attempts, has_dead_letter=False) is None
+    assert (
+        delivery_limit_warning(queue(3, "queue 'orders.dead'"), max_attempts=max_attempts, has_dead_letter=False)
+        is None
+    )
 
 
 @pytest.mark.parametrize(
@@ -211,7 +214,7 @@ def test_a_queue_with_a_dead_letter_target_is_not_warned_of(max_attempts: int | 
 def test_the_warning_says_after_how_many_tries_and_what_to_do(
     limit: int, max_attempts: int | None, parts: list[str]
 ) -> None:
-    said = advice(queue(limit), max_attempts=max_attempts, has_dead_letter=False)
+    said = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=False)
     assert said is not None
     assert [part for part in parts if part not in said] == []
     assert ("Retries can also reach the limit" in said) is (max_attempts is None or max_attempts > limit)
@@ -219,4 +222,4 @@ def test_the_warning_says_after_how_many_tries_and_what_to_do(
 
 @pytest.mark.parametrize("info", [queue(20, "exchange 'dead'"), queue(None)])
 def test_who_follows_the_warning_is_not_warned_again(info: QueueInfo) -> None:
-    assert advice(info, max_attempts=None, has_dead_letter=False) is None
+    assert delivery_limit_warning(info, max_attempts=None, has_dead_letter=False) is None

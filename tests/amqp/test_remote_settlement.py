@@ -17,7 +17,7 @@ from links.abc import Link, Received, Settlement
 from links.amqp import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker
 from links.amqp.engine.binding import lib
-from links.amqp.engine.events import ACCEPTED, Arrived, DispositionOf, Spoken, State
+from links.amqp.engine.events import ACCEPTED, Arrived, DispositionOf, RemotelySettled, State
 from links.errors import LeaseLost
 from settlement.amqp import Accepted
 from settlement.ledger import FinalStatus
@@ -70,9 +70,9 @@ def test_any_outcome_is_heard_and_conceded(pair: Pair, state: int, settled: bool
     at = held(pair)
     say(pair, at.numbers[1], state, settled=settled)
     (spoken,) = pair.take()
-    assert isinstance(spoken, Spoken)
-    assert [arrival.pointer in spoken.which for arrival in at.arrivals] == [False, True, False]
-    pair.client.concede(at.arrivals[1])
+    assert isinstance(spoken, RemotelySettled)
+    assert [arrival.pointer in spoken.pointers for arrival in at.arrivals] == [False, True, False]
+    pair.client.settle_as_remote(at.arrivals[1])
     assert not pair.client.settle(at.arrivals[1])
     outcomes = [event for event in pair.took() if isinstance(event, DispositionOf)]
     assert [(each.number, each.disposition and int(each.disposition.state)) for each in outcomes] == (
@@ -84,8 +84,8 @@ def test_a_settlement_without_a_state_is_heard(pair: Pair) -> None:
     at = held(pair)
     say(pair, at.numbers[0], 0, settled=True)
     (spoken,) = pair.take()
-    assert isinstance(spoken, Spoken)
-    assert spoken.which == {at.arrivals[0].pointer}
+    assert isinstance(spoken, RemotelySettled)
+    assert spoken.pointers == {at.arrivals[0].pointer}
 
 
 def test_what_is_no_outcome_is_passed_over(pair: Pair) -> None:
@@ -102,8 +102,8 @@ def test_a_range_is_one_word(pair: Pair) -> None:
     for number in at.numbers:
         say(pair, number, RELEASED, settled=False)
     (spoken,) = pair.take()
-    assert isinstance(spoken, Spoken)
-    assert spoken.which == {arrival.pointer for arrival in at.arrivals}
+    assert isinstance(spoken, RemotelySettled)
+    assert spoken.pointers == {arrival.pointer for arrival in at.arrivals}
 
 
 def test_a_word_behind_our_own_changes_nothing(pair: Pair) -> None:
@@ -112,9 +112,9 @@ def test_a_word_behind_our_own_changes_nothing(pair: Pair) -> None:
     say(pair, at.numbers[0], RELEASED, settled=False)
     assert pair.client.settle(at.arrivals[0], ACCEPTED)
     for event in pair.take():
-        assert isinstance(event, Spoken)
-        assert all(arrival.pointer not in event.which for arrival in at.arrivals)
-    pair.client.concede(at.arrivals[0])
+        assert isinstance(event, RemotelySettled)
+        assert all(arrival.pointer not in event.pointers for arrival in at.arrivals)
+    pair.client.settle_as_remote(at.arrivals[0])
     assert pair.client.ended is None
 
 
@@ -187,7 +187,7 @@ async def test_what_waits_for_its_taker_is_nobodys(autojump_clock: trio.testing.
         receiver.grant(3)
         await until(lambda: len(receiver.arrived) == 3)
         at.say(RELEASED, b"b")
-        await until(lambda: bool(at.embedded.said))
+        await until(lambda: bool(at.embedded.dispositions))
         await until(lambda: len(receiver.arrived) == 3)
         assert at.lost == []
         taken = [each.delivery.body for each in await at.link.receive(4)]

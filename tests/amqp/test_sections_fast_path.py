@@ -74,7 +74,7 @@ def law(raw: bytes) -> bool:
     if found is None:
         return False
     sections: Any = split(raw)
-    assert found == (sections.delivery_count, sections.properties_at, sections.named_at, sections._at)
+    assert found == (sections.delivery_count, sections.properties_at, sections.app_properties_at, sections._at)
     body = raw[found[3] + (5 if raw[found[3]] == 0xB0 else 2) :]
     assert (sections._bodies, sections.body) == (1, body)
     return True

@@ -13,7 +13,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import connected
 from links.amqp import AmqpBroker, EmbeddedBroker, Queue, Raw
 from links.amqp.engine.events import Condition
-from links.amqp.send_queue import Letters
+from links.amqp.send_queue import SendQueue
 from links.errors import LinkBroken, PublishNotAccepted
 
 pytestmark = pytest.mark.amqp
@@ -73,7 +73,7 @@ async def test_what_waits_keeps_its_order_over_reconnects(autojump_clock: trio.t
             nursery.start_soon(asked.publish, number)
         for _ in range(3):
             await trio.sleep(0.5)
-            embedded.peers[-1].break_off("cut")
+            embedded.peers[-1].abort("cut")
             nursery.start_soon(asked.publish, len(asked.order))
     came = bodies(embedded)[1:]
     assert came == [body for body in asked.order if body in asked.published]
@@ -138,13 +138,13 @@ async def test_a_letter_whose_link_makes_room_just_when_it_gets_credit_takes_the
     asked = Asked(broker)
     async with embedded.running(), broker.connect(), trio.open_nursery() as nursery:
         await asked.publish(0)
-        sender = broker.life.sender_now(Queue("orders"))
+        sender = broker.connection.sender_now(Queue("orders"))
         assert sender is not None
         sender.credit = 0
         nursery.start_soon(asked.publish, 1)
         await trio.testing.wait_all_tasks_blocked()
         sender.on_credit(False)
-        assert await broker.life._make_room(0.0)
+        assert await broker.connection._evict_idle_link(0.0)
     assert asked.errors == {}
     assert bodies(embedded) == asked.order
 
@@ -156,14 +156,14 @@ async def test_a_thousand_tasks_wake_the_queue_once_for_each_credit(
     embedded, broker = brokers()
     asked = Asked(broker)
     carried = 0
-    carry = Letters._carry
+    carry = SendQueue._send_when_ready
 
     async def counting(self: Any, first: Any) -> None:
         nonlocal carried
         carried += 1
         await carry(self, first)
 
-    monkeypatch.setattr(Letters, "_carry", counting)
+    monkeypatch.setattr(SendQueue, "_send_when_ready", counting)
     async with embedded.running(), broker.connect(), trio.open_nursery() as nursery:
         for number in range(1000):
             nursery.start_soon(asked.publish, number)

@@ -133,7 +133,7 @@ async def test_a_password_that_was_changed_is_what_the_link_waits_for(autojump_c
     broker = AmqpBroker("amqp://anna:old@localhost", connect=embedded.connect)
     async with embedded.running(), open_runtime(Subscription(broker.queue("orders"), handler)) as runtime:
         embedded.users["anna"] = "new"
-        embedded.peers[0].break_off("cut")
+        embedded.peers[0].abort("cut")
         await trio.sleep(5.0)
         (mark,) = runtime.statistics()["orders"].degraded
         assert "SASL PLAIN authentication failed" in mark

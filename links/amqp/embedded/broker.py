@@ -1,31 +1,9 @@
-"""An AMQP 1.0 broker in this process: a test double, and what an example starts with before there is a real one.
+"""An in-process AMQP 1.0 broker for tests and examples.
 
-It speaks the real wire (proton's engine at this end, too), over loopback TCP or over memory streams, the latter in
-virtual time if need be. It keeps everything in memory, forgets it at the end, and is checked against the same matrix
-of dispositions as RabbitMQ, whose quorum queues it resembles. It is no broker to put a service on: nothing is durable,
-nothing expires, a queue has no bound, and it listens on loopback only.
+The broker uses proton's engine, and is tested against the same matrix of dispositions as RabbitMQ.
 
-    broker = EmbeddedBroker(policies={"orders": QueuePolicy(dead_letter="orders.dead", delivery_limit=20)})
-    async with broker.serve() as url: ...           # amqp://127.0.0.1:<port>
-    async with broker.running(): client = AmqpBroker("amqp://localhost", connect=broker.connect)
-
-| said | what becomes of the message |
-|---|---|
-| accepted | it is gone |
-| modified with delivery-failed | its delivery-count grows, and it is ready at its old place |
-| … and `x-opt-delivery-time` | … when that time has come; other annotations are not kept |
-| modified without | ready at its old place |
-| modified with undeliverable-here | dead letter, or gone |
-| released; the link or its session ended, the connection was closed | ready at its old place |
-| rejected | its delivery-count grows; dead letter, or gone |
-| the connection broke | as modified with delivery-failed |
-
-A queue exists as soon as it is named. An address becomes a topic by the capability `topic` on a source, or by the
-prefix: each link that subscribes gets every message that is published while it is attached. A link that publishes and
-has no address sends each message to where its property `to` says.
-
-Bounds per connection: 1 MiB ahead of what is written (and one message), `max_message` for each link that publishes, and
-as many messages unsettled as the client gave credit for. Publishers get a credit of 256.
+Each connection buffers at most 1 MiB of output plus one message, and `max_message` bytes of input per publishing link.
+Deliveries are limited by the client's credit. Each publishing link gets a credit of 256.
 """
 
 from __future__ import annotations
@@ -40,7 +18,7 @@ import trio.testing
 from links.abc import in_background
 from links.amqp.embedded.exchange import Exchange
 from links.amqp.embedded.server_connection import ServerConnection
-from links.amqp.embedded.store import QueuePolicy, Store, letter_of
+from links.amqp.embedded.store import QueuePolicy, Store, decode_message
 from links.amqp.engine.settings import Settings
 from links.errors import LinkError
 from settlement.delivery import OutgoingMessage
@@ -52,7 +30,43 @@ _LOOPBACK: Final = "127.0.0.1"
 
 
 class EmbeddedBroker(Exchange):
-    """A broker; nothing runs before `running` or `serve`."""
+    """An in-process AMQP 1.0 broker for tests and examples.
+
+    It speaks the real protocol, over loopback TCP or over memory streams. Memory streams also work with a mock clock::
+
+        broker = EmbeddedBroker(policies={"orders": QueuePolicy(dead_letter="orders.dead", delivery_limit=20)})
+
+        async with broker.serve() as url:
+            client = AmqpBroker(url)
+
+        async with broker.running():
+            client = AmqpBroker("amqp://localhost", connect=broker.connect)
+
+    Do not use it in production: messages are kept only in memory and never expire, and queues are unbounded.
+
+    A queue is created on first use. An address becomes a topic when a link subscribes to it with the `topic` capability
+    or with `topic_prefix`. A publishing link without an address routes each message by its `to` property.
+
+    Dispositions work much as on a RabbitMQ quorum queue:
+
+    * *accepted* removes the message.
+    * *released* requeues it at its original position, as does closing the link, session or connection.
+    * *modified* also requeues it. With delivery-failed, it increments the delivery count, as does a lost connection.
+      The `x-opt-delivery-time` annotation delays redelivery; other annotations are ignored.
+    * *modified* with undeliverable-here dead-letters the message, or discards it if there is no dead-letter queue.
+    * *rejected* does the same, and increments the delivery count.
+
+    Args:
+        policies: Queue policies by queue name.
+        default: The policy of all other queues.
+        users: Passwords by user name, for SASL PLAIN.
+        anonymous: Whether clients may connect without credentials.
+        topic_prefix: The address prefix that identifies a topic.
+        idle_timeout: How long a client may be silent before it is disconnected, in seconds or as a `timedelta`. Zero
+            disables the timeout.
+        max_message: The maximum size of an encoded message, in bytes.
+        keep: The maximum length of `dispositions`.
+    """
 
     def __init__(
         self,
@@ -68,7 +82,7 @@ class EmbeddedBroker(Exchange):
     ) -> None:
         super().__init__(Store(dict(policies or {}), default), topic_prefix=topic_prefix, keep=keep)
         self.users = dict(users or {})
-        """Names and passwords, for PLAIN."""
+        """Passwords by user name, for SASL PLAIN."""
         self.anonymous = anonymous
         self.settings = Settings(
             container="embedded",
@@ -78,50 +92,88 @@ class EmbeddedBroker(Exchange):
             capabilities=("ANONYMOUS-RELAY",),
         )
         self.peers: list[ServerConnection] = []
-        """The connections, oldest first."""
+        """The open client connections, oldest first."""
         self._nursery: trio.Nursery | None = None
 
-    # --- life
+    # --- lifecycle
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None, None]:
-        """Run for the block; at its end the connections are cut. An exception of the block leaves bare.
+        """Run the broker for the duration of an `async with` block, without listening on a port.
 
-        Cancellation: as the end of the block.
+        Clients use `connect`. Leaving the block aborts their connections. An exception from the block propagates
+        without being wrapped in an exception group.
+
+        Cancellation:
+            Stops the broker and aborts all connections.
         """
         async with in_background(self.run):
             yield
 
     @asynccontextmanager
     async def serve(self, port: int = 0) -> AsyncGenerator[str, None]:
-        """Run and listen on loopback for the block; gives the URL.
+        """Run the broker and listen on the loopback interface for the duration of an `async with` block.
 
-        Cancellation: as the end of the block.
+        Args:
+            port: The TCP port, or 0 for any free port.
+
+        Yields:
+            The broker's URL, `amqp://127.0.0.1:<port>`.
+
+        Raises:
+            OSError: If the port cannot be bound.
+
+        Cancellation:
+            Stops the broker and aborts all connections.
         """
         async with self.running():
             listeners = await trio.open_tcp_listeners(port, host=_LOOPBACK)
             number = listeners[0].socket.getsockname()[1]
-            await self._tasks().start(trio.serve_listeners, self._serve, listeners)
+            await self._running_nursery().start(trio.serve_listeners, self._serve, listeners)
             yield f"amqp://{_LOOPBACK}:{number}"
 
     async def connect(self) -> trio.abc.Stream:
-        """As `connect_in_memory`; for `AmqpBroker(connect=…)`. Cancellation: there is no connection."""
+        """Open an in-memory connection. Pass this method to `AmqpBroker` as `connect`.
+
+        Returns:
+            The client's end of the connection.
+
+        Raises:
+            RuntimeError: If the broker is not running.
+
+        Cancellation:
+            No connection is opened.
+        """
         await trio.lowlevel.checkpoint()
         return self.connect_in_memory()
 
     def connect_in_memory(self) -> trio.abc.Stream:
-        """A new connection: the client's end of a pair of memory streams. Raises `RuntimeError` if not running."""
-        ours, theirs = trio.testing.memory_stream_pair()
-        self._tasks().start_soon(self._serve, ours)
-        return theirs
+        """Open an in-memory connection synchronously.
 
-    def _tasks(self) -> trio.Nursery:
+        Returns:
+            The client's end of the connection.
+
+        Raises:
+            RuntimeError: If the broker is not running.
+        """
+        server_stream, client_stream = trio.testing.memory_stream_pair()
+        self._running_nursery().start_soon(self._serve, server_stream)
+        return client_stream
+
+    def _running_nursery(self) -> trio.Nursery:
         if self._nursery is None:
             raise RuntimeError("the embedded broker is not running; enter broker.running() or broker.serve() first")
         return self._nursery
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled; for `nursery.start`."""
+        """Run the broker until cancelled, without listening on a port.
+
+        Args:
+            task_status: Notified once clients can connect, for `nursery.start`.
+
+        Cancellation:
+            Stops the broker and aborts all connections.
+        """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -138,20 +190,41 @@ class EmbeddedBroker(Exchange):
         try:
             await peer.run()
         except LinkError:
-            pass  # a client that went away
+            pass  # the client disconnected
         finally:
             self.peers.remove(peer)
 
     # --- for tests
 
     def ready(self, address: str) -> list[OutgoingMessage]:
-        """What waits in a queue, in order. Nothing is taken."""
-        return [letter_of(message.raw) for message in self.store.queue(address)]
+        """List the messages that are ready for delivery, without removing them.
+
+        Args:
+            address: The queue name.
+
+        Returns:
+            The messages in delivery order. An undecodable message has its whole encoded form as its body.
+        """
+        return [decode_message(message.raw) for message in self.store.queue(address)]
 
     def delayed(self, address: str) -> int:
-        """How many messages of a queue wait for their time."""
+        """Count the messages whose redelivery is delayed.
+
+        Args:
+            address: The queue name.
+
+        Returns:
+            The number of messages that are not due yet.
+        """
         return len(self.store.queue(address).delayed)
 
     def unsettled(self, address: str) -> int:
-        """How many messages of a queue are with clients."""
+        """Count the messages that are in flight.
+
+        Args:
+            address: The queue name.
+
+        Returns:
+            The number of messages that were delivered and are not settled yet.
+        """
         return self.store.queue(address).unsettled

@@ -1,7 +1,6 @@
-"""What stands between the embedded broker's queues and its connections: who takes from which queue, whose turn it is.
+"""Routing between the embedded broker's queues and its consumers.
 
-It owns the store, the consumers of each queue and the clock of what is delayed. It hears connections by plain calls,
-and tells a consumer's connection to deliver. It has one task, `keep_time`; cancelled, what is delayed stays delayed.
+Connections call the exchange synchronously. Its only task, `keep_time`, dispatches delayed messages.
 """
 
 from __future__ import annotations
@@ -19,41 +18,42 @@ from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import Condition, Disposition, Terminus
 from links.amqp.engine.handles import LinkHandle
 from links.errors import LinkError
+from settlement.aliases import AttributeAlias
 
 __all__ = ["ClientDisposition", "Consumer", "Exchange", "Outlet"]
 
 
 class Outlet(Protocol):
-    """A connection, as an exchange sees it."""
+    """The part of a connection that the exchange uses."""
 
     engine: Engine
-    over: LinkError | None
-    """Why nothing more goes out."""
+    close_reason: LinkError | None
+    """Why the connection ended, or None while it is open."""
 
     @property
-    def has_room(self) -> bool:
-        """May more be sent before the last bytes are written?"""
+    def has_capacity(self) -> bool:
+        """Whether the output buffer can take another message."""
         ...
 
     def deliver(self, consumer: Consumer, message: Message) -> None:
         """Send a message."""
 
     def end_drain(self, consumer: Consumer) -> None:
-        """Answer a drain when the queue has nothing more, or the credit is used up."""
+        """Complete a pending drain if the queue is empty or the credit is used up."""
 
 
 @attrs.define(eq=False)
 class Consumer:
-    """A link that takes messages from a queue.
+    """A link on which a client consumes from a queue.
 
     Attributes:
-        outlet: The connection that it is on.
-        link: Our end of it there, a sender.
-        queue: What it takes from; for a topic, a queue of its own.
-        address: What the client has attached to.
-        is_subscription: Is it a topic's? Then its queue ends with it.
-        unsettled: What was delivered and not settled, by number, as `Engine.send` returned it; empty at first.
-        draining: Does the client wait to be told that there is nothing more (part 2 §2.6.7)? False by default.
+        outlet: The link's connection.
+        link: The broker's end of the link, which is a sender.
+        queue: The queue. A topic subscription has a private one.
+        address: The address that the client attached to.
+        is_subscription: Whether this is a topic subscription, whose queue is deleted when the link detaches.
+        unsettled: Unsettled messages, by the number that `Engine.send` returned.
+        draining: Whether the client is waiting for a drain to complete (AMQP 1.0 §2.6.7).
     """
 
     outlet: Outlet
@@ -66,13 +66,13 @@ class Consumer:
 
     @property
     def credit(self) -> int:
-        """How many it may get."""
+        """The remaining link credit."""
         return self.outlet.engine.credit(self.link)
 
     @property
     def is_ready(self) -> bool:
-        """May it get one now?"""
-        return self.outlet.over is None and self.outlet.has_room and self.credit > 0
+        """Whether a message can be delivered now."""
+        return self.outlet.close_reason is None and self.outlet.has_capacity and self.credit > 0
 
 
 @attrs.frozen
@@ -80,9 +80,9 @@ class ClientDisposition:
     """A disposition that a client sent.
 
     Attributes:
-        address: What its link is attached to.
-        disposition: What was said; None: settled without a word.
-        count: The delivery-count that the message was delivered with, 0 or more.
+        address: The address that the message was consumed from.
+        disposition: The disposition, or None if the client settled without an outcome.
+        count: The delivery-count that the message was delivered with.
     """
 
     address: str
@@ -91,21 +91,25 @@ class ClientDisposition:
 
 
 class Exchange:
-    """Queues, topics, and those who take from them."""
+    """Dispatches messages from queues and topics to their consumers."""
 
     def __init__(self, store: Store, *, topic_prefix: str, keep: int) -> None:
         self.store = store
         self.topic_prefix = topic_prefix
-        self.said: deque[ClientDisposition] = deque(maxlen=keep)
-        """The last dispositions, oldest first."""
+        self.dispositions: deque[ClientDisposition] = deque(maxlen=keep)
+        """The most recent dispositions from clients, oldest first."""
         self.refuses_by_session = False
-        """Answer a refused attach by ending its session, as RabbitMQ 4.0 does."""
+        """Whether to refuse an attach by ending its session, as RabbitMQ 4.0 does."""
         self._refusals: dict[str, Condition] = {}
-        self._waiting: dict[StoredQueue, deque[Consumer]] = {}
+        self._consumers: dict[StoredQueue, deque[Consumer]] = {}
         self._due = trio.Event()
 
     async def keep_time(self) -> None:
-        """Deliver what was delayed, when it is due; without end."""
+        """Dispatch delayed messages as they become due, until cancelled. `run` calls this method.
+
+        Cancellation:
+            Delayed messages stay in their queues.
+        """
         while True:
             self._due = trio.Event()
             times = [queue.delayed[0][0] for queue in self._queues() if queue.delayed]
@@ -121,45 +125,84 @@ class Exchange:
         return [*self.store.queues.values(), *(queue for topic in self.store.topics.values() for queue in topic)]
 
     def publish(self, address: str, raw: bytes) -> None:
-        """Put an encoded message into a queue or a topic."""
+        """Publish a message directly, without a client.
+
+        Args:
+            address: The queue or topic.
+            raw: The encoded AMQP message. It is not validated.
+        """
         self.dispatch(self.store.publish(address, raw))
 
     def refuse(self, address: str, condition: Condition | None) -> None:
-        """Refuse attaches to an address, with this reason; None: no longer."""
+        """Refuse new links to an address, to test error handling.
+
+        Args:
+            address: The queue or topic.
+            condition: The error to send, or None to accept links again.
+        """
         if condition is None:
             self._refusals.pop(address, None)
         else:
             self._refusals[address] = condition
 
     def refusal(self, address: str | None) -> Condition | None:
-        """Why an address may not be attached to."""
+        """Look up the error that `refuse` set.
+
+        Args:
+            address: The address of a link, if it has one.
+
+        Returns:
+            The error, or None if links to the address are accepted.
+        """
         return None if address is None else self._refusals.get(address)
 
     def is_topic(self, source: Terminus) -> bool:
-        """Is this a topic's subscription?"""
+        """Check whether a link's source is a topic.
+
+        Args:
+            source: The source that the client requested.
+
+        Returns:
+            True if it has the `topic` capability, starts with `topic_prefix` or names an existing topic.
+        """
         address = source.address or ""
         return "topic" in source.capabilities or address.startswith(self.topic_prefix) or address in self.store.topics
 
     def join(self, consumer: Consumer) -> None:
-        """A link takes from a queue."""
-        self._waiting.setdefault(consumer.queue, deque()).append(consumer)
+        """Register a consumer with its queue.
+
+        Args:
+            consumer: The newly attached consumer.
+        """
+        self._consumers.setdefault(consumer.queue, deque()).append(consumer)
 
     def leave(self, consumer: Consumer, *, failed: bool) -> None:
-        """It takes no more; `failed`: its connection broke."""
+        """Remove a consumer and requeue its unsettled messages.
+
+        Args:
+            consumer: The consumer whose link ended.
+            failed: Whether the connection was lost, which increments the messages' delivery counts.
+        """
         queue = consumer.queue
-        self._waiting[queue].remove(consumer)
+        self._consumers[queue].remove(consumer)
         touched = [queue]
         for message in consumer.unsettled.values():
-            touched += self.store.give_back(queue, message, failed=failed)
+            touched += self.store.requeue(queue, message, failed=failed)
         consumer.unsettled.clear()
         if consumer.is_subscription:
             self.store.unsubscribe(queue)
-            del self._waiting[queue]
+            del self._consumers[queue]
         self.dispatch(touched)
 
     def settle(self, consumer: Consumer, message: Message, disposition: Disposition | None) -> None:
-        """Do what a client said."""
-        self.said.append(ClientDisposition(consumer.address, disposition, message.count))
+        """Apply a client's disposition and record it in `dispositions`.
+
+        Args:
+            consumer: The consumer that received the message.
+            message: The message to settle.
+            disposition: The client's disposition. None is treated as *released*.
+        """
+        self.dispositions.append(ClientDisposition(consumer.address, disposition, message.count))
         now = trio.current_time()
         touched = self.store.settle(consumer.queue, message, disposition, now, time.time())
         if touched:
@@ -168,19 +211,30 @@ class Exchange:
             self.dispatch(touched)
 
     def dispatch(self, queues: Iterable[StoredQueue]) -> None:
-        """Deliver what is ready to those who have credit, in turn."""
+        """Deliver ready messages round-robin to consumers that have credit.
+
+        Args:
+            queues: The queues to deliver from.
+        """
         for queue in queues:
-            waiting = self._waiting.get(queue)
-            if not waiting:
+            consumers = self._consumers.get(queue)
+            if not consumers:
                 continue
             idle = 0
-            while len(queue) and idle < len(waiting):
-                consumer = waiting[0]
-                waiting.rotate(-1)
+            while len(queue) and idle < len(consumers):
+                consumer = consumers[0]
+                consumers.rotate(-1)
                 if consumer.is_ready:
                     consumer.outlet.deliver(consumer, queue.take())
                     idle = 0
                 else:
                     idle += 1
-            for consumer in waiting:
+            for consumer in consumers:
                 consumer.outlet.end_drain(consumer)
+
+    # Released names; see docs/compatibility.md.
+    said = AttributeAlias("dispositions")
+
+
+# Released names; see docs/compatibility.md.
+SaidByClient = ClientDisposition

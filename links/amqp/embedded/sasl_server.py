@@ -1,6 +1,7 @@
-"""The accepting side of SASL: ANONYMOUS and PLAIN. proton's own listening side has no PLAIN.
+"""Server-side SASL ANONYMOUS and PLAIN, needed because proton's built-in server lacks PLAIN.
 
-Part 5.3: a protocol header each way, our mechanisms, the client's init, our outcome; then the AMQP header follows.
+After the protocol headers, the server sends its mechanisms, the client sends init, and the server sends the outcome
+(AMQP 1.0 §5.3). The AMQP header follows.
 """
 
 from __future__ import annotations
@@ -18,28 +19,28 @@ _HEADER: Final = b"AMQP\x03\x01\x00\x00"
 _MECHANISMS, _INIT, _OUTCOME = 0x40, 0x41, 0x44
 _OK, _AUTH = b"\x50\x00", b"\x50\x01"
 _SASL = 1
-_LARGEST = 512
-"""Part 5.3.1: the largest frame before the connection is open."""
+_MAX_FRAME = 512
+"""The maximum size of a SASL frame (AMQP 1.0 §5.3.1)."""
 
 
 class SaslServer:
-    """Asks one client who it is."""
+    """Authenticates one client."""
 
     def __init__(self, users: Mapping[str, str] | None, *, anonymous: bool) -> None:
         self.users = dict(users or {})
         self.anonymous = anonymous
         self.user: str | None = None
-        """Who it is; None: nobody in particular, or not known yet."""
+        """The authenticated user, or None if the client is anonymous or not authenticated yet."""
         self.done = False
-        """What follows is AMQP."""
+        """Whether authentication succeeded. Further input is AMQP."""
         self.refused = False
-        """Nothing follows."""
-        self._frames = Frames(_LARGEST)
+        """Whether authentication failed. Further input is ignored."""
+        self._frames = Frames(_MAX_FRAME)
         self._head = b""
         self._out = b""
 
     def receive(self, data: bytes) -> bytes:
-        """Take bytes of the client's; returns those that are not SASL's any more."""
+        """Process input from the client, and return any bytes that follow the SASL exchange."""
         if self.refused:
             return b""
         if len(self._head) < len(_HEADER):
@@ -48,22 +49,22 @@ class SaslServer:
             if len(self._head) < len(_HEADER):
                 return b""
             if self._head != _HEADER:
-                self.done = self.anonymous  # no SASL layer at all
+                self.done = self.anonymous  # the client skipped SASL
                 self.refused = not self.done
-                self._out = _HEADER if self.refused else b""  # part 2.2: what we would have spoken
+                self._out = _HEADER if self.refused else b""  # AMQP 1.0 §2.2: reply with a supported header
                 return self._head + data if self.done else b""
             self._out = _HEADER + packed(_MECHANISMS, [self._mechanisms()], kind=_SASL)
         try:
             for frame in self._frames.feed(data):
                 rest = frame.data[frame.end :]
-                self._answer(frame)
+                self._send_outcome(frame)
                 return rest if self.done else b""
         except (WireError, Undecodable, IndexError):
             self.refused = True
         return b""
 
     def data_to_send(self) -> bytes:
-        """What is to be written to the client, before anything of AMQP's."""
+        """Return pending SASL output, which must be written before any AMQP output."""
         out, self._out = self._out, b""
         return out
 
@@ -72,12 +73,12 @@ class SaslServer:
         values = b"".join(symbol(name)[1:] for name in names)
         return b"\xe0%c%c\xa3%b" % (len(values) + 2, len(names), values)
 
-    def _answer(self, frame: Frame) -> None:
-        ok = frame.code == _INIT and self._is_welcome(frame)
+    def _send_outcome(self, frame: Frame) -> None:
+        ok = frame.code == _INIT and self._authenticate(frame)
         self.done, self.refused = ok, not ok
         self._out += packed(_OUTCOME, [_OK if ok else _AUTH], kind=_SASL)
 
-    def _is_welcome(self, frame: Frame) -> bool:
+    def _authenticate(self, frame: Frame) -> bool:
         mechanism, response = (*(text(field, 0) for field in fields_of(frame)), None, None)[:2]
         if mechanism == b"ANONYMOUS":
             return self.anonymous

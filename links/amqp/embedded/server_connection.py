@@ -1,8 +1,7 @@
-"""One connection of the embedded broker: its links, their credit, and what is unsettled on them.
+"""The embedded broker's end of one connection.
 
-It owns the links of one client. It hears the client by the engine's events and the exchange by plain calls, and tells
-the exchange what was published and said. What a cancellation leaves: the client is gone without a goodbye, and what it
-had unsettled is with its queue again, counted as failed.
+It passes the client's messages and dispositions to the exchange. Cancelling it aborts the connection and requeues
+unsettled messages as failed deliveries.
 """
 
 from __future__ import annotations
@@ -40,10 +39,10 @@ from links.amqp.wire.values import Undecodable
 __all__ = ["ServerConnection"]
 
 _CREDIT = 256
-"""Messages that a publisher may send ahead."""
-_AHEAD = 1 << 20
-"""Bytes that are sent to a connection before the last ones are written."""
-_NOWHERE = Disposition(
+"""The credit of each publishing link."""
+_MAX_BUFFERED = 1 << 20
+"""Deliveries pause while this many bytes are waiting to be written."""
+_NO_DESTINATION = Disposition(
     State.REJECTED,
     condition=Condition(
         "amqp:precondition-failed", "the link has no target address and the message has no 'to' property"
@@ -64,17 +63,17 @@ class ServerConnection(Driver):
         anonymous: bool,
     ) -> None:
         self.sasl = SaslServer(users, anonymous=anonymous)
-        """Who logged in."""
+        """The client's authentication state."""
         self.gate = _Gate(stream)
-        super().__init__(self.gate, ServerEngine(settings, self.sasl), self._on)
+        super().__init__(self.gate, ServerEngine(settings, self.sasl), self._handle_event)
         self.broker = broker
         self.container = ""
         self.consumers: dict[LinkHandle, Consumer] = {}
         self.producers: dict[LinkHandle, str | None] = {}
-        """Links that send to an address; None: each message says its own."""
-        self.ahead = 0
-        """Bytes sent and not written yet."""
-        self._said_goodbye = False
+        """The address of each publishing link, or None for a link that routes by each message's `to` property."""
+        self.buffered = 0
+        """The number of message bytes waiting to be written."""
+        self._close_received = False
 
     # --- for tests
 
@@ -84,19 +83,24 @@ class ServerConnection(Driver):
         return sum(len(consumer.unsettled) for consumer in self.consumers.values())
 
     def sever(self) -> None:
-        """Cut the connection, without a word."""
-        self.break_off("severed")
+        """Abort the connection without sending a close frame."""
+        self.abort("severed")
 
     def freeze(self) -> None:
-        """Neither read nor write: as a process that is stopped, or a cable that is out."""
+        """Stop reading and writing, to simulate a suspended broker or a network partition."""
         self.gate.shut()
 
     def thaw(self) -> None:
-        """Go on."""
+        """Resume reading and writing after `freeze`."""
         self.gate.open()
 
     def detach(self, address: str, condition: Condition) -> None:
-        """Detach the links of this address, as for a queue that was deleted."""
+        """Detach all links to an address, as a broker does when a queue is deleted.
+
+        Args:
+            address: The queue or topic.
+            condition: The error to send to the client.
+        """
         links = [each.link for each in self.consumers.values() if each.address == address]
         links += [link for link, to in self.producers.items() if to == address]
         for link in links:
@@ -106,38 +110,38 @@ class ServerConnection(Driver):
     # --- sending
 
     @property
-    def has_room(self) -> bool:
-        """May more be sent before the last bytes are written?"""
-        return self.ahead < _AHEAD
+    def has_capacity(self) -> bool:
+        """Whether the output buffer can take another message."""
+        return self.buffered < _MAX_BUFFERED
 
     def deliver(self, consumer: Consumer, message: Message) -> None:
         """Send a message."""
         raw = message.encoded()
         number = self.engine.send(consumer.link, raw)
-        self.ahead += len(raw)
+        self.buffered += len(raw)
         if consumer.link.presettled:
             consumer.queue.unsettled -= 1
         else:
             consumer.unsettled[number] = message
         self.hurry()
 
-    def wrote(self) -> None:
-        """All that was sent is written, but for what a client's session has no window for."""
-        if self.ahead and not any(self.engine.queued(consumer.link) for consumer in self.consumers.values()):
-            full, self.ahead = not self.has_room, 0
+    def on_written(self) -> None:
+        """Resume deliveries after a write, unless the client's session window still holds some back."""
+        if self.buffered and not any(self.engine.queued(consumer.link) for consumer in self.consumers.values()):
+            full, self.buffered = not self.has_capacity, 0
             if full:
                 self.broker.dispatch(consumer.queue for consumer in self.consumers.values())
 
-    # --- hearing
+    # --- events
 
-    def _on(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         match event:
             case Arrived(link, arrivals):
                 address = self.producers.get(link)
                 for arrival in arrivals:
                     self.engine.settle(arrival, self._publish(address, arrival.raw))
                 self.engine.grant(link, len(arrivals))
-                self.hurry()  # a publisher waits for it
+                self.hurry()  # the publisher is waiting for the disposition
             case Aborted(link):
                 self.engine.grant(link, 1)
                 self.kick()
@@ -147,13 +151,13 @@ class ServerConnection(Driver):
                 if consumer is not None and message is not None:
                     self.broker.settle(consumer, message, disposition)
             case CreditGranted(link, _, drain):
-                self.kick()  # it may ask for an echo
+                self.kick()  # the flow may request an echo
                 if (consumer := self.consumers.get(link)) is not None:
                     consumer.draining = drain
                     self.broker.dispatch((consumer.queue,))
                     self.end_drain(consumer)
             case LinkRequested():
-                self._requested(event)
+                self._on_link_requested(event)
             case LinkDetached(link):
                 self._gone(link, failed=False)
             case SessionEnded(session):
@@ -165,7 +169,7 @@ class ServerConnection(Driver):
                 self.engine.open()
                 self.hurry()
             case Closed():
-                self._said_goodbye = True
+                self._close_received = True
             case _:
                 pass
 
@@ -173,20 +177,20 @@ class ServerConnection(Driver):
         if address is None:
             address = _destination(raw)
             if address is None:
-                return _NOWHERE
+                return _NO_DESTINATION
             if (refusal := self.broker.refusal(address)) is not None:
                 return Disposition(State.REJECTED, condition=refusal)
         self.broker.publish(address, raw)
         return ACCEPTED
 
     def end_drain(self, consumer: Consumer) -> None:
-        """Answer a drain when the queue has nothing more, or the credit is used up."""
+        """Complete a pending drain if the queue is empty or the credit is used up."""
         if consumer.draining and not (len(consumer.queue) and consumer.credit > 0):
             consumer.draining = False
             self.engine.drained(consumer.link)
             self.hurry()
 
-    def _requested(self, event: LinkRequested) -> None:
+    def _on_link_requested(self, event: LinkRequested) -> None:
         link, source, target = event.link, event.source, event.target
         self.hurry()
         end = source if link.is_sender else target
@@ -217,14 +221,14 @@ class ServerConnection(Driver):
         if consumer is not None:
             self.broker.leave(consumer, failed=failed)
 
-    def _ended(self) -> None:
+    def _on_closed(self) -> None:
         for link in tuple(self.consumers):
-            self._gone(link, failed=not self._said_goodbye)
+            self._gone(link, failed=not self._close_received)
         self.producers.clear()
 
 
 def _destination(raw: bytes) -> str | None:
-    """Where a message itself says that it goes; None: it does not, or cannot be read."""
+    """Return a message's `to` property, or None if it is missing or undecodable."""
     try:
         to = split(raw).properties.to
     except (Undecodable, IndexError):
@@ -233,7 +237,7 @@ def _destination(raw: bytes) -> str | None:
 
 
 class _Gate(trio.abc.Stream):
-    """A stream that can be shut."""
+    """A stream wrapper that can pause I/O."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream

@@ -1,8 +1,8 @@
-"""An engine that accepts a connection: the SASL layer before it, and the answers that proton does not give: to an echo,
-and to a drain whose credit is used up.
+"""The server-side engine, which adds SASL and two replies that proton omits.
 
-Such an answer is a flow, and a flow tells the state of its session, which proton does not tell. So this engine
-reads the frames that pass in both directions: which channel and handle is whose, and how many transfers there were.
+proton replies neither to an echo request nor to a drain whose credit is used up. Each reply is a flow frame, which
+needs session state that proton does not expose. This engine therefore tracks channels, handles and transfer counts by
+parsing the frames in both directions.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ from links.amqp.wire.values import scalar, text
 __all__ = ["ServerEngine"]
 
 _WINDOW = 2**31 - 1
-_RANGE = 1 << 24
-"""Deliveries that one disposition may speak of."""
+_MAX_RANGE = 1 << 24
+"""The maximum number of deliveries that one disposition may cover."""
 
 
 @attrs.define(eq=False)
 class _Channel:
-    """One session, as it is on the wire."""
+    """The wire state of one session."""
 
     session: SessionHandle
     incoming: int
-    """The number of the next transfer that comes."""
+    """The id of the next incoming transfer."""
     number: int | None = None
-    """Our channel."""
+    """The local channel number."""
     outgoing: int = 0
 
 
@@ -58,15 +58,15 @@ class ServerEngine(Engine):
         self.sasl = sasl
         self._frames_in = Frames()
         self._frames_out = Frames()
-        self._theirs: dict[int, _Channel] = {}
-        self._ours: dict[int, _Channel] = {}
+        self._remote_channels: dict[int, _Channel] = {}
+        self._local_channels: dict[int, _Channel] = {}
         self._handles: dict[LinkHandle, bytes] = {}
-        self._asked: list[LinkHandle] = []
+        self._echo_requests: list[LinkHandle] = []
         self._draining: set[LinkHandle] = set()
 
     def receive_bytes(self, data: bytes | bytearray) -> None:
-        """Take bytes from the peer."""
-        self.mark_heard()
+        """Process bytes received from the client."""
+        self.mark_received()
         data = bytes(data)
         if not self.sasl.done:
             data = self.sasl.receive(data)
@@ -76,80 +76,82 @@ class ServerEngine(Engine):
             return
         try:
             self._receive(data)
-        except (ValueError, IndexError) as error:  # no frame, or one that is cut short, or lacks what it must have
+        except (ValueError, IndexError) as error:  # an invalid, truncated or incomplete frame
             self.fail(Condition("amqp:decode-error", f"the client sent invalid AMQP data: {error}"))
 
     def _receive(self, data: bytes) -> None:
-        kept, given = len(self._frames_in.kept), 0
+        buffered, consumed = len(self._frames_in.buffered), 0
         for frame in self._frames_in.feed(data):
             code = frame.code
             if code == TRANSFER:
-                if (channel := self._theirs.get(frame.channel)) is not None:
+                if (channel := self._remote_channels.get(frame.channel)) is not None:
                     channel.incoming += 1
             elif code == DISPOSITION:
                 _check_range(frame)
             elif code == BEGIN or (code == FLOW and (drains(frame) or wants_echo(frame))):
-                super().receive_bytes(data[given : frame.end - kept])
-                given = frame.end - kept
-                self._note(frame)
-        super().receive_bytes(data[given:])
+                super().receive_bytes(data[consumed : frame.end - buffered])
+                consumed = frame.end - buffered
+                self._track(frame)
+        super().receive_bytes(data[consumed:])
 
-    def _note(self, frame: Frame) -> None:
-        """What the engine has just made of this frame."""
-        for event in reversed(self._reader.heard):
+    def _track(self, frame: Frame) -> None:
+        """Match a begin or flow frame with the event that it just produced, and record its state."""
+        for event in reversed(self._reader.events):
             match event:
                 case SessionOpened(session) if frame.code == BEGIN:
-                    self._theirs[frame.channel] = _Channel(session, _int(fields_of(frame)[1]))
+                    self._remote_channels[frame.channel] = _Channel(session, _int(fields_of(frame)[1]))
                     return
                 case CreditGranted(link) if frame.code == FLOW:
                     if drains(frame):
                         self._draining.add(link)
                     if wants_echo(frame):
-                        self._asked.append(link)
+                        self._echo_requests.append(link)
                     return
                 case _:
                     pass
 
     def drained(self, link: LinkHandle) -> None:
-        """Answer a drain: the rest of the credit is given back."""
+        """Complete a drain by consuming the remaining credit."""
         if self.credit(link) > 0:
             self._draining.discard(link)
         super().drained(link)
 
     def data_to_send(self) -> bytes:
-        """What is to be written now."""
-        before = self.sasl.data_to_send()
+        """Return pending output, including SASL frames and replies to echo and drain requests."""
+        sasl_output = self.sasl.data_to_send()
         if not self.sasl.done:
-            return before
+            return sasl_output
         data = super().data_to_send()
-        if self.ended is not None:  # what is written now is an error, and half of what came may not be noted here
-            return before + data
+        if self.ended is not None:  # only the close remains, and the tracked state may be incomplete
+            return sasl_output + data
         for frame in self._frames_out.feed(data):
             if frame.code == TRANSFER:
-                self._ours[frame.channel].outgoing += 1
+                self._local_channels[frame.channel].outgoing += 1
             elif frame.code == BEGIN:
-                self._began(frame)
+                self._track_begin(frame)
             elif frame.code == ATTACH:
-                self._attached(frame)
-        asked, self._asked = dict.fromkeys(self._asked, False), []
+                self._track_attach(frame)
+        replies, self._echo_requests = dict.fromkeys(self._echo_requests, False), []
         for link in [link for link in self._draining if not self.credit(link) and not self.queued(link)]:
             self._draining.discard(link)
-            asked[link] = link.alive and bool(lib.pn_link_get_drain(link.pointer))  # or it thought better of it
-        return b"".join([before, data, *(self._answer(link, drain=drain) for link, drain in asked.items())])
+            replies[link] = link.alive and bool(lib.pn_link_get_drain(link.pointer))  # the drain may be withdrawn
+        return b"".join([sasl_output, data, *(self._flow_reply(link, drain=drain) for link, drain in replies.items())])
 
-    def _began(self, frame: Frame) -> None:
+    def _track_begin(self, frame: Frame) -> None:
         remote, outgoing = fields_of(frame)[:2]
-        channel = self._ours[frame.channel] = self._theirs[_int(remote)]  # noted when it came, or we had given up
+        channel = self._local_channels[frame.channel] = self._remote_channels[
+            _int(remote)
+        ]  # recorded on receipt of the begin
         channel.number, channel.outgoing = frame.channel, _int(outgoing)
 
-    def _attached(self, frame: Frame) -> None:
+    def _track_attach(self, frame: Frame) -> None:
         name, handle, is_receiver = fields_of(frame)[:3]
-        for link in self._ours[frame.channel].session.links:
+        for link in self._local_channels[frame.channel].session.links:
             if link.name.encode() == text(name, 0) and link.is_sender != scalar(is_receiver, 0):
                 self._handles[link] = handle
 
-    def _answer(self, link: LinkHandle, *, drain: bool) -> bytes:
-        channel = next((each for each in self._ours.values() if each.session is link.session), None)
+    def _flow_reply(self, link: LinkHandle, *, drain: bool) -> bytes:
+        channel = next((each for each in self._local_channels.values() if each.session is link.session), None)
         handle = self._handles.get(link)
         if not link.alive or handle is None or channel is None or channel.number is None:
             return b""
@@ -160,17 +162,17 @@ class ServerEngine(Engine):
             incoming=channel.incoming,
             outgoing=channel.outgoing,
             window=_WINDOW,
-            delivery_count=link.passed - queued,
+            delivery_count=link.delivery_count - queued,
             credit=self.credit(link) + queued,
             drain=drain,
         )
 
 
 def _check_range(frame: Frame) -> None:
-    """Proton goes through a range number by number: one of 2^31 is a minute for all other clients."""
+    """Reject huge ranges. proton iterates over each id, so 2**31 of them would block all clients for a minute."""
     first, last = (*(scalar(field, 0) for field in fields_of(frame)[1:3]), None, None)[:2]
-    if isinstance(first, int) and isinstance(last, int) and (last - first) & 0xFFFFFFFF > _RANGE:
-        raise WireError(f"a disposition covers {(last - first) & 0xFFFFFFFF} deliveries; the limit is {_RANGE}")
+    if isinstance(first, int) and isinstance(last, int) and (last - first) & 0xFFFFFFFF > _MAX_RANGE:
+        raise WireError(f"a disposition covers {(last - first) & 0xFFFFFFFF} deliveries; the limit is {_MAX_RANGE}")
 
 
 def _int(field: bytes) -> int:

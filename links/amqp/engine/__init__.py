@@ -1,5 +1,5 @@
-"""proton's engine as a machine without IO, and the one connection that drives it over a trio stream.
+"""A sans-I/O wrapper for proton's protocol engine, and a trio connection that drives it.
 
-`engine` takes bytes and orders, and gives bytes and events; `driver` moves the bytes; `client_connection` is what the
-rest of links.amqp sees: sessions, receivers and senders.
+`engine` turns input and method calls into output and events. `driver` does the I/O. `client_connection` provides the
+sessions, receivers and senders that the rest of `links.amqp` uses.
 """

@@ -1,7 +1,7 @@
-"""The one place that touches python-qpid-proton's C binding, so the one place whose types are `Any`.
+"""The only module that imports python-qpid-proton's untyped C binding.
 
-What leaves it is a plain Python value, copied out of proton's memory: a binary of proton is a memoryview of memory that
-the next decode overwrites.
+Decoded values are copied into ordinary Python objects, because proton returns binaries as views of memory that the next
+decode overwrites.
 
 proton does not document `cproton`, so importing this module checks that every name in use exists.
 """
@@ -37,7 +37,7 @@ __all__ = [
 ]
 
 Pointer: TypeAlias = Any
-"""An object of proton's; false if it is NULL. Compared and hashed by address."""
+"""A pointer to a proton object. It is false if NULL, and is compared and hashed by address."""
 
 _proton: Any = proton
 _cproton: Any = cproton
@@ -89,13 +89,13 @@ lib: Any = _cproton.lib
 
 
 def errors_of(transport: Pointer) -> list[str]:
-    """Where the errors of this transport go from now on, and warnings, which proton would print on stderr and no more.
+    """Return a list that collects the transport's errors and warnings, which proton would only print to stderr.
 
-    What somebody traces by `PN_TRACE_FRM` is printed as ever.
+    Trace output enabled by `PN_TRACE_FRM` is still printed.
     """
     lines: list[str] = []
 
-    def hear(_: Pointer, line: str) -> None:
+    def tracer(_: Pointer, line: str) -> None:
         if line.startswith(("ERROR: ", "WARNING: ")):
             lines.append(line)
         else:
@@ -104,17 +104,17 @@ def errors_of(transport: Pointer) -> list[str]:
     record = lib.pn_transport_attachments(transport)
     _cproton.pn_record_def_py(record)
     _cproton.pn_record_set_py(record, {})
-    _cproton.pn_transport_set_pytracer(transport, hear)
+    _cproton.pn_transport_set_pytracer(transport, tracer)
     return lines
 
 
 def text_of(string: Pointer) -> str | None:
-    """A C string; bytes that are no UTF-8 become replacement characters."""
+    """Decode a C string, replacing invalid UTF-8. Return None for NULL."""
     return cast(bytes, ffi.string(string)).decode(errors="replace") if string else None
 
 
-def _plain(value: Any) -> Any:
-    """A value of `proton.Data`, with nothing of proton in it."""
+def _to_python(value: Any) -> Any:
+    """Convert a value from `proton.Data` to ordinary Python types."""
     kind = value.__class__
     if issubclass(kind, memoryview):
         return bytes(value)
@@ -127,18 +127,18 @@ def _plain(value: Any) -> Any:
     if issubclass(kind, int):
         return int(value)
     if issubclass(kind, Mapping):
-        return {_plain(key): _plain(each) for key, each in value.items()}
+        return {_to_python(key): _to_python(each) for key, each in value.items()}
     if issubclass(kind, _proton.Described):
-        return _plain(value.value)
+        return _to_python(value.value)
     if issubclass(kind, _proton.Array):
-        return [_plain(each) for each in value.elements]
+        return [_to_python(each) for each in value.elements]
     if issubclass(kind, list | tuple):
-        return [_plain(each) for each in value]
+        return [_to_python(each) for each in value]
     return value
 
 
 def data_of(data: Pointer) -> Any:
-    """What a `pn_data_t` holds, as plain values; None if it is NULL, empty, or cannot be read."""
+    """Decode a `pn_data_t`. Return None if it is NULL, empty or undecodable."""
     if not data:
         return None
     wrapped = _proton.Data(data)
@@ -146,55 +146,55 @@ def data_of(data: Pointer) -> Any:
     if wrapped.next() is None:
         return None
     try:
-        return _plain(wrapped.get_object())
-    except Exception:  # noqa: BLE001 -- peers put what they like in: keys without a hash, no Unicode, a thousand levels
+        return _to_python(wrapped.get_object())
+    except Exception:  # noqa: BLE001 -- a peer can send unhashable keys, invalid Unicode or deep nesting
         return None
     finally:
         wrapped.rewind()
 
 
 def map_of(data: Pointer) -> dict[str, Any]:
-    """A field that holds a map; empty if it holds none."""
+    """Decode a map field. Return an empty dict for any other type."""
     found = data_of(data)
     return {str(key): value for key, value in found.items()} if issubclass(type(found), dict) else {}
 
 
 def symbols_of(data: Pointer) -> tuple[str, ...]:
-    """A field that holds one symbol or many."""
+    """Decode a field that holds zero or more symbols."""
     found = data_of(data)
     if issubclass(type(found), list):
         return tuple(str(each) for each in found)
     return () if found is None else (str(found),)
 
 
-def _symbolic(value: Any) -> Any:
+def _to_proton(value: Any) -> Any:
     if isinstance(value, Timestamp):
         return _proton.timestamp(int(value))
     return value
 
 
 def put_data(data: Pointer, value: Any) -> None:
-    """Write a plain value."""
+    """Encode a Python value into `data`."""
     wrapped = _proton.Data(data)
     wrapped.clear()
-    wrapped.put_object(_symbolic(value))
+    wrapped.put_object(_to_proton(value))
 
 
 def put_map(data: Pointer, values: Mapping[str, object]) -> None:
-    """Write a map with symbols as keys; nothing if it is empty."""
+    """Write a map with symbol keys, unless it is empty."""
     if values:
-        put_data(data, {_proton.symbol(key): _symbolic(value) for key, value in values.items()})
+        put_data(data, {_proton.symbol(key): _to_proton(value) for key, value in values.items()})
 
 
 def put_symbols(data: Pointer, symbols: Sequence[str]) -> None:
-    """Write an array of symbols; nothing if there is none."""
+    """Write an array of symbols, unless it is empty."""
     if symbols:
         described = _proton.UNDESCRIBED
         put_data(data, _proton.Array(described, _proton.Data.SYMBOL, *[_proton.symbol(each) for each in symbols]))
 
 
 def condition_of(condition: Pointer) -> Condition | None:
-    """An error condition, or None where none is set."""
+    """Decode an error condition. Return None if it is not set."""
     if not lib.pn_condition_is_set(condition):
         return None
     name = text_of(lib.pn_condition_get_name(condition)) or ""

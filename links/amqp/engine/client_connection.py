@@ -1,10 +1,8 @@
-"""A connection that we opened, as sources and publishers see it: sessions, receivers and senders over one `Driver`.
+"""A client connection, with its sessions, receivers and senders.
 
-It owns its sessions and their links. It hears orders by plain calls, which are given to the engine and written soon,
-and the engine's events; it tells sessions and links, on which answers are awaited. What is awaited raises
-`ConnectionBroken` when the connection is over, `LinkBroken` when the link or its session is, `LinkRefused` where the
-peer refuses a link. One task, `run`, moves the bytes; cancelled, it leaves as `Driver` does. The rest is called from
-any task of the same `trio.run`.
+One task calls `run` to do the I/O. Any task in the same `trio.run` may use the other methods. Synchronous methods
+update the engine and schedule a write. Async methods raise `ConnectionBroken` if the connection ends, `LinkBroken` if
+the link or its session ends, and `LinkRefused` if the peer refuses a link. For example::
 
     async with trio.open_nursery() as nursery:
         connection = ClientConnection(stream, Engine(settings))
@@ -35,14 +33,14 @@ from links.amqp.engine.events import (
     CreditGranted,
     DispositionOf,
     Drained,
+    EchoConfirmed,
     Event,
     LinkAttached,
     LinkDetached,
     Opened,
-    Proved,
+    RemotelySettled,
     SessionEnded,
     SessionOpened,
-    Spoken,
     Terminus,
 )
 from links.amqp.engine.handles import LinkHandle, SessionHandle
@@ -53,72 +51,74 @@ from links.amqp.engine.session import Session
 
 __all__ = ["ClientConnection"]
 
-REST: Final = 0.1
-"""Seconds for which the channel of a session that ended is not used again."""
-ENDING: Final = 5.0
-"""The same, where the peer has not answered the end."""
+CHANNEL_REUSE_DELAY: Final = 0.1
+"""Seconds to wait before reusing the channel of a session that has ended."""
+SESSION_END_TIMEOUT: Final = 5.0
+"""Seconds to wait for the peer to answer an end frame before beginning another session."""
 
 
 class ClientConnection(Driver):
-    """A connection that we opened."""
+    """The client's end of a connection. It routes engine events to sessions and links."""
 
     def __init__(self, stream: trio.abc.Stream, engine: Engine, *, linger: float = LINGER) -> None:
-        super().__init__(stream, engine, self._on, linger=linger)
+        super().__init__(stream, engine, self._handle_event, linger=linger)
         self.remote: Opened | None = None
-        """What the peer said when it opened the connection."""
+        """The peer's open frame, once received."""
         self.max_message: int | None = None
-        """The longest message that it takes on every link of a sender so far; None: it has named no limit."""
+        """The lowest message size limit of any sender link so far, or None if the peer has set none."""
         self._sessions: dict[SessionHandle, Session] = {}
         self._ends: dict[LinkHandle, LinkEnd] = {}
         self._session_ended_at = -math.inf
         self._changed = trio.lowlevel.ParkingLot()
-        self._answers: dict[type[Any], Callable[[Any], None]] = {
+        self._handlers: dict[type[Any], Callable[[Any], None]] = {
             Opened: self._on_opened,
             SessionOpened: self._on_session_opened,
             SessionEnded: self._on_session_ended,
             LinkDetached: self._on_detached,
         }
-        self._tells: dict[type[Any], Callable[[LinkEnd, Any], None]] = {
+        self._link_handlers: dict[type[Any], Callable[[LinkEnd, Any], None]] = {
             LinkAttached: self._on_attached,
             Arrived: lambda end, event: end.on_arrived(event.arrivals),
             Aborted: lambda end, _: end.on_aborted(),
             DispositionOf: lambda end, event: end.on_disposition(event.number, event.disposition),
-            Spoken: lambda end, event: end.on_spoken(event.which),
+            RemotelySettled: lambda end, event: end.on_remotely_settled(event.pointers),
             CreditGranted: lambda end, event: end.on_credit(event.drain),
             Drained: lambda end, _: end.on_drained(),
-            Proved: lambda end, event: end.on_proved(event.number),
+            EchoConfirmed: lambda end, event: end.on_echo_confirmed(event.number),
         }
 
     async def run(self) -> None:
-        """Open the connection and move bytes until it is over; as `Driver.run`."""
+        """Open the connection and do its I/O until it ends. See `Driver.run`."""
         self.engine.open()
         self.hurry()
         await super().run()
 
     async def opened(self) -> Opened:
-        """Wait until the peer has opened the connection; bound it: a mute peer is noticed after 1.5 × idle timeout.
+        """Wait for the peer's open frame. A silent peer is detected only after 1.5 times the idle timeout.
 
-        Cancellation: nothing was done.
+        Cancellation:
+            Has no side effects.
         """
         await trio.lowlevel.checkpoint()
         while self.remote is None:
-            if self.over is not None:
-                raise self.over
+            if self.close_reason is not None:
+                raise self.close_reason
             await self._changed.park()
         return self.remote
 
-    # --- orders
+    # --- operations
 
     async def begin(self) -> Session:
-        """Begin a session. Raises `LinkRefused` where the peer allows no more, `ConnectionBroken`.
+        """Begin a session. Raise `LinkRefused` at the peer's session limit, or `ConnectionBroken`.
 
-        It lets the channel of a session that ended rest a moment: proton gives it away at once, and a RabbitMQ that has
-        not cleared away the old session loses a begin on it (seen on 4.0.5, 1 in 100; never after 1 ms).
+        This waits briefly if a session has just ended. proton reuses the channel immediately, and RabbitMQ loses a
+        begin that arrives before it has cleaned up the old session (1 in 100 on 4.0.5, and never after a 1 ms pause).
 
-        Cancellation: nothing was begun. There is no checkpoint behind the beginning.
+        Cancellation:
+            No session is begun. There is no checkpoint after the session is created.
         """
         self._check()
-        while (until := self._channels_rest()) > trio.current_time():
+        while (until := self._channel_reusable_at()) > trio.current_time():
             with trio.move_on_at(until):
                 await self._changed.park()
             self._check()
@@ -127,9 +127,9 @@ class ClientConnection(Driver):
         self.hurry()
         return session
 
-    def _channels_rest(self) -> float:
+    def _channel_reusable_at(self) -> float:
         ending = [session.ended_at for session in self._sessions.values() if session.ended_at is not None]
-        return max(self._session_ended_at + REST, *[at + ENDING for at in ending], 0.0)
+        return max(self._session_ended_at + CHANNEL_REUSE_DELAY, *[at + SESSION_END_TIMEOUT for at in ending], 0.0)
 
     def attach_receiver(
         self,
@@ -141,7 +141,7 @@ class ClientConnection(Driver):
         properties: Mapping[str, object] | None = None,
         presettled: bool = False,
     ) -> Receiver:
-        """Attach a receiver; it gets nothing before `grant`, which waits for `attached`."""
+        """Start attaching a receiver. To get messages, await its `attached` method and then call `grant`."""
         self._check()
         handle = self.engine.attach_receiver(
             session.handle, source, target=target, name=name, properties=properties, presettled=presettled
@@ -162,7 +162,7 @@ class ClientConnection(Driver):
         properties: Mapping[str, object] | None = None,
         presettled: bool = False,
     ) -> Sender:
-        """Attach a sender."""
+        """Start attaching a sender."""
         self._check()
         handle = self.engine.attach_sender(
             session.handle, target, source=source, name=name, properties=properties, presettled=presettled
@@ -174,21 +174,21 @@ class ClientConnection(Driver):
         return sender
 
     def _check(self) -> None:
-        if self.over is not None:
-            raise self.over
+        if self.close_reason is not None:
+            raise self.close_reason
 
-    # --- what is heard
+    # --- events
 
-    def _on(self, event: Event) -> None:
-        if self.over is not None:  # bytes that came in the tick of the break: nobody is there for them
+    def _handle_event(self, event: Event) -> None:
+        if self.close_reason is not None:  # input can arrive in the same scheduler tick as a failure
             return
         kind = type(event)
-        if (tell := self._tells.get(kind)) is not None:
+        if (link_handler := self._link_handlers.get(kind)) is not None:
             end = self._ends.get(cast("Any", event).link)
-            if end is not None:  # else it is a link that we did not ask for: it gets no answer and no credit
-                tell(end, event)
-        elif (answer := self._answers.get(kind)) is not None:
-            answer(event)
+            if end is not None:  # an unsolicited link gets no reply and no credit
+                link_handler(end, event)
+        elif (handler := self._handlers.get(kind)) is not None:
+            handler(event)
 
     def _on_opened(self, event: Opened) -> None:
         self.remote = event
@@ -196,7 +196,7 @@ class ClientConnection(Driver):
 
     def _on_session_opened(self, event: SessionOpened) -> None:
         session = self._sessions.get(event.session)
-        if session is None:  # nobody here began it: a peer on proton answers so to a begin with its end behind it
+        if session is None:  # unsolicited, as when a proton peer reads a begin and its end together
             self.engine.end(event.session)
         else:
             session.on_opened()
@@ -221,10 +221,10 @@ class ClientConnection(Driver):
         if end is not None:
             end.on_detached(event.condition, "the link was detached")
 
-    def _ended(self) -> None:
-        for awaited in [*self._sessions.values(), *self._ends.values()]:
-            if self.over is not None:
-                awaited.break_(self.over)
+    def _on_closed(self) -> None:
+        for endpoint in [*self._sessions.values(), *self._ends.values()]:
+            if self.close_reason is not None:
+                endpoint.break_(self.close_reason)
         self._sessions.clear()
         self._ends.clear()
         self._changed.unpark_all()

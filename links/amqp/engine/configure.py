@@ -1,4 +1,4 @@
-"""How a connection is set up, before its first byte: login, bounds, and who we are. Pure."""
+"""Configuration of a proton connection before any I/O."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ __all__ = ["configure"]
 
 
 def configure(transport: Pointer, connection: Pointer, settings: Settings, *, accepting: bool) -> None:
-    """Write the settings into proton's two halves of a connection, and bind them."""
+    """Apply `settings` to proton's transport and connection, and bind the two."""
     if accepting:
         lib.pn_transport_set_server(transport)
     lib.pn_transport_set_max_frame(transport, settings.max_frame)
     lib.pn_transport_set_idle_timeout(transport, min(int(settings.idle_timeout * 1000), 0xFFFFFFFF))
     if settings.login is not None:
-        # before the bind, which copies the user; proton takes our TLS for clear text, so PLAIN must be allowed
+        # Binding copies the credentials, so set them first. proton cannot see trio's TLS layer, so PLAIN works only if
+        # insecure mechanisms are allowed.
         sasl = lib.pn_sasl(transport)
         lib.pn_sasl_allowed_mechs(sasl, settings.login.mechanism.encode())
         lib.pn_sasl_set_allow_insecure_mechs(sasl, True)

@@ -1,8 +1,7 @@
-"""Moves bytes between a trio stream and an engine: the one task, with three of its own, that touches that engine.
+"""I/O between a trio stream and an engine, using reader, writer and timer tasks.
 
-It owns the stream. It hears the engine's events and hands each to `hear`, a plain function; it is told by `kick` and
-`hurry` that an order was given. What a cancellation leaves: the stream is closed, without a goodbye; what was ordered
-and not written is nowhere.
+The driver owns the stream and passes each engine event to a synchronous callback. After an operation on the engine, the
+caller must schedule a write. Cancellation closes the stream without a close frame and discards unwritten output.
 """
 
 from __future__ import annotations
@@ -20,74 +19,75 @@ from settlement.groups import alone, raise_bare
 __all__ = ["LINGER", "Driver"]
 
 LINGER: Final = 0.002
-"""Seconds for which orders that are not urgent wait for others, so that equal dispositions become one frame."""
-LAST_WORDS: Final = 1.0
-"""Seconds for which an answer to the peer's close, or the reason of a failure, is tried to be written."""
+"""Seconds for which a non-urgent write is deferred, so that equal dispositions can share a frame."""
+FINAL_WRITE_TIMEOUT: Final = 1.0
+"""Seconds allowed for writing the final frames after a failure or the peer's close."""
 _CHUNK: Final = 65536
 
 _QUIET = (Arrived, CreditGranted)
-"""Events after which proton itself has nothing to say."""
+"""Events that never cause proton to produce output."""
 
 
 class Driver:
-    """One connection's bytes."""
+    """Does the I/O of one connection."""
 
     def __init__(
-        self, stream: trio.abc.Stream, engine: Engine, hear: Callable[[Event], None], *, linger: float = LINGER
+        self, stream: trio.abc.Stream, engine: Engine, on_event: Callable[[Event], None], *, linger: float = LINGER
     ) -> None:
         self.stream = stream
         self.engine = engine
         self.linger = linger
         self.pulls = 0
-        """How often the engine was asked for bytes: what was ordered before the last time is with the stream."""
-        self.over: LinkError | None = None
-        """Why nothing more is moved."""
-        self._hear = hear
+        """The number of times that output has been taken from the engine."""
+        self.close_reason: LinkError | None = None
+        """Why the connection ended, or None while it is open."""
+        self._on_event = on_event
         self._closing = False
         self._opened = False
-        self._due = False
+        self._write_pending = False
         self._urgent = False
-        self._order = trio.Event()
+        self._write_requested = trio.Event()
         self._written = trio.Event()
         self._writing: trio.Event | None = None
-        self._told = trio.Event()
+        self._timer_reset = trio.Event()
         self._frames = trio.lowlevel.ParkingLot()
         self._scope = trio.CancelScope()
         self._cause: BaseException | None = None
 
-    # --- orders
+    # --- operations
 
     def kick(self) -> None:
-        """Something was ordered: write it within `linger`."""
-        if not self._due:
-            self._due = True
-            self._order.set()
+        """Schedule a write within `linger` seconds."""
+        if not self._write_pending:
+            self._write_pending = True
+            self._write_requested.set()
 
     def hurry(self) -> None:
-        """Something was ordered: write it now, with all that is ordered in this tick."""
+        """Schedule an immediate write, which includes all output produced before the writer task runs."""
         if not self._urgent:
-            self._due = self._urgent = True
-            self._order.set()
+            self._write_pending = self._urgent = True
+            self._write_requested.set()
 
     def close(self, condition: Condition | None = None) -> None:
-        """Say goodbye: `run` returns when the peer has answered. Bound it with a scope round `run`."""
+        """Start a clean close. `run` returns once the peer replies, so the caller should give it a deadline."""
         self._closing = True
         self.engine.close(condition)
         self.hurry()
 
-    def break_off(self, why: str, cause: BaseException | None = None) -> None:
-        """Give the connection up: `run` raises `ConnectionBroken` at once, nothing more is written."""
-        self._finish(ConnectionBroken(why), cause)
+    def abort(self, reason: str, cause: BaseException | None = None) -> None:
+        """Abort the connection without writing anything more. `run` raises `ConnectionBroken`."""
+        self._finish(ConnectionBroken(reason), cause)
         self._scope.cancel()
 
     async def written(self, *, hurry: bool = True) -> None:
-        """Wait until all that was ordered before is with the stream. Raises what ended the connection.
+        """Wait until all output so far has been written to the stream. Raise `close_reason` if the connection ends.
 
-        Cancellation: it is written or not.
+        Cancellation:
+            The write continues in the background.
         """
-        if self.over is not None:
-            raise self.over
-        if self._due:
+        if self.close_reason is not None:
+            raise self.close_reason
+        if self._write_pending:
             if hurry:
                 self.hurry()
             await self._written.wait()
@@ -95,28 +95,31 @@ class Driver:
             await self._writing.wait()
         else:
             await trio.lowlevel.checkpoint()
-        if self.over is not None:
-            raise self.over
+        if self.close_reason is not None:
+            raise self.close_reason
 
     async def next_frames(self, after: int) -> None:
-        """Wait until the peer has sent more than `after` frames. Raises what ended the connection.
+        """Wait until the peer has sent more than `after` frames. Raise `close_reason` if the connection ends.
 
-        Cancellation: nothing was done.
+        Cancellation:
+            Has no side effects.
         """
-        while self.engine.frames_received <= after and self.over is None:
+        while self.engine.frames_received <= after and self.close_reason is None:
             await self._frames.park()
-        if self.over is not None:
-            raise self.over
+        if self.close_reason is not None:
+            raise self.close_reason
 
-    # --- the tasks
+    # --- tasks
 
     async def run(self) -> None:
-        """Move bytes until the connection is over; returns where `close` was answered.
+        """Do I/O until the connection ends, returning only after a clean close. Exceptions from `on_event` propagate.
 
-        Raises `LinkRefused` where the login failed or the peer speaks something else, `ConnectionBroken` with the
-        peer's reason, and what `hear` raises.
+        Raises:
+            LinkRefused: If authentication fails or the peer speaks another protocol.
+            ConnectionBroken: If the connection ends for any other reason.
 
-        Cancellation: the stream is closed, and everybody who waits hears `ConnectionBroken`.
+        Cancellation:
+            Closes the stream. All waiting tasks get `ConnectionBroken`.
         """
         try:
             with self._scope:
@@ -129,32 +132,32 @@ class Driver:
         finally:
             self._finish(ConnectionBroken("the connection was closed locally"), None)
             await trio.aclose_forcefully(self.stream)
-        if self.over is not None and not self._is_goodbye():
-            raise self.over from self._cause
+        if self.close_reason is not None and not self._closed_cleanly():
+            raise self.close_reason from self._cause
 
-    def _is_goodbye(self) -> bool:
+    def _closed_cleanly(self) -> bool:
         ended = self.engine.ended
         return self._closing and isinstance(ended, Closed) and ended.condition is None
 
     async def _read(self) -> None:
         engine, stream = self.engine, self.stream
-        while self.over is None:
+        while self.close_reason is None:
             try:
                 data = await stream.receive_some(_CHUNK)
             except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-                self.break_off("the connection was lost", error)
+                self.abort("the connection was lost", error)
                 return
             if data:
                 engine.receive_bytes(data)
             else:
                 engine.receive_eof()
             if not self._opened:
-                self.hurry()  # headers and SASL: answers without an event
+                self.hurry()  # protocol headers and SASL produce output without an event
             self._tell()
             if engine.blocked:
                 self.kick()
-            if not data and self.over is None:
-                self.break_off("the peer closed the stream")
+            if not data and self.close_reason is None:
+                self.abort("the peer closed the stream")
                 return
             if self._frames:
                 self._frames.unpark_all()
@@ -162,14 +165,14 @@ class Driver:
     async def _write(self) -> None:
         engine, stream = self.engine, self.stream
         while True:
-            if not self._due:
-                self._order = trio.Event()
-                await self._order.wait()
+            if not self._write_pending:
+                self._write_requested = trio.Event()
+                await self._write_requested.wait()
             if not self._urgent and self.linger:
-                self._order = trio.Event()
+                self._write_requested = trio.Event()
                 with trio.move_on_after(self.linger):
-                    await self._order.wait()
-            self._due = self._urgent = False
+                    await self._write_requested.wait()
+            self._write_pending = self._urgent = False
             self._writing, self._written = self._written, trio.Event()
             data = engine.data_to_send()
             self.pulls += 1
@@ -178,14 +181,14 @@ class Driver:
                 try:
                     await stream.send_all(data)
                 except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-                    if self.over is None:
-                        self.break_off("the connection was lost", error)
+                    if self.close_reason is None:
+                        self.abort("the connection was lost", error)
                     self._scope.cancel()
                     return
             self._writing.set()
             self._writing = None
-            self.wrote()
-            if self.over is not None and not self._due:
+            self.on_written()
+            if self.close_reason is not None and not self._write_pending:
                 self._scope.cancel()
                 return
 
@@ -194,11 +197,11 @@ class Driver:
             deadline = self.engine.tick(trio.current_time())
             self._tell()
             self.kick()
-            self._told = trio.Event()
+            self._timer_reset = trio.Event()
             with trio.move_on_at(float("inf") if deadline is None else deadline):
-                await self._told.wait()
+                await self._timer_reset.wait()
 
-    # --- telling
+    # --- events
 
     def _tell(self) -> None:
         engine = self.engine
@@ -207,28 +210,28 @@ class Driver:
                 self.kick()
                 if isinstance(event, Opened):
                     self._opened = True
-                    self._told.set()
-            self._hear(event)
+                    self._timer_reset.set()
+            self._on_event(event)
         ended = engine.ended
-        if ended is not None and self.over is None:
+        if ended is not None and self.close_reason is None:
             refused = not isinstance(ended, Closed) and ended.refused and not self._opened
-            why = "the peer closed the connection" if ended.condition is None else str(ended.condition)
-            self._finish(LinkRefused(why) if refused else ConnectionBroken(why), None)
-            self._scope.deadline = trio.current_time() + LAST_WORDS
+            reason = "the peer closed the connection" if ended.condition is None else str(ended.condition)
+            self._finish(LinkRefused(reason) if refused else ConnectionBroken(reason), None)
+            self._scope.deadline = trio.current_time() + FINAL_WRITE_TIMEOUT
             self.hurry()
 
-    def _finish(self, why: LinkError, cause: BaseException | None) -> None:
-        """Nothing is awaited any more."""
-        if self.over is None:
-            self.over, self._cause = why, cause
-            self._ended()
+    def _finish(self, reason: LinkError, cause: BaseException | None) -> None:
+        """Record the first reason for the connection's end, and wake all waiting tasks."""
+        if self.close_reason is None:
+            self.close_reason, self._cause = reason, cause
+            self._on_closed()
             self._written.set()
             if self._writing is not None:
                 self._writing.set()
             self._frames.unpark_all()
 
-    def wrote(self) -> None:
-        """All that was ordered before the last write is with the stream; for subclasses."""
+    def on_written(self) -> None:
+        """Handle the completion of a write. Subclasses may override this hook."""
 
-    def _ended(self) -> None:
-        """For those who wait on what a subclass offers."""
+    def _on_closed(self) -> None:
+        """Handle the end of the connection. Subclasses may override this hook."""

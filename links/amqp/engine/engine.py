@@ -1,16 +1,16 @@
-"""An AMQP 1.0 connection without IO: bytes and orders in, events and bytes out. No clock, no task, no socket.
+"""A sans-I/O AMQP 1.0 connection, built on python-qpid-proton's C engine.
 
-It drives python-qpid-proton's engine through the C binding, and knows what that engine must not be asked:
+The wrapper enforces these rules:
 
-* credit is given after the remote attach alone (RabbitMQ 4.0.5 sends too much otherwise, then ends the session);
-* a disposition is updated and settled in one step (RabbitMQ 4.3.6 ends the session on one that is not settled);
-* every value is copied out of proton's memory; a partial delivery is read as it comes;
-* a handle is dead after the end of its link, session or connection: its pointer is never used again;
-* a link is freed after its detach was written and when nothing of it is unsettled, else with its session: proton
-  settles what it frees, and that would be said on the wire;
-* proton does nothing about silence before the first byte: `tick` does.
+* Credit is granted only after the remote attach. Otherwise RabbitMQ 4.0.5 sends too much and then ends the session.
+* A delivery is updated and settled in one step. RabbitMQ 4.3.6 ends the session on an unsettled disposition.
+* Every value is copied out of proton's memory, and partial deliveries are read as they arrive.
+* A handle is dead once its link, session or connection ends, and its pointer is never used again.
+* A link is freed once its detach is written, or with its session if it has unsettled deliveries. proton settles the
+  deliveries that it frees, which would send dispositions.
+* `tick` detects a peer that never sends its first byte, because proton does not.
 
-Not thread-safe; whoever owns it calls it from one task at a time. Each order may produce bytes and events: take both.
+The engine is not thread-safe. Any operation can produce both output and events, and the caller must collect both.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from links.amqp.engine.events import (
     State,
     Terminus,
 )
-from links.amqp.engine.flow_echo import Echoes
+from links.amqp.engine.flow_echo import FlowEcho
 from links.amqp.engine.handles import Arrival, LinkHandle, SessionHandle
-from links.amqp.engine.limits import check_links, check_sessions, note_links
+from links.amqp.engine.limits import check_links, check_sessions, record_link_limits
 from links.amqp.engine.settings import Settings
 from links.amqp.engine.states import put_terminus
 from links.amqp.wire.frames import Frame, FramePicker
@@ -48,21 +48,24 @@ _SETTLED, _UNSETTLED = lib.PN_SND_SETTLED, lib.PN_SND_UNSETTLED
 
 
 class Engine:
-    """One connection, one end of it."""
+    """The protocol state of one end of a connection."""
 
     def __init__(self, settings: Settings, *, accepting: bool = False) -> None:
         self.settings = settings
         self.accepting = accepting
         self.frames_received = 0
-        """The weakest proof that something was seen over there: a frame that came after it was written."""
+        """The number of frames received. An increase after a write is weak evidence that the peer read it."""
         self._names = self._numbers = 0
-        self._echoes = Echoes(self._pull)
+        self._flow_echo = FlowEcho(self._pull)
         self._picker = FramePicker()
         self._grants: dict[LinkHandle, int] = {}
-        """Credit that is not with proton yet, which writes flows before dispositions: the peer would send one too many,
-        and another one than what was given back to it."""
-        self._heard = False
-        self._heard_at: float | None = None
+        """Credit withheld from proton until pending dispositions are written.
+
+        proton writes flows before dispositions. The peer would then exceed the in-flight limit, and send a new message
+        ahead of one that is being requeued.
+        """
+        self._received = False
+        self._received_at: float | None = None
         self._reader = EventReader(accepting=accepting, max_message=settings.max_message)
         self._transport = self._reader.transport
         self._connection = self._reader.connection
@@ -70,28 +73,28 @@ class Engine:
 
     @property
     def logged_in(self) -> bool:
-        """Has the peer taken the login?"""
+        """Whether SASL authentication succeeded."""
         return bool(lib.pn_sasl_outcome(lib.pn_sasl(self._transport)) == lib.PN_SASL_OK)
 
     @property
     def ended(self) -> Closed | Failed | None:
-        """Why the connection is over; None: it is not."""
+        """Why the connection ended, or None while it is open."""
         return self._reader.ended
 
     # --- bytes and time
 
     def receive_bytes(self, data: bytes | bytearray) -> None:
-        """Take bytes from the peer."""
+        """Process bytes received from the peer."""
         if not data:
             return
-        self.mark_heard()
-        held = ffi.from_buffer("char[]", data)
+        self.mark_received()
+        buffer = ffi.from_buffer("char[]", data)
         at, size, transport = 0, len(data), self._transport
         while at < size:
-            room = lib.pn_transport_capacity(transport)
-            if room <= 0:
+            capacity = lib.pn_transport_capacity(transport)
+            if capacity <= 0:
                 break
-            count = lib.pn_transport_push(transport, held + at, min(room, size - at))
+            count = lib.pn_transport_push(transport, buffer + at, min(capacity, size - at))
             if count <= 0:
                 break
             at += count
@@ -101,35 +104,35 @@ class Engine:
         frames: list[Frame] = []
         if not self.accepting:
             frames = self._picker.feed(bytes(data))
-            reader.heard += self._echoes.answered(frames)
+            reader.events += self._flow_echo.confirmations(frames)
         if reader.begun:
-            note_links(reader.begun, frames)
+            record_link_limits(reader.begun, frames)
         if lib.pn_transport_capacity(transport) < 0:
-            self._input_is_over()
+            self._on_input_closed()
 
-    def mark_heard(self) -> None:
-        """The peer is not mute."""
-        self._heard = self._reader.spoken = True
+    def mark_received(self) -> None:
+        """Record that the peer has sent data, which resets the idle timeout."""
+        self._received = self._reader.received_data = True
 
     def receive_eof(self) -> None:
-        """Nothing more comes from the peer."""
-        self._reader.hung_up = True
+        """Process the end of the input stream."""
+        self._reader.at_eof = True
         lib.pn_transport_close_tail(self._transport)
         self._reader.read()
-        self._input_is_over()
+        self._on_input_closed()
 
-    def _input_is_over(self) -> None:
-        """Proton says why by an event, but for some frames that it cannot decode."""
+    def _on_input_closed(self) -> None:
+        """Fail the connection if proton stopped reading without an event, as it does for some malformed frames."""
         if self.ended is None:
             self._reader.fail(Condition("amqp:decode-error", "the peer sent invalid AMQP data"))
 
     def data_to_send(self) -> bytes:
-        """What is to be written now: whole frames."""
+        """Return pending output as whole frames."""
         data = self._pull()
         if self._grants:
             data += self._flows()
-        if self._echoes:
-            data += self._echoes.data_to_send()
+        if self._flow_echo:
+            data += self._flow_echo.data_to_send()
         self._reader.read()
         self._reader.free()
         return data
@@ -144,26 +147,26 @@ class Engine:
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def tick(self, now: float) -> float | None:
-        """Tell the time, in seconds on a clock that never goes back; returns when to tell it again, at the latest."""
+        """Run timers at monotonic time `now`, in seconds. Return the deadline for the next call, if any."""
         milliseconds = lib.pn_transport_tick(self._transport, int(now * 1000) + 1)
         deadline = milliseconds / 1000 if milliseconds > 0 else None
         if self.ended is None and self.settings.idle_timeout > 0:
-            if self._heard or self._heard_at is None:
-                self._heard, self._heard_at = False, now
-            silent = self._heard_at + self.settings.idle_timeout * 1.5
-            if now >= silent:
-                silence = f"no data received for {now - self._heard_at:g} s"
-                self._reader.fail(Condition("amqp:resource-limit-exceeded", silence))
-            deadline = silent if deadline is None else min(deadline, silent)
+            if self._received or self._received_at is None:
+                self._received, self._received_at = False, now
+            idle_deadline = self._received_at + self.settings.idle_timeout * 1.5
+            if now >= idle_deadline:
+                reason = f"no data received for {now - self._received_at:g} s"
+                self._reader.fail(Condition("amqp:resource-limit-exceeded", reason))
+            deadline = idle_deadline if deadline is None else min(deadline, idle_deadline)
         self._reader.read()
         return deadline
 
     def events(self) -> list[Event]:
-        """What has happened since the last call."""
+        """Return the events since the last call."""
         return self._reader.take()
 
     def fail(self, condition: Condition) -> None:
-        """Give up: `Failed` comes."""
+        """Fail the connection, which emits `Failed`."""
         self._reader.fail(condition)
 
     # --- the connection and its sessions
@@ -178,14 +181,14 @@ class Engine:
         lib.pn_connection_close(self._connection)
 
     def begin(self) -> SessionHandle:
-        """Begin a session. Raises `LinkRefused` where the peer allows no more of them."""
+        """Begin a session. Raise `LinkRefused` at the peer's session limit."""
         check_sessions(len(self._reader.sessions), self._reader.sessions_allowed)
         session = self._reader.add_session(lib.pn_session(self._connection))
         lib.pn_session_open(session.pointer)
         return session
 
     def end(self, session: SessionHandle, condition: Condition | None = None) -> None:
-        """End a session, and with it its links; behind the answer to its begin, which proton must know whose it is."""
+        """End a session and its links. The end is deferred until proton has matched the peer's begin to it."""
         if session.alive and not session.ended:
             session.ended = True
             put_condition(lib.pn_session_condition(session.pointer), condition)
@@ -204,9 +207,10 @@ class Engine:
         properties: Mapping[str, object] | None = None,
         presettled: bool = False,
     ) -> LinkHandle | None:
-        """Attach a receiver; None on a dead session. Credit is granted after `LinkAttached`.
+        """Attach a receiver, or return None if the session has ended. Grant credit only after `LinkAttached`.
 
-        Raises `LinkRefused` where the peer allows no more links on this session.
+        Raises:
+            LinkRefused: If the session is at the peer's link limit.
         """
         return self._attach(
             session, (source, Terminus(target)), name, properties, is_sender=False, presettled=presettled
@@ -222,7 +226,11 @@ class Engine:
         properties: Mapping[str, object] | None = None,
         presettled: bool = False,
     ) -> LinkHandle | None:
-        """Attach a sender; None on a dead session. Send after `CreditGranted`. Raises as `attach_receiver`."""
+        """Attach a sender, or return None if the session has ended. Send only after `CreditGranted`.
+
+        Raises:
+            LinkRefused: If the session is at the peer's link limit.
+        """
         return self._attach(
             session, (Terminus(source), target), name, properties, is_sender=True, presettled=presettled
         )
@@ -247,7 +255,7 @@ class Engine:
         link = self._reader.add_link(pointer, session, name, is_sender=is_sender, presettled=presettled)
         if not is_sender and "queue" not in ends[0].capabilities:
             link.subscriber = uuid.uuid4().hex
-        self._echoes.attaching(link)
+        self._flow_echo.attaching(link)
         put_terminus(lib.pn_link_source(pointer), ends[0])
         put_terminus(lib.pn_link_target(pointer), ends[1])
         put_map(lib.pn_link_properties(pointer), properties or {})
@@ -259,7 +267,7 @@ class Engine:
         return link
 
     def accept(self, link: LinkHandle, source: Terminus | None, target: Terminus | None) -> None:
-        """Answer `LinkRequested` by an attach with these ends."""
+        """Accept a `LinkRequested` with the given source and target."""
         if link.alive:
             pointer = link.pointer
             for terminus, value in (
@@ -275,7 +283,7 @@ class Engine:
             lib.pn_link_open(pointer)
 
     def refuse(self, link: LinkHandle, condition: Condition) -> None:
-        """Answer `LinkRequested` by an attach without an end, and the reason."""
+        """Refuse a `LinkRequested` by attaching without a terminus and then detaching with `condition`."""
         if link.alive:
             for terminus in (lib.pn_link_source(link.pointer), lib.pn_link_target(link.pointer)):
                 lib.pn_terminus_set_type(terminus, lib.PN_UNSPECIFIED)
@@ -283,13 +291,13 @@ class Engine:
             self.detach(link, condition)
 
     def detach(self, link: LinkHandle, condition: Condition | None = None) -> None:
-        """Detach a link and close it: what is unsettled goes back."""
+        """Detach and close a link. The sender can then redeliver its unsettled messages."""
         self._reader.detach(link, condition)
 
-    # --- deliveries that come
+    # --- incoming deliveries
 
     def grant(self, link: LinkHandle, credit: int) -> bool:
-        """Give a receiver so much more credit; False: dead, or not attached yet."""
+        """Add credit to a receiver. Return False if the link is dead or not attached yet."""
         if not (link.alive and link.attached):
             return False
         link.draining = False
@@ -297,20 +305,20 @@ class Engine:
         return True
 
     def _flows(self) -> bytes:
-        """The flows that give the credit of `_grants`; those of links with an echo on its way ask for it, too."""
+        """Return flow frames for the withheld credit, with the echo flag on links that have an echo pending."""
         grants, self._grants = self._grants, {}
         chunks: list[bytes] = []
         for link, credit in grants.items():
-            if link.alive and link.echoing:
+            if link.alive and link.echo_pending:
                 lib.pn_link_flow(link.pointer, credit)
-                chunks.append(self._echoes.ask_by(link, self._pull()))
+                chunks.append(self._flow_echo.add_echo_flag(link, self._pull()))
         for link, credit in grants.items():
-            if link.alive and not link.echoing:
+            if link.alive and not link.echo_pending:
                 lib.pn_link_flow(link.pointer, credit)
         return b"".join((*chunks, self._pull()))
 
     def drain(self, link: LinkHandle) -> bool:
-        """Ask for what is there and take the rest of the credit back; `Drained` comes. False: there is no credit."""
+        """Ask the sender to use up or forfeit its credit, which leads to `Drained`. Return False if it has none."""
         if not (link.alive and link.attached and self.credit(link)):
             return False
         link.draining = link.drain_unanswered = True
@@ -318,7 +326,7 @@ class Engine:
         return True
 
     def settle(self, arrival: Arrival, disposition: Disposition = ACCEPTED) -> bool:
-        """Say what becomes of a delivery; False: it was said before, came settled, or is dead. Nothing is said then."""
+        """Settle a delivery. Return False, sending nothing, if it is already settled or its link is dead."""
         pointer = arrival.pointer
         if pointer is None or not arrival.link.alive:
             return False
@@ -336,21 +344,21 @@ class Engine:
         return True
 
     def accept_all(self, arrivals: Iterable[Arrival]) -> list[Arrival]:
-        """As `settle` with *accepted*, for many: those for which nothing was said."""
+        """Settle deliveries as *accepted*. Return those skipped because they are settled or their link is dead."""
         update, settle = lib.pn_delivery_update, lib.pn_delivery_settle
-        unsaid: list[Arrival] = []
+        skipped: list[Arrival] = []
         for arrival in arrivals:
             pointer = arrival.pointer
             if pointer is None or not arrival.link.alive:
-                unsaid.append(arrival)
+                skipped.append(arrival)
             else:
                 arrival.pointer = None
                 update(pointer, _ACCEPTED)
                 settle(pointer)
-        return unsaid
+        return skipped
 
-    def concede(self, arrival: Arrival) -> None:
-        """The sender has said what becomes of this delivery: settle it as it says; nothing, where it is dead."""
+    def settle_as_remote(self, arrival: Arrival) -> None:
+        """Settle a delivery with the outcome that its sender chose, unless its link is dead."""
         pointer = arrival.pointer
         if pointer is not None and arrival.link.alive:
             arrival.pointer = None
@@ -359,15 +367,15 @@ class Engine:
             lib.pn_delivery_settle(pointer)
 
     def echo(self, link: LinkHandle) -> int:
-        """Ask the peer to answer what has been ordered so far; `Proved` comes with this number, or a later one."""
-        return self._echoes.ask(link)
+        """Request an echo after all output so far. `EchoConfirmed` carries the returned number or a later one."""
+        return self._flow_echo.request(link)
 
-    # --- messages that go
+    # --- outgoing messages
 
     def send(self, link: LinkHandle, raw: bytes) -> int:
-        """Send an encoded message; its `DispositionOf` has the number returned. 0: dead, nothing is sent.
+        """Send an encoded message. Return the number that its `DispositionOf` will have, or 0 if the link is dead.
 
-        One that is sent without credit waits in proton's memory.
+        proton buffers a message that is sent without credit.
         """
         if not link.alive:
             return 0
@@ -377,7 +385,7 @@ class Engine:
         delivery = lib.pn_delivery(link.pointer, (len(tag), ffi.from_buffer(tag)))
         lib.pn_link_send(link.pointer, ffi.from_buffer(raw), len(raw))
         lib.pn_link_advance(link.pointer)
-        link.passed += 1
+        link.delivery_count += 1
         if link.presettled:
             lib.pn_delivery_settle(delivery)
         else:
@@ -385,19 +393,21 @@ class Engine:
         return number
 
     def credit(self, link: LinkHandle) -> int:
-        """How many messages may be sent; of a receiver: how many may still come."""
+        """Return the remaining credit of a sender or receiver."""
         return int(lib.pn_link_credit(link.pointer)) + self._grants.get(link, 0) if link.alive else 0
 
     def queued(self, link: LinkHandle) -> int:
-        """How many messages were sent and are not written: without credit, or beyond the session's window."""
+        """Return the number of messages held back by link credit or the session window."""
         return int(lib.pn_link_queued(link.pointer)) if link.alive else 0
 
     @property
     def blocked(self) -> bool:
-        """Is there something to write of which no event has told: behind a session's window, or behind a drain?"""
-        return self._echoes.are_due or any(link.is_sender and self.queued(link) for link in self._reader.links.values())
+        """Whether output may be pending without an event, having waited for a session window or a drain."""
+        return self._flow_echo.ready or any(
+            link.is_sender and self.queued(link) for link in self._reader.links.values()
+        )
 
     def drained(self, link: LinkHandle) -> None:
-        """Answer a drain: the rest of the credit is given back."""
+        """Complete a drain by consuming the remaining credit."""
         if link.alive:
-            link.passed += lib.pn_link_drained(link.pointer)
+            link.delivery_count += lib.pn_link_drained(link.pointer)

@@ -1,7 +1,6 @@
-"""The half of an engine that hears: proton's events become ours, and its deliveries bytes of ours.
+"""The input side of the engine, which converts proton's events and deliveries to Python objects.
 
-It owns what pointer belongs to which handle: one is forgotten when it is freed, and freed only when no event that names
-it can be left. It hears proton's collector, and tells its engine by a list of events. It has no coroutine.
+The reader maps pointers to handles. It frees a pointer only when no pending proton event can refer to it.
 """
 
 from __future__ import annotations
@@ -22,20 +21,20 @@ from links.amqp.engine.events import (
     LinkAttached,
     LinkDetached,
     LinkRequested,
+    RemotelySettled,
     SessionEnded,
     SessionOpened,
-    Spoken,
     State,
 )
 from links.amqp.engine.handles import Arrival, LinkHandle, SessionHandle
 from links.amqp.engine.states import disposition_of, opened_of, terminus_of
 
-__all__ = ["HUNG_UP", "TOO_LONG", "EventReader"]
+__all__ = ["TOO_LONG", "UNEXPECTED_EOF", "EventReader"]
 
 TOO_LONG = "amqp:link:message-size-exceeded"
 _ABORTED = "connection aborted"
-_ABORTED_READ = -11  # PN_ABORTED, which the binding does not name
-HUNG_UP = Condition("", "the peer disconnected without an AMQP close frame")
+_ABORTED_READ = -11  # PN_ABORTED, which the binding does not export
+UNEXPECTED_EOF = Condition("", "the peer disconnected without an AMQP close frame")
 
 _DELIVERY = lib.PN_DELIVERY
 _CHUNK = 65536
@@ -44,84 +43,84 @@ _LOCAL_CLOSED = lib.PN_LOCAL_CLOSED
 
 
 class EventReader:
-    """Reads what happened on one transport."""
+    """Reads the events of one proton transport."""
 
     def __init__(self, *, accepting: bool, max_message: int | None) -> None:
         self.collector: Pointer = ffi.gc(lib.pn_collector(), lib.pn_collector_free)
         self.connection: Pointer = ffi.gc(lib.pn_connection(), lib.pn_decref)
         self.transport: Pointer = ffi.gc(lib.pn_transport(), lib.pn_decref)
         lib.pn_connection_collect(self.connection, self.collector)
-        self._printed = errors_of(self.transport)
+        self._logged = errors_of(self.transport)
         self.accepting = accepting
         self.max_message = max_message
         self.ended: Closed | Failed | None = None
         self.sessions: dict[Pointer, SessionHandle] = {}
         self.links: dict[Pointer, LinkHandle] = {}
         self.sent: dict[Pointer, tuple[LinkHandle, int]] = {}
-        """Messages of ours that are unsettled, and their numbers."""
+        """The link and number of each unsettled outgoing message."""
         self.sessions_allowed: int | None = None
-        """By the peer; None: it has not said yet."""
+        """The peer's session limit, or None before its open frame."""
         self.begun: list[SessionHandle] = []
-        """Sessions that the peer has opened, in order, until somebody has looked at what it allows on them."""
-        self.heard: list[Event] = []
-        self.spoken = False
-        """The peer has said something, be it garbage."""
-        self.hung_up = False
-        """Nothing more comes."""
-        self._word: dict[LinkHandle, set[Pointer]] = {}
-        """Deliveries that came, and of which the sender has said something since."""
+        """Newly opened sessions, in order, whose link limits have not been recorded yet."""
+        self.events: list[Event] = []
+        self.received_data = False
+        """Whether the peer has sent any data, valid or not."""
+        self.at_eof = False
+        """Whether the input stream has ended."""
+        self._remotely_settled: dict[LinkHandle, set[Pointer]] = {}
+        """Incoming deliveries that their sender has since settled or given an outcome."""
         self._readable: dict[LinkHandle, None] = {}
-        self._gone_links: list[LinkHandle] = []
-        self._gone_sessions: list[SessionHandle] = []
+        self._ended_links: list[LinkHandle] = []
+        self._ended_sessions: list[SessionHandle] = []
         self._buffer: Pointer = ffi.new("char[]", _CHUNK)
         self._size = _CHUNK
         self._view = ffi.buffer(self._buffer)
-        self._answers: dict[int, Callable[[Pointer], None]] = {
-            lib.PN_CONNECTION_REMOTE_OPEN: self._opened,
-            lib.PN_CONNECTION_REMOTE_CLOSE: self._closed,
-            lib.PN_SESSION_REMOTE_OPEN: self._session_opened,
-            lib.PN_SESSION_REMOTE_CLOSE: self._session_ended,
-            lib.PN_LINK_REMOTE_OPEN: self._attached,
-            lib.PN_LINK_REMOTE_CLOSE: self._detached,
-            lib.PN_LINK_REMOTE_DETACH: self._detached,
-            lib.PN_LINK_FLOW: self._flowed,
-            lib.PN_TRANSPORT_ERROR: self._failed,
+        self._handlers: dict[int, Callable[[Pointer], None]] = {
+            lib.PN_CONNECTION_REMOTE_OPEN: self._on_open,
+            lib.PN_CONNECTION_REMOTE_CLOSE: self._on_close,
+            lib.PN_SESSION_REMOTE_OPEN: self._on_begin,
+            lib.PN_SESSION_REMOTE_CLOSE: self._on_end,
+            lib.PN_LINK_REMOTE_OPEN: self._on_attach,
+            lib.PN_LINK_REMOTE_CLOSE: self._on_detach,
+            lib.PN_LINK_REMOTE_DETACH: self._on_detach,
+            lib.PN_LINK_FLOW: self._on_flow,
+            lib.PN_TRANSPORT_ERROR: self._on_error,
         }
 
     def buffer(self, size: int) -> Pointer:
-        """A piece of C memory of at least this size, for the next call alone."""
+        """Return a C buffer of at least `size` bytes. Its contents are valid only until its next use."""
         if size > self._size:
             self._buffer, self._size = ffi.new("char[]", size), size
             self._view = ffi.buffer(self._buffer)
         return self._buffer
 
     def take(self) -> list[Event]:
-        """What was heard since the last call."""
-        heard, self.heard = self.heard, []
-        return heard
+        """Return the events since the last call."""
+        events, self.events = self.events, []
+        return events
 
     def add_session(self, pointer: Pointer) -> SessionHandle:
-        """Know a session."""
+        """Register a session and return its handle."""
         session = self.sessions[pointer] = SessionHandle(pointer)
         return session
 
     def add_link(
         self, pointer: Pointer, session: SessionHandle, name: str, *, is_sender: bool, presettled: bool
     ) -> LinkHandle:
-        """Know a link."""
+        """Register a link and return its handle."""
         link = LinkHandle(pointer, session, name, is_sender=is_sender, presettled=presettled)
         self.links[pointer] = link
         session.links.add(link)
         session.handles += 1
         return link
 
-    # --- hearing
+    # --- reading events
 
     def read(self) -> None:
-        """Turn what proton has collected into events."""
+        """Convert all events in proton's collector."""
         collector = self.collector
         peek, pop, type_of = lib.pn_collector_peek, lib.pn_collector_pop, lib.pn_event_type
-        links, answers, readable = self.links, self._answers, self._readable
+        links, handlers, readable = self.links, self._handlers, self._readable
         delivery_of, updated = lib.pn_event_delivery, lib.pn_delivery_updated
         while event := peek(collector):
             kind = type_of(event)
@@ -130,91 +129,91 @@ class EventReader:
                 link = links.get(lib.pn_delivery_link(delivery))
                 if link is not None and link.alive:
                     if link.is_sender:
-                        self._updated(delivery)
+                        self._on_disposition(delivery)
                     else:
                         readable[link] = None
                         if updated(delivery):
-                            self._note_word(link, delivery)
-            elif (answer := answers.get(kind)) is not None:
+                            self._record_remote_state(link, delivery)
+            elif (handler := handlers.get(kind)) is not None:
                 if readable:
-                    self._read_all()  # what came before is told before
-                answer(event)
+                    self._read_all()  # preserve the order of deliveries and other events
+                handler(event)
             pop(collector)
         if readable:
             self._read_all()
-        if self._printed:
-            self._hear_printed()
+        if self._logged:
+            self._check_logged_errors()
 
-    def _hear_printed(self) -> None:
-        """After an error that proton prints without an event it goes on with heartbeats, and writes nothing else."""
-        printed, errors = "; ".join(self._printed), any(line.startswith("ERROR") for line in self._printed)
-        self._printed.clear()
+    def _check_logged_errors(self) -> None:
+        """Fail on an error that proton logged without an event, after which it would send only heartbeats."""
+        logged, errors = "; ".join(self._logged), any(line.startswith("ERROR") for line in self._logged)
+        self._logged.clear()
         if errors:
-            self.fail(Condition("amqp:internal-error", printed))
+            self.fail(Condition("amqp:internal-error", logged))
 
     def fail(self, condition: Condition, *, refused: bool = False) -> None:
-        """The connection is over."""
+        """End the connection with a `Failed` event."""
         self._end(Failed(condition, refused))
 
-    def _end(self, how: Closed | Failed) -> None:
+    def _end(self, event: Closed | Failed) -> None:
         if self.ended is None:
-            self.ended = how
-            self.heard.append(how)
+            self.ended = event
+            self.events.append(event)
             for session in self.sessions.values():
-                _kill(session)
+                _mark_dead(session)
             self.sent.clear()
 
     # --- the connection
 
-    def _opened(self, _event: Pointer) -> None:
+    def _on_open(self, _event: Pointer) -> None:
         opened = opened_of(self.connection, self.transport)
         self.sessions_allowed = opened.sessions
-        self.heard.append(opened)
+        self.events.append(opened)
 
-    def _closed(self, _event: Pointer) -> None:
+    def _on_close(self, _event: Pointer) -> None:
         lib.pn_connection_close(self.connection)
         self._end(Closed(condition_of(lib.pn_connection_remote_condition(self.connection))))
 
-    def _failed(self, _event: Pointer) -> None:
+    def _on_error(self, _event: Pointer) -> None:
         condition = condition_of(lib.pn_transport_condition(self.transport))
         condition = condition or Condition("amqp:internal-error", "the transport failed")
-        stranger = self.spoken and (
+        wrong_protocol = self.received_data and (
             "header mismatch" in condition.description or "protocol header" in condition.description
         )
-        if self.hung_up and condition.description == _ABORTED:
-            condition = HUNG_UP  # proton calls that a framing error
-        self.fail(condition, refused=stranger or condition.name == "amqp:unauthorized-access")
+        if self.at_eof and condition.description == _ABORTED:
+            condition = UNEXPECTED_EOF  # proton reports this as a framing error
+        self.fail(condition, refused=wrong_protocol or condition.name == "amqp:unauthorized-access")
 
     # --- sessions
 
-    def _session_opened(self, event: Pointer) -> None:
+    def _on_begin(self, event: Pointer) -> None:
         pointer = lib.pn_event_session(event)
         session = self.sessions.get(pointer)
         if session is None:
             session = self.add_session(pointer)
             lib.pn_session_open(pointer)
-        elif session.opened:  # proton would keep a channel of it behind its end, and crash on that
+        elif session.opened:  # proton would keep a stale channel after the session ends, and crash
             self.fail(Condition("amqp:not-allowed", "the peer began a session twice"))
-        elif session.ended:  # by us, before it was open
+        elif session.ended:  # ended locally before it was open
             lib.pn_session_close(pointer)
         session.opened = True
         self.begun.append(session)
-        self.heard.append(SessionOpened(session))
+        self.events.append(SessionOpened(session))
 
-    def _session_ended(self, event: Pointer) -> None:
+    def _on_end(self, event: Pointer) -> None:
         session = self.sessions.get(lib.pn_event_session(event))
         if session is not None and session.alive:
             condition = condition_of(lib.pn_session_remote_condition(session.pointer))
             if not session.ended:
                 session.ended = True
                 lib.pn_session_close(session.pointer)
-            _kill(session)
-            self._gone_sessions.append(session)
-            self.heard.append(SessionEnded(session, condition))
+            _mark_dead(session)
+            self._ended_sessions.append(session)
+            self.events.append(SessionEnded(session, condition))
 
     # --- links
 
-    def _attached(self, event: Pointer) -> None:
+    def _on_attach(self, event: Pointer) -> None:
         pointer = lib.pn_event_link(event)
         link = self.links.get(pointer)
         source, target = (
@@ -225,8 +224,8 @@ class EventReader:
         if link is not None:
             remote = target if link.is_sender else source
             link.attached = remote is not None
-            most = int(lib.pn_link_remote_max_message_size(pointer)) or None
-            self.heard.append(LinkAttached(link, remote, properties, most))
+            max_message = int(lib.pn_link_remote_max_message_size(pointer)) or None
+            self.events.append(LinkAttached(link, remote, properties, max_message))
             return
         session = self.sessions.get(lib.pn_link_session(pointer))
         if session is not None and session.alive:
@@ -237,40 +236,40 @@ class EventReader:
                 is_sender=lib.pn_link_is_sender(pointer),
                 presettled=lib.pn_link_remote_snd_settle_mode(pointer) == lib.PN_SND_SETTLED,
             )
-            self.heard.append(LinkRequested(link, source, target, properties))
+            self.events.append(LinkRequested(link, source, target, properties))
 
-    def _detached(self, event: Pointer) -> None:
+    def _on_detach(self, event: Pointer) -> None:
         link = self.links.get(lib.pn_event_link(event))
         if link is not None and link.alive:
             condition = condition_of(lib.pn_link_remote_condition(link.pointer))
             if not lib.pn_link_state(link.pointer) & _LOCAL_CLOSED:
                 lib.pn_link_close(link.pointer)
             link.alive = False
-            self._gone_links.append(link)
-            self.heard.append(LinkDetached(link, condition))
+            self._ended_links.append(link)
+            self.events.append(LinkDetached(link, condition))
 
     def detach(self, link: LinkHandle, condition: Condition | None) -> None:
-        """Close our end of a link, once."""
+        """Close the local end of a link, unless it is already closed."""
         if link.alive and not lib.pn_link_state(link.pointer) & _LOCAL_CLOSED:
             put_condition(lib.pn_link_condition(link.pointer), condition)
             lib.pn_link_close(link.pointer)
 
-    def _flowed(self, event: Pointer) -> None:
+    def _on_flow(self, event: Pointer) -> None:
         link = self.links.get(lib.pn_event_link(event))
         if link is None or not link.alive:
             return
         pointer = link.pointer
         if link.is_sender:
             drain = bool(lib.pn_link_get_drain(pointer))
-            self.heard.append(CreditGranted(link, lib.pn_link_credit(pointer), drain))
+            self.events.append(CreditGranted(link, lib.pn_link_credit(pointer), drain))
             return
         self._end_drain(link)
 
     def _end_drain(self, link: LinkHandle) -> None:
-        """No credit is left: nothing more comes, whether the peer says so or not (proton's own sender does not)."""
+        """Complete a drain once no credit is left. Some senders, including proton, send no flow in that case."""
         if link.draining and lib.pn_link_credit(link.pointer) == 0:
             link.draining = False
-            self.heard.append(Drained(link, lib.pn_link_drained(link.pointer)))
+            self.events.append(Drained(link, lib.pn_link_drained(link.pointer)))
 
     # --- deliveries
 
@@ -279,29 +278,29 @@ class EventReader:
             if link.alive:
                 self._read_link(link)
         self._readable.clear()
-        for link, which in self._word.items():
-            if which and link.alive:
-                self.heard.append(Spoken(link, frozenset(which)))
-        self._word.clear()
+        for link, pointers in self._remotely_settled.items():
+            if pointers and link.alive:
+                self.events.append(RemotelySettled(link, frozenset(pointers)))
+        self._remotely_settled.clear()
 
-    def _note_word(self, link: LinkHandle, delivery: Pointer) -> None:
+    def _record_remote_state(self, link: LinkHandle, delivery: Pointer) -> None:
         if lib.pn_delivery_settled(delivery) or lib.pn_delivery_remote_state(delivery) in _STATES:
-            self._word.setdefault(link, set()).add(delivery)
+            self._remotely_settled.setdefault(link, set()).add(delivery)
 
-    def _forget_word(self, link: LinkHandle, delivery: Pointer) -> None:
-        """It was said with the delivery itself: it came settled, or was given up."""
-        if (which := self._word.get(link)) is not None:
-            which.discard(delivery)
+    def _forget_remote_state(self, link: LinkHandle, delivery: Pointer) -> None:
+        """Suppress `RemotelySettled` for a delivery that arrived pre-settled or was aborted."""
+        if (pointers := self._remotely_settled.get(link)) is not None:
+            pointers.discard(delivery)
 
     def _read_link(self, link: LinkHandle) -> None:
-        """Read what has come on a link; a delivery that is not whole yet is read as far as it has come."""
+        """Read all available data on a link, including any partial delivery."""
         pointer, arrivals = link.pointer, list[Arrival]()
         current, receive, advance = lib.pn_link_current, lib.pn_link_recv, lib.pn_link_advance
         is_partial, presettled = lib.pn_delivery_partial, lib.pn_delivery_settled
         while delivery := current(pointer):
-            size = receive(pointer, self._buffer, self._size)  # not asking before how much there is saves a call
+            size = receive(pointer, self._buffer, self._size)  # reading without checking the size saves a call
             if size == _ABORTED_READ:
-                self._give_up(link, delivery, arrivals)
+                self._discard(link, delivery, arrivals)
                 arrivals = []
                 continue
             raw = self._view[:size] if size > 0 else b""
@@ -316,11 +315,11 @@ class EventReader:
                 whole += raw
                 size = len(whole)
             if self.max_message is not None and size > self.max_message:
-                why = Condition(TOO_LONG, f"the message exceeds the limit of {self.max_message} bytes")
-                put_condition(lib.pn_disposition_condition(lib.pn_delivery_local(delivery)), why)
+                condition = Condition(TOO_LONG, f"the message exceeds the limit of {self.max_message} bytes")
+                put_condition(lib.pn_disposition_condition(lib.pn_delivery_local(delivery)), condition)
                 lib.pn_delivery_update(delivery, int(State.REJECTED))
-                self._give_up(link, delivery, arrivals)
-                self.detach(link, why)
+                self._discard(link, delivery, arrivals)
+                self.detach(link, condition)
                 return
             if partial:
                 break
@@ -328,24 +327,24 @@ class EventReader:
                 raw, link.partial = bytes(link.partial), None
             advance(pointer)
             if settled := bool(presettled(delivery)):
-                self._forget_word(link, delivery)
-                lib.pn_delivery_settle(delivery)  # proton forgets it, and the peer hears nothing
+                self._forget_remote_state(link, delivery)
+                lib.pn_delivery_settle(delivery)  # frees the delivery without sending a frame
             arrivals.append(Arrival(link, None if settled else delivery, raw, settled))
         if arrivals:
-            self.heard.append(Arrived(link, arrivals))
+            self.events.append(Arrived(link, arrivals))
         self._end_drain(link)
 
-    def _give_up(self, link: LinkHandle, delivery: Pointer, before: list[Arrival]) -> None:
+    def _discard(self, link: LinkHandle, delivery: Pointer, before: list[Arrival]) -> None:
         if before:
-            self.heard.append(Arrived(link, before))
+            self.events.append(Arrived(link, before))
         link.partial = None
-        self._forget_word(link, delivery)
+        self._forget_remote_state(link, delivery)
         lib.pn_link_advance(link.pointer)
         lib.pn_delivery_settle(delivery)
-        self.heard.append(Aborted(link))
+        self.events.append(Aborted(link))
 
-    def _updated(self, delivery: Pointer) -> None:
-        """The receiver said something of a message of ours."""
+    def _on_disposition(self, delivery: Pointer) -> None:
+        """Process the peer's disposition of an outgoing message."""
         state, settled = lib.pn_delivery_remote_state(delivery), lib.pn_delivery_settled(delivery)
         if not settled and state not in _STATES:
             return  # not terminal: *received*
@@ -354,31 +353,31 @@ class EventReader:
             return
         disposition = disposition_of(lib.pn_delivery_remote(delivery), state) if state in _STATES else None
         lib.pn_delivery_settle(delivery)
-        self.heard.append(DispositionOf(link, number, disposition))
+        self.events.append(DispositionOf(link, number, disposition))
 
     # --- freeing
 
     def free(self) -> None:
-        """Free links and sessions whose end was written.
+        """Free links and sessions whose detach or end has been written.
 
-        A link with unsettled deliveries waits for its session: proton settles what it frees, and a session that is
-        still open would say so on the wire.
+        A link with unsettled deliveries is freed with its session. proton settles the deliveries that it frees, and an
+        open session would send those dispositions.
         """
         while event := lib.pn_collector_peek(self.collector):
             del event
             self.read()
-        for link in self._gone_links:
+        for link in self._ended_links:
             link.session.handles -= 1
             if link.session.alive and not lib.pn_link_unsettled(link.pointer):
                 self._forget(link)
                 lib.pn_link_free(link.pointer)
-        self._gone_links.clear()
-        for session in self._gone_sessions:
+        self._ended_links.clear()
+        for session in self._ended_sessions:
             for link in tuple(session.links):
                 self._forget(link)
             del self.sessions[session.pointer]
             lib.pn_session_free(session.pointer)
-        self._gone_sessions.clear()
+        self._ended_sessions.clear()
 
     def _forget(self, link: LinkHandle) -> None:
         del self.links[link.pointer]
@@ -388,7 +387,7 @@ class EventReader:
                 del self.sent[delivery]
 
 
-def _kill(session: SessionHandle) -> None:
+def _mark_dead(session: SessionHandle) -> None:
     session.alive = False
     for link in session.links:
         link.alive = False

@@ -1,6 +1,6 @@
-"""What an engine tells, and the handles and values in its orders: small, frozen, without a pointer into proton.
+"""The immutable events and values of the engine.
 
-Words are those of AMQP 1.0 part 2 (transport) and part 3.4 (delivery state).
+The terms are those of AMQP 1.0 part 2 (transport) and §3.4 (delivery state).
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ __all__ = [
     "Disposition",
     "DispositionOf",
     "Drained",
+    "EchoConfirmed",
     "Event",
     "Failed",
     "LinkAttached",
     "LinkDetached",
     "LinkRequested",
     "Opened",
-    "Proved",
+    "RemotelySettled",
     "SessionEnded",
     "SessionOpened",
-    "Spoken",
     "State",
     "Terminus",
 ]
@@ -47,11 +47,11 @@ __all__ = [
 
 @attrs.frozen
 class Condition:
-    """Why the other side ended or refused something.
+    """An AMQP error condition (AMQP 1.0 §2.8.14).
 
     Attributes:
-        name: A symbol, as `amqp:not-found` (part 2 §2.8.14); empty: it is nobody's but ours.
-        description: In words; empty by default.
+        name: A symbol such as `amqp:not-found`, or empty for a local error that has none.
+        description: Human-readable details, if any.
     """
 
     name: str
@@ -62,13 +62,13 @@ class Condition:
 
 
 class State(IntEnum):
-    """The terminal delivery states (part 3 §3.4); the numbers are their descriptors.
+    """The terminal delivery states (AMQP 1.0 §3.4), with their descriptor codes as values.
 
     Attributes:
-        ACCEPTED: It was handled (§3.4.2).
-        REJECTED: It cannot be handled (§3.4.3): RabbitMQ dead-letters it, or throws it away.
-        RELEASED: It was not acted on, and is to be delivered again (§3.4.4).
-        MODIFIED: As released, and what is said of it changes the message (§3.4.5).
+        ACCEPTED: The message was processed.
+        REJECTED: The message cannot be processed. RabbitMQ dead-letters or discards it.
+        RELEASED: The message was not processed and can be redelivered.
+        MODIFIED: Like `RELEASED`, but the disposition can also change the message.
     """
 
     ACCEPTED = 0x24
@@ -79,14 +79,14 @@ class State(IntEnum):
 
 @attrs.frozen
 class Disposition:
-    """What is said of a delivery.
+    """A terminal delivery state and its fields.
 
     Attributes:
-        state: The terminal delivery state (part 3 §3.4).
-        failed: *modified*: the delivery-count grows; False by default.
-        undeliverable: *modified*: not to this link again; False by default.
-        annotations: *modified*: to be merged into the message's annotations; None, the default: none.
-        condition: *rejected*: why; None, the default: not said.
+        state: The delivery state.
+        failed: For *modified*, whether to increment delivery-count.
+        undeliverable: For *modified*, whether to prevent redelivery on this link.
+        annotations: For *modified*, any entries to merge into the message annotations.
+        condition: For *rejected*, the reason, if any.
     """
 
     state: State
@@ -100,7 +100,7 @@ class Disposition:
 
 
 DELIVERY_TIME = "x-opt-delivery-time"
-"""The annotation of a *modified* that says when the message is due again: milliseconds since 1970 (`Native`)."""
+"""The annotation that sets the redelivery time for `Native` delays, in milliseconds since the Unix epoch."""
 
 ACCEPTED = Disposition(State.ACCEPTED)
 REJECTED = Disposition(State.REJECTED)
@@ -111,12 +111,12 @@ FAILED = Disposition(State.MODIFIED, failed=True)
 
 @attrs.frozen
 class Terminus:
-    """A source or a target, as it stands in an attach.
+    """The source or target of a link.
 
     Attributes:
-        address: None, the default: it has none (a target without one: each message says where it goes).
-        capabilities: Symbols, as `queue`; none by default.
-        dynamic: The other side shall make a node, and say its address (part 3 §3.5.3); False by default.
+        address: The node's address. A target without one routes each message by its `to` property.
+        capabilities: Capability symbols, such as `queue`.
+        dynamic: Whether the peer should create a node and return its address (AMQP 1.0 §3.5.3).
     """
 
     address: str | None = None
@@ -129,15 +129,15 @@ class Terminus:
 
 @attrs.frozen
 class Opened:
-    """The other side opened the connection.
+    """The peer opened the connection.
 
     Attributes:
-        container: What it calls itself (container-id, part 2 §2.7.1).
-        hostname: The host that it wants to speak to; None: it does not say.
-        properties: As RabbitMQ's `product` and `version`; empty where it says none.
-        capabilities: Offered, as `ANONYMOUS-RELAY`.
-        sessions: How many sessions it allows at once, 1 or more (channel-max, and one).
-        max_frame: The longest frame that it takes, in bytes.
+        container: The peer's container id.
+        hostname: The host that the peer requested, if any.
+        properties: Connection properties, such as RabbitMQ's `product` and `version`.
+        capabilities: Offered capabilities, such as `ANONYMOUS-RELAY`.
+        sessions: The maximum number of concurrent sessions (channel-max + 1).
+        max_frame: The peer's maximum frame size, in bytes.
     """
 
     container: str
@@ -153,7 +153,7 @@ class SessionOpened:
     """A session is open at both ends.
 
     Attributes:
-        session: Which one: begun by us, or by the other side.
+        session: The session, which either side may have begun.
     """
 
     session: SessionHandle
@@ -161,11 +161,11 @@ class SessionOpened:
 
 @attrs.frozen
 class SessionEnded:
-    """The other side ended the session, or answered our end. Its links are gone with it, unsettled.
+    """The peer sent an end frame. The session's links are dead, and their deliveries stay unsettled.
 
     Attributes:
-        session: Which one.
-        condition: Why; None: not said.
+        session: The session.
+        condition: The peer's error, if any.
     """
 
     session: SessionHandle
@@ -174,14 +174,13 @@ class SessionEnded:
 
 @attrs.frozen
 class LinkAttached:
-    """The other side answered our attach.
+    """The peer answered a local attach.
 
     Attributes:
-        link: Which one.
-        remote: The source of a receiver, the target of a sender; None: refused, `LinkDetached` follows with the reason.
-        properties: Of its attach (part 2 §2.7.3); empty where it says none.
-        max_message: The longest message that it takes, in bytes, all sections together; None, the default: it names no
-            limit.
+        link: The link.
+        remote: A receiver's source or a sender's target. None is a refusal, and `LinkDetached` follows with the reason.
+        properties: The peer's link properties.
+        max_message: The peer's size limit for an encoded message, in bytes, if it has one.
     """
 
     link: LinkHandle
@@ -192,13 +191,13 @@ class LinkAttached:
 
 @attrs.frozen
 class LinkRequested:
-    """The other side attaches a link: answer with `Engine.accept` or `Engine.refuse`. Seen from our end.
+    """The peer requested a link. Reply with `Engine.accept` or `Engine.refuse`.
 
     Attributes:
-        link: Our end: a sender where the other side wants to receive.
-        source: As the other side wants it; None: there is none.
-        target: The same.
-        properties: Of its attach (part 2 §2.7.3); empty where it says none.
+        link: The local end, which is a sender if the peer wants to receive.
+        source: The requested source, if any.
+        target: The requested target, if any.
+        properties: The peer's link properties.
     """
 
     link: LinkHandle
@@ -209,11 +208,11 @@ class LinkRequested:
 
 @attrs.frozen
 class LinkDetached:
-    """The other side detached the link, or answered our detach.
+    """The peer detached a link or answered a local detach.
 
     Attributes:
-        link: Which one.
-        condition: Why; None: not said.
+        link: The link.
+        condition: The peer's error, if any.
     """
 
     link: LinkHandle
@@ -222,11 +221,11 @@ class LinkDetached:
 
 @attrs.frozen
 class Arrived:
-    """Deliveries, in order.
+    """Messages arrived.
 
     Attributes:
-        link: On which link.
-        arrivals: 1 or more, whole.
+        link: The receiving link.
+        arrivals: One or more complete deliveries, in order.
     """
 
     link: LinkHandle
@@ -235,10 +234,10 @@ class Arrived:
 
 @attrs.frozen
 class Aborted:
-    """A delivery was given up by its sender, or was longer than we allow; it has spent one credit.
+    """An incoming delivery was aborted by its sender or exceeded the size limit. It used one credit.
 
     Attributes:
-        link: On which link.
+        link: The receiving link.
     """
 
     link: LinkHandle
@@ -246,12 +245,12 @@ class Aborted:
 
 @attrs.frozen
 class DispositionOf:
-    """What became of a message that was sent.
+    """The peer reported the outcome of an outgoing message.
 
     Attributes:
-        link: On which link.
-        number: As `Engine.send` returned it.
-        disposition: What was said; None: settled, and nothing was said.
+        link: The sending link.
+        number: The number that `Engine.send` returned.
+        disposition: The outcome, or None if the peer settled without one.
     """
 
     link: LinkHandle
@@ -260,26 +259,26 @@ class DispositionOf:
 
 
 @attrs.frozen
-class Spoken:
-    """The sender has said an outcome of deliveries that came, or has settled them: they are not ours any more.
+class RemotelySettled:
+    """The sender settled incoming deliveries or chose their outcome, so the receiver no longer owns them.
 
     Attributes:
-        link: On which link.
-        which: As `Arrival.pointer`, 1 or more; also of deliveries that nobody here holds.
+        link: The receiving link.
+        pointers: The `Arrival.pointer` of each delivery, possibly including some that are no longer tracked.
     """
 
     link: LinkHandle
-    which: frozenset[object]
+    pointers: frozenset[object]
 
 
 @attrs.frozen
 class CreditGranted:
-    """The receiver at the other end wants messages.
+    """The peer updated a sender's credit (AMQP 1.0 §2.6.7).
 
     Attributes:
-        link: On which link.
-        credit: How many may be sent now, 0 or more (part 2 §2.6.7).
-        drain: It wants them now, or to be told that there are none (`Engine.drained`).
+        link: The sending link.
+        credit: How many messages may be sent now.
+        drain: Whether the sender must send the available messages and then call `Engine.drained`.
     """
 
     link: LinkHandle
@@ -289,11 +288,11 @@ class CreditGranted:
 
 @attrs.frozen
 class Drained:
-    """Our drain was answered: no credit is left, `unused` of it was not spent. Echoes waited for it.
+    """A drain completed, and no credit is left.
 
     Attributes:
-        link: On which link.
-        unused: How much credit was left, in deliveries, 0 or more.
+        link: The receiving link.
+        unused: The credit that the sender forfeited.
     """
 
     link: LinkHandle
@@ -301,12 +300,12 @@ class Drained:
 
 
 @attrs.frozen
-class Proved:
-    """The other side answered an echo: what was written before it was seen there.
+class EchoConfirmed:
+    """The peer answered an echo request, so it has read the frames written before that request.
 
     Attributes:
-        link: On which link.
-        number: As `Engine.echo` returned it; earlier ones are proved, too.
+        link: The receiving link.
+        number: The number that `Engine.echo` returned. Earlier requests are also confirmed.
     """
 
     link: LinkHandle
@@ -315,10 +314,10 @@ class Proved:
 
 @attrs.frozen
 class Closed:
-    """The other side closed the connection, or answered our close.
+    """The peer closed the connection or answered a local close.
 
     Attributes:
-        condition: Why; None: not said.
+        condition: The peer's error, if any.
     """
 
     condition: Condition | None
@@ -326,11 +325,11 @@ class Closed:
 
 @attrs.frozen
 class Failed:
-    """The connection cannot go on: a protocol error, a failed login, silence, the end of the stream.
+    """The connection ended with a protocol error, failed authentication, an idle timeout or an unexpected EOF.
 
     Attributes:
-        condition: Why.
-        refused: A failed login, or a peer that speaks something else.
+        condition: The error.
+        refused: Whether authentication failed or the peer speaks another protocol.
     """
 
     condition: Condition
@@ -347,10 +346,10 @@ Event: TypeAlias = (
     | Arrived
     | Aborted
     | DispositionOf
-    | Spoken
+    | RemotelySettled
     | CreditGranted
     | Drained
-    | Proved
+    | EchoConfirmed
     | Closed
     | Failed
 )

@@ -1,6 +1,6 @@
-"""What an engine's orders name: a session, a link, a delivery. Their pointers are the engine's alone.
+"""Handles for sessions, links and deliveries. Only the engine may dereference their pointers.
 
-After the end of a link, its session or the connection a handle is dead: every order on it does nothing.
+A handle is dead once its link, session or connection ends. Operations on a dead handle do nothing.
 """
 
 from __future__ import annotations
@@ -20,35 +20,35 @@ class SessionHandle:
         self.alive = True
         self.opened = False
         self.ended = False
-        """We said end, or answered it."""
+        """Whether the session has been ended locally."""
         self.links: set[LinkHandle] = set()
         self.handles = 0
-        """How many handles are in use: a link's is free again when its detach was said by both sides, and written."""
+        """The number of link handles in use. A handle is freed once both sides have written their detach."""
         self.allowed = 1 << 32
-        """How many the peer allows; all that there are until it has opened the session."""
+        """The peer's link limit, or the protocol maximum until the session is open."""
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """How many links may still be attached."""
         return self.allowed - self.handles
 
 
 class LinkHandle:
-    """A link: our end of it."""
+    """The local end of a link."""
 
     __slots__ = (
         "alive",
         "attached",
+        "delivery_count",
         "drain_unanswered",
         "draining",
-        "echo_asked",
+        "echo_confirmed",
         "echo_limit",
-        "echo_proved",
+        "echo_requested",
         "echo_written",
         "is_sender",
         "name",
         "partial",
-        "passed",
         "pointer",
         "presettled",
         "session",
@@ -61,53 +61,53 @@ class LinkHandle:
         self.name = name
         self.is_sender = is_sender
         self.presettled = presettled
-        """A sender that sends everything settled: no outcome comes."""
+        """Whether messages are sent pre-settled, and so get no outcome."""
         self.subscriber = ""
         """A unique id of a receiver that may get its own copy of every message; empty on a queue."""
         self.alive = True
         self.attached = False
         self.draining = False
         self.drain_unanswered = False
-        """Our drain was not answered yet: what comes may have been said before it."""
+        """Whether a drain reply is outstanding. Incoming flows may then predate the drain."""
         self.partial: bytearray | None = None
-        """What has come of a delivery in many frames; a link has one at a time."""
-        self.passed = 0
-        """How far our delivery-count as a sender has moved: messages sent, and credit that was drained."""
-        self.echo_asked = 0
+        """The bytes received so far of the current multi-frame delivery."""
+        self.delivery_count = 0
+        """A sender's delivery-count: messages sent plus credit drained."""
+        self.echo_requested = 0
         self.echo_written = 0
-        self.echo_proved = 0
+        self.echo_confirmed = 0
         self.echo_limit = 0
-        """An answer with this limit, or a higher one, was given behind the echo."""
+        """The lowest limit with which an incoming flow confirms the outstanding echo."""
 
     @property
-    def echoing(self) -> bool:
-        """Is an echo asked for, or on its way?"""
-        return self.echo_asked != self.echo_proved
+    def echo_pending(self) -> bool:
+        """Whether an echo has been requested and is not confirmed yet."""
+        return self.echo_requested != self.echo_confirmed
 
     def __repr__(self) -> str:
         return f"<{'sender' if self.is_sender else 'receiver'} {self.name!r}>"
 
 
 class Arrival:
-    """A delivery that came in. Compared by identity."""
+    """An incoming delivery, compared by identity."""
 
     __slots__ = ("link", "pointer", "raw", "settled")
 
     def __init__(self, link: LinkHandle, pointer: Any, raw: bytes, settled: bool) -> None:
         self.link = link
         self.pointer = pointer
-        """None: settled."""
+        """The proton delivery, or None once it is settled."""
         self.raw = raw
-        """The encoded message, a copy."""
+        """The encoded message, copied out of proton's memory."""
         self.settled = settled
-        """The sender sent it settled: nothing can be said of it."""
+        """Whether the delivery arrived pre-settled, so that no disposition can be sent."""
 
     @property
     def subscriber(self) -> str:
-        """As `LinkHandle.subscriber`. An outbox tells the subscribers of one topic apart by it."""
+        """The link's subscriber id, which an outbox uses to distinguish the subscribers of a topic."""
         return self.link.subscriber
 
     @property
     def is_open(self) -> bool:
-        """May something be said of it?"""
+        """Whether a disposition can still be sent."""
         return self.pointer is not None and self.link.alive

@@ -1,6 +1,6 @@
-"""How many sessions a peer allows on a connection, and links on a session: kept before anything is ordered.
+"""Checks for the peer's limits on sessions per connection and links per session.
 
-Proton keeps them by a line on stderr, after which it writes nothing any more. Pure.
+They must run before proton is called. If a limit is exceeded, proton only logs an error and stops writing.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from links.amqp.wire.frames import BEGIN, Frame, fields_of
 from links.amqp.wire.values import scalar
 from links.errors import LinkRefused
 
-__all__ = ["check_links", "check_sessions", "note_links"]
+__all__ = ["check_links", "check_sessions", "record_link_limits"]
 
-_HANDLE_MAX, _MOST = 4, 0xFFFFFFFF
-"""A field of a begin (part 2.7.2), and what holds where it is missing."""
+_HANDLE_MAX, _DEFAULT_HANDLE_MAX = 4, 0xFFFFFFFF
+"""The index of handle-max in a begin frame, and its default (AMQP 1.0 §2.7.2)."""
 
 
 def check_sessions(used: int, allowed: int | None) -> None:
-    """Raise `LinkRefused` where no more sessions are allowed; None: the peer has not said yet."""
+    """Raise `LinkRefused` at the session limit. `allowed` is None until the limit is known."""
     if allowed is not None and used >= allowed:
         raise LinkRefused(
             f"the peer allows {allowed} sessions on a connection, and all are in use; raise the broker's limit, or "
@@ -28,18 +28,18 @@ def check_sessions(used: int, allowed: int | None) -> None:
 
 
 def check_links(session: SessionHandle) -> None:
-    """Raise `LinkRefused` where no more links are allowed on this session."""
-    if session.room <= 0:
+    """Raise `LinkRefused` if the session is at its link limit."""
+    if session.capacity <= 0:
         raise LinkRefused(
             f"the peer allows {session.allowed} links on a session, and all are in use; raise the broker's limit"
         )
 
 
-def note_links(begun: list[SessionHandle], frames: Iterable[Frame]) -> None:
-    """These sessions were opened by the begins among these frames, in this order: each says how many links it allows.
+def record_link_limits(begun: list[SessionHandle], frames: Iterable[Frame]) -> None:
+    """Record the link limit of each newly opened session from its begin frame, matching them by order.
 
-    A begin in a form that nobody writes is not among the frames. Then it is not known whose each one is, and proton's
-    own limit is left, which breaks the connection.
+    `frames` omits begins with an unusual encoding. In that case no limit is recorded, and exceeding one breaks the
+    connection.
     """
     begins = [frame for frame in frames if frame.code == BEGIN]
     if len(begins) == len(begun):
@@ -51,7 +51,7 @@ def note_links(begun: list[SessionHandle], frames: Iterable[Frame]) -> None:
 def _handle_max(frame: Frame) -> int:
     try:
         fields = fields_of(frame)
-        most = scalar(fields[_HANDLE_MAX], 0) if len(fields) > _HANDLE_MAX else None
+        value = scalar(fields[_HANDLE_MAX], 0) if len(fields) > _HANDLE_MAX else None
     except (ValueError, IndexError):
-        return _MOST  # cut short: proton says what is wrong with it
-    return most if isinstance(most, int) and most >= 0 else _MOST
+        return _DEFAULT_HANDLE_MAX  # proton reports the malformed frame
+    return value if isinstance(value, int) and value >= 0 else _DEFAULT_HANDLE_MAX

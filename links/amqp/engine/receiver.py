@@ -1,7 +1,6 @@
-"""A receiver, as a `ClientConnection` offers it: deliveries that come, and what is said of them.
+"""The receiving end of a link.
 
-It owns what came and was not taken. It hears the peer by the connection's plain calls; it tells who takes, and
-`superseded`, of what the peer itself has said. Cancelled, its order stands; a `receive` has taken nothing.
+Cancelling an async method does not undo earlier operations, and never removes deliveries from the buffer.
 """
 
 from __future__ import annotations
@@ -22,31 +21,32 @@ __all__ = ["Receiver"]
 
 
 class Receiver(LinkEnd):
-    """Takes deliveries from an address."""
+    """Buffers and settles the deliveries from one address."""
 
     def __init__(self, driver: Driver, session: Session, handle: LinkHandle | None, address: str) -> None:
         super().__init__(driver, session, handle, address)
         self.arrived: deque[Arrival] = deque()
-        """What came and was not taken yet; never more than the credit that was granted."""
+        """Deliveries that `receive` has not returned yet. The granted credit bounds their number."""
         self.superseded: Callable[[frozenset[object]], None] = _ignore
-        """Told which deliveries, of those that were taken, the peer itself has said something of; as `Arrival.pointer`.
-        Who holds one lets `concede` settle it.
+        """Called with the `Arrival.pointer` of each delivery that the peer settled or gave an outcome.
+
+        The callback must call `settle_as_remote` for those that it has received.
         """
         self._window = 1
         self._unwritten = 0
         self._pulls = -1
-        self._proved = 0
-        self._answers: bool | None = None
-        self._taken_back = False
+        self._confirmed = 0
+        self._supports_echo: bool | None = None
+        self._credit_revoked = False
 
     @property
-    def ahead(self) -> int:
-        """How many deliveries may still be taken: the credit that is out, and what came and was not taken yet."""
+    def outstanding(self) -> int:
+        """The outstanding credit plus the number of buffered deliveries."""
         return len(self.arrived) + (0 if self._handle is None else self.driver.engine.credit(self._handle))
 
     def grant(self, credit: int) -> None:
-        """Give credit, after `attached`: written at once where the peer may run out of it, else within 2 ms."""
-        if self._handle is None or self._taken_back or not self.driver.engine.grant(self._handle, credit):
+        """Add credit to an attached link. It is written immediately if the peer may run out, otherwise within 2 ms."""
+        if self._handle is None or self._credit_revoked or not self.driver.engine.grant(self._handle, credit):
             return
         if self._pulls != self.driver.pulls:
             self._pulls, self._unwritten = self.driver.pulls, 0
@@ -57,83 +57,86 @@ class Receiver(LinkEnd):
         else:
             self.driver.kick()
 
-    async def receive(self, room: int) -> list[Arrival]:
-        """Wait for deliveries and take up to `room` of them, in order. What came before a break is still taken.
+    async def receive(self, limit: int) -> list[Arrival]:
+        """Wait for deliveries and return up to `limit` in order. Buffered ones are returned even after a failure.
 
-        Cancellation: nothing was taken; there is no checkpoint between taking and returning.
+        Cancellation:
+            The deliveries stay in the buffer. There is no checkpoint after they are removed.
         """
         await trio.lowlevel.checkpoint()
         arrived = self.arrived
         if not arrived:
             await self._until(lambda: bool(arrived))
-        if len(arrived) <= room:
+        if len(arrived) <= limit:
             taken = list(arrived)
             arrived.clear()
             return taken
-        return [arrived.popleft() for _ in range(room)]
+        return [arrived.popleft() for _ in range(limit)]
 
     def settle(self, arrival: Arrival, disposition: Disposition = ACCEPTED) -> bool:
-        """Say what becomes of a delivery; False: it is dead or was settled before, and nothing is said."""
-        said = self.driver.engine.settle(arrival, disposition)
-        if said:
+        """Settle a delivery. Return False, sending nothing, if it is already settled or its link is dead."""
+        settled = self.driver.engine.settle(arrival, disposition)
+        if settled:
             self.driver.kick()
-        return said
+        return settled
 
     def accept_all(self, arrivals: Sequence[Arrival]) -> list[Arrival]:
-        """As `settle` with *accepted*, for many: those for which nothing was said."""
-        unsaid = self.driver.engine.accept_all(arrivals)
+        """Settle deliveries as *accepted*. Return those skipped because they are settled or their link is dead."""
+        skipped = self.driver.engine.accept_all(arrivals)
         self.driver.kick()
-        return unsaid
+        return skipped
 
-    def concede(self, arrival: Arrival) -> None:
-        """Settle a delivery as the peer has said itself."""
-        self.driver.engine.concede(arrival)
+    def settle_as_remote(self, arrival: Arrival) -> None:
+        """Settle a delivery with the outcome that the peer chose."""
+        self.driver.engine.settle_as_remote(arrival)
         self.driver.hurry()
 
-    def take_back(self) -> None:
-        """Take the credit back for good, without waiting for the answer.
-
-        What came and was not taken is released, and so is what comes all the same: nobody acts on it.
-        """
-        self._taken_back = True
+    def revoke_credit(self) -> None:
+        """Permanently revoke credit without waiting for a reply. Buffered and later deliveries are released."""
+        self._credit_revoked = True
         self._release()
         if self._handle is not None and self.driver.engine.drain(self._handle):
             self.driver.hurry()
 
-    async def emptied(self) -> None:
-        """Behind `take_back`: wait until what was on its way has come, or until the link's life is over.
+    async def until_drained(self) -> None:
+        """Wait, after `revoke_credit`, until all deliveries in transit have arrived or the link ends.
 
-        Cancellation: it comes all the same, while the link lives.
+        Cancellation:
+            Later deliveries are still released while the link is attached.
         """
-        while self.broken is None and self.ahead:
+        while self.broken is None and self.outstanding:
             await self._changed.park()
 
-    async def proved(self, patience: float = 1.0) -> bool:
-        """Wait until the peer has shown that it saw what was ordered on this link before.
+    async def proved(self, echo_timeout: float = 1.0) -> bool:
+        """Wait for evidence that the peer has read all earlier frames on this link.
 
-        True: it answered a flow with echo. False: it answers none within `patience`, but has sent some frame since the
-        write, which is weak. Raises what ended the link before that: then nobody knows.
+        Returns:
+            True if the peer answered an echo request within `echo_timeout` seconds. False if it only sent some other
+            frame after the write, which is weaker evidence.
+
+        Raises:
+            LinkError: If the link ends first. The peer may or may not have read the frames.
         """
         handle = self._handle
         if handle is None:
             raise self.broken or LinkBroken(f"{self.address}: the link is not attached")
-        if self._answers is not False:
+        if self._supports_echo is not False:
             number = self.driver.engine.echo(handle)
             self.driver.hurry()
-            with trio.move_on_after(patience):
-                await self._until(lambda: self._proved >= number)
-                self._answers = True
+            with trio.move_on_after(echo_timeout):
+                await self._until(lambda: self._confirmed >= number)
+                self._supports_echo = True
                 return True
-            if self._answers is None:
-                self._answers = False
+            if self._supports_echo is None:
+                self._supports_echo = False
         await self.driver.written()
         await self.driver.next_frames(self.driver.engine.frames_received)
         return False
 
     def on_arrived(self, arrivals: Sequence[Arrival]) -> None:
-        """Deliveries came."""
+        """Buffer incoming deliveries, or release them if credit has been revoked."""
         self.arrived.extend(arrivals)
-        if self._taken_back:
+        if self._credit_revoked:
             self._release()
         self._changed.unpark_all()
 
@@ -141,28 +144,28 @@ class Receiver(LinkEnd):
         while self.arrived:
             self.settle(self.arrived.popleft(), RELEASED)
 
-    def on_spoken(self, which: frozenset[object]) -> None:
-        """The peer has said something of deliveries that came: those that were not taken yet are nobody's."""
-        conceded = [arrival for arrival in self.arrived if arrival.pointer in which]
-        for arrival in conceded:
+    def on_remotely_settled(self, pointers: frozenset[object]) -> None:
+        """Remove deliveries that the peer settled from the buffer, and call `superseded`."""
+        settled = [arrival for arrival in self.arrived if arrival.pointer in pointers]
+        for arrival in settled:
             self.arrived.remove(arrival)
-            self.concede(arrival)
-        self.grant(len(conceded))
-        self.superseded(which)
+            self.settle_as_remote(arrival)
+        self.grant(len(settled))
+        self.superseded(pointers)
 
     def on_aborted(self) -> None:
-        """A delivery was given up: its credit is given again."""
+        """Replace the credit that an aborted delivery used."""
         self.grant(1)
 
     def on_drained(self) -> None:
-        """No credit is out any more."""
+        """Wake the tasks that are waiting for the drain."""
         self._changed.unpark_all()
 
-    def on_proved(self, number: int) -> None:
-        """The peer answered an echo."""
-        self._proved = number
+    def on_echo_confirmed(self, number: int) -> None:
+        """Record an echo reply."""
+        self._confirmed = number
         self._changed.unpark_all()
 
 
-def _ignore(_which: frozenset[object]) -> None:
-    """Nobody holds what was taken."""
+def _ignore(_pointers: frozenset[object]) -> None:
+    """Do nothing. This is the default `superseded` callback."""

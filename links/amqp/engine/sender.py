@@ -1,7 +1,6 @@
-"""A sender, as a `ClientConnection` offers it, and the messages that are on their way.
+"""The sending end of a link.
 
-It owns the messages that wait for credit and those that are unsettled. It hears the peer by the connection's plain
-calls, and tells whoever sent. Cancelled while it waits for credit, a message was not sent; later, it is on its way.
+Cancelling a send that is waiting for credit withdraws the message. After that point, it cannot be withdrawn.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ __all__ = ["Sender", "Sent"]
 
 
 class Sent:
-    """A message that was sent, and what became of it."""
+    """The pending outcome of a sent message."""
 
     __slots__ = ("_known", "_lot", "_sender", "disposition")
 
@@ -30,9 +29,10 @@ class Sent:
         self.disposition: Disposition | None = None
 
     async def answered(self) -> Disposition | None:
-        """Wait for what the peer says; None: it settled it and said nothing. Raises what ended the link before that.
+        """Wait for the disposition, which is None if there was no outcome. Raise the link's error if it ends first.
 
-        Cancellation: the message is on its way.
+        Cancellation:
+            The message is not withdrawn.
         """
         while not self._known:
             if self._sender.broken is not None:
@@ -42,22 +42,22 @@ class Sent:
             await self._lot.park()
         return self.disposition
 
-    def wakes(self, lot: trio.lowlevel.ParkingLot) -> None:
-        """Who is parked there already hears what became of it, without a wake before."""
+    def use_lot(self, lot: trio.lowlevel.ParkingLot) -> None:
+        """Unpark `lot` when the outcome is known, which saves a task already parked there an extra wake-up."""
         self._lot = lot
 
     def settled(self, disposition: Disposition | None) -> None:
-        """The peer has spoken."""
+        """Record the outcome."""
         self._known, self.disposition = True, disposition
         self.wake()
 
     def wake(self) -> None:
-        """Look again."""
+        """Wake the tasks that are waiting for the outcome."""
         if self._lot is not None:
             self._lot.unpark_all()
 
 
-class _Turn:
+class _PendingSend:
     """A message that waits for credit."""
 
     __slots__ = ("lot", "raw", "sent")
@@ -73,47 +73,54 @@ class Sender(LinkEnd):
 
     def __init__(self, driver: Driver, session: Session, handle: LinkHandle | None, address: str) -> None:
         self.credit = 0
-        """How many messages the peer takes now."""
-        self.waiting: dict[_Turn, None] = {}
+        """How many messages may be sent now."""
+        self.waiting: dict[_PendingSend, None] = {}
         """Messages that wait for credit, in order."""
         self.unsettled: dict[int, Sent] = {}
-        super().__init__(driver, session, handle, address)  # which breaks it where the session is over
+        super().__init__(driver, session, handle, address)  # last, because it may call `break_`
 
     async def send(self, raw: bytes) -> Sent:
-        """Wait for credit, in turn, and send an encoded message; `await sent.answered()` says what became of it.
+        """Wait for credit in FIFO order, then send an encoded message.
 
-        Raises `LinkRefused` for one that is longer than the peer takes, which would end its link or its session.
+        Raises:
+            LinkRefused: If the message exceeds the peer's size limit. Sending it would end the link or session.
 
-        Cancellation: nothing was sent.
+        Cancellation:
+            The message is not sent.
         """
         await trio.lowlevel.checkpoint()
         if (sent := self.send_nowait(raw)) is not None:
             return sent
         self._check(raw)
-        turn = _Turn(raw)
-        self.waiting[turn] = None
+        pending = _PendingSend(raw)
+        self.waiting[pending] = None
         try:
-            while self.broken is None and turn.sent is None:
-                await turn.lot.park()
+            while self.broken is None and pending.sent is None:
+                await pending.lot.park()
         finally:
-            self.waiting.pop(turn, None)
-        if turn.sent is None:
+            self.waiting.pop(pending, None)
+        if pending.sent is None:
             raise self.broken or LinkBroken(f"{self.address}: the link is not attached")
-        return turn.sent
+        return pending.sent
 
     async def until_credit(self) -> None:
-        """Wait until `send_nowait` sends, for the only one who waits here. Cancellation: nothing was done."""
+        """Wait until `send_nowait` can succeed. Only one task may wait at a time.
+
+        Cancellation:
+            Has no side effects.
+        """
         await self._until(lambda: self.broken is None and self.credit > 0 and not self.waiting)
 
     @property
     def idle(self) -> bool:
-        """Is nothing on its way, and nobody waits?"""
+        """Whether the link has no unsettled messages and no waiting tasks."""
         return not self.waiting and not self.unsettled and not self._changed
 
     def send_nowait(self, raw: bytes) -> Sent | None:
-        """Send now, or not at all: None where others wait, there is no credit, or the link is over or detaches.
+        """Send immediately. Return None if there is no credit, other messages are waiting or the link is closing.
 
-        Raises as `send`.
+        Raises:
+            LinkRefused: If the message exceeds the peer's size limit.
         """
         if self._handle is None or self.broken is not None or self._detaching or self.waiting or self.credit <= 0:
             return None
@@ -136,22 +143,22 @@ class Sender(LinkEnd):
         return sent
 
     def on_disposition(self, number: int, disposition: Disposition | None) -> None:
-        """The peer has spoken of a message."""
+        """Record the outcome of a message."""
         sent = self.unsettled.pop(number, None)
         if sent is not None:
             sent.settled(disposition)
 
     def on_credit(self, drain: bool) -> None:
-        """The peer wants messages, or its credit back. What waits is sent here, so that it goes in order."""
+        """Send waiting messages synchronously to preserve their order, then complete any drain."""
         if self._handle is None:
             return
-        self.credit = self.driver.engine.credit(self._handle)  # an event's is that of its time
+        self.credit = self.driver.engine.credit(self._handle)  # the credit in the event may be stale
         while self.waiting and self.credit > 0:
-            turn = next(iter(self.waiting))
-            del self.waiting[turn]
-            if turn.lot:  # else it was cancelled in this tick: nothing is sent
-                turn.sent = self._send(self._handle, turn.raw)
-                turn.lot.unpark()
+            pending = next(iter(self.waiting))
+            del self.waiting[pending]
+            if pending.lot:  # empty if the task has just been cancelled
+                pending.sent = self._send(self._handle, pending.raw)
+                pending.lot.unpark()
         self._changed.unpark_all()
         if drain:
             self.credit = 0
@@ -159,9 +166,9 @@ class Sender(LinkEnd):
             self.driver.hurry()
 
     def break_(self, error: LinkError) -> None:
-        """Its life is over."""
+        """End the link, and wake the tasks that are waiting for credit or an outcome."""
         super().break_(error)
-        for turn in self.waiting:
-            turn.lot.unpark()
+        for pending in self.waiting:
+            pending.lot.unpark()
         for sent in self.unsettled.values():
             sent.wake()

@@ -1,7 +1,6 @@
-"""A session, as a `ClientConnection` offers it. It lives no longer than its connection.
+"""A session of a `ClientConnection`.
 
-It owns its handle. It hears the peer by the connection's plain calls, and tells whoever waits. Every coroutine here
-waits for an answer and changes nothing: cancelled, its order stands.
+The connection calls the `on_*` methods. The async methods only wait, so cancelling one does not undo a begin or end.
 """
 
 from __future__ import annotations
@@ -9,47 +8,47 @@ from __future__ import annotations
 import trio
 
 from links.amqp.engine.driver import Driver
-from links.amqp.engine.endpoint import Awaited
+from links.amqp.engine.endpoint import Endpoint
 from links.amqp.engine.events import Condition
 from links.amqp.engine.handles import SessionHandle
 from links.errors import LinkBroken
 
-__all__ = ["Session", "because"]
+__all__ = ["Session", "with_condition"]
 
 
-class Session(Awaited):
-    """A session of ours."""
+class Session(Endpoint):
+    """A locally begun session. It ends no later than its connection."""
 
     def __init__(self, driver: Driver, handle: SessionHandle) -> None:
         super().__init__(driver)
         self.handle = handle
         self.ended_at: float | None = None
-        """When we ended it, on trio's clock."""
+        """When `end` was first called, on trio's clock."""
 
     async def opened(self) -> None:
-        """Wait until the peer has opened it."""
+        """Wait for the peer's begin frame."""
         await self._until(lambda: self.handle.opened)
 
     def end(self) -> None:
-        """End it, and its links with it."""
+        """Start ending the session and its links."""
         self.ended_at = self.ended_at or trio.current_time()
         self.driver.engine.end(self.handle)
         self.driver.hurry()
 
     async def ended(self) -> None:
-        """Wait until it has ended, or the connection has."""
+        """Wait until the session or its connection has ended."""
         while self.broken is None:
             await self._changed.park()
 
     def on_opened(self) -> None:
-        """The peer opened it."""
+        """Handle the peer's begin frame."""
         self._changed.unpark_all()
 
     def on_ended(self, condition: Condition | None) -> None:
-        """The peer ended it."""
-        self.break_(LinkBroken(because("the session ended", condition)))
+        """Handle the peer's end frame."""
+        self.break_(LinkBroken(with_condition("the session ended", condition)))
 
 
-def because(how: str, condition: Condition | None) -> str:
-    """How it ended, and the reason that was given."""
-    return how if condition is None else f"{how}: {condition}"
+def with_condition(description: str, condition: Condition | None) -> str:
+    """Append the peer's error condition, if any, to a description."""
+    return description if condition is None else f"{description}: {condition}"

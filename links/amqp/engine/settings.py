@@ -1,4 +1,4 @@
-"""What one end of a connection says when it opens it."""
+"""The settings for one end of a connection."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ __all__ = ["Login", "Settings"]
 
 @attrs.frozen
 class Login:
-    """One SASL mechanism, pinned: where the peer does not offer it, the login fails.
+    """SASL credentials. Authentication fails if the peer does not offer the mechanism.
 
     Attributes:
-        mechanism: ANONYMOUS, the default, PLAIN or EXTERNAL.
-        user: For PLAIN; empty by default.
-        password: For PLAIN; empty by default, and in no repr.
+        mechanism: ANONYMOUS, PLAIN or EXTERNAL.
+        user: The user name, for PLAIN.
+        password: The password, for PLAIN. It is omitted from the repr.
     """
 
     mechanism: str = "ANONYMOUS"
@@ -26,19 +26,18 @@ class Login:
 
 @attrs.frozen
 class Settings:
-    """What our end says when it opens the connection.
+    """The local settings of a connection.
 
     Attributes:
-        container: Who we are: the container-id (part 2 §2.7.1).
-        hostname: The virtual host, as the peer understands it; None, the default: not said.
-        login: None, the default: no SASL layer; the accepting side's own is in front of the engine.
-        idle_timeout: Seconds of silence after which the connection has failed, 30 by default; half of it is asked of
-            the peer (part 2 §2.4.5). 0: it never fails for that.
-        max_frame: The longest frame that is taken, in bytes; 131072 by default.
-        max_message: The longest message that is taken, in bytes; a longer one ends its link. None, the default: no
-            limit.
-        properties: Of the connection, as `product` and `version`; none by default.
-        capabilities: Desired by the connecting side, offered by the accepting one; none by default.
+        container: The container id.
+        hostname: The hostname field of the open frame, which selects a virtual host.
+        login: The credentials, or None to disable proton's SASL layer. A server handles SASL separately.
+        idle_timeout: Seconds without input after which the connection fails, or 0 for no timeout. Half of this value is
+            advertised to the peer (AMQP 1.0 §2.4.5).
+        max_frame: The maximum size of an incoming frame, in bytes.
+        max_message: The maximum size of an incoming message in bytes, if any. A larger message detaches its link.
+        properties: Connection properties, such as `product` and `version`.
+        capabilities: The capabilities that a client desires or a server offers.
     """
 
     container: str

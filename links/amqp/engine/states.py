@@ -1,4 +1,4 @@
-"""What a peer is, the two ends of a link, and what was said of a delivery: to and from proton's memory."""
+"""Conversion of termini, open frames and dispositions between proton and Python objects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["disposition_of", "opened_of", "put_terminus", "terminus_of"]
 
 
 def terminus_of(terminus: Pointer) -> Terminus | None:
-    """A remote source or target; None: there is none."""
+    """Read a remote source or target. Return None if it is not set."""
     if lib.pn_terminus_get_type(terminus) == lib.PN_UNSPECIFIED:
         return None
     return Terminus(
@@ -20,7 +20,7 @@ def terminus_of(terminus: Pointer) -> Terminus | None:
 
 
 def put_terminus(pointer: Pointer, terminus: Terminus) -> None:
-    """Write a source or target of ours."""
+    """Write a local source or target."""
     if terminus.address is not None:
         lib.pn_terminus_set_address(pointer, terminus.address.encode())
     if terminus.dynamic:
@@ -29,7 +29,7 @@ def put_terminus(pointer: Pointer, terminus: Terminus) -> None:
 
 
 def opened_of(connection: Pointer, transport: Pointer) -> Opened:
-    """What the peer said when it opened the connection."""
+    """Read the fields of the peer's open frame."""
     return Opened(
         container=text_of(lib.pn_connection_remote_container(connection)) or "",
         hostname=text_of(lib.pn_connection_remote_hostname(connection)),
@@ -41,7 +41,7 @@ def opened_of(connection: Pointer, transport: Pointer) -> Opened:
 
 
 def disposition_of(remote: Pointer, state: int) -> Disposition:
-    """What the peer has said of a delivery: a terminal state."""
+    """Read the terminal state that the peer set on a delivery."""
     if state == State.MODIFIED:
         return Disposition(
             State.MODIFIED,

@@ -1,1 +1,1 @@
-"""AMQP 1.0 as bytes: values, frames, the sections of a message, its headers. Pure: no proton, no trio, no clock."""
+"""Encoding and decoding of AMQP 1.0 values, frames and messages, independent of proton, trio and clocks."""

@@ -1,7 +1,7 @@
-"""AMQP's frames, and as much of them as a flow and the SASL layer need; pure bytes.
+"""The subset of AMQP framing that flow control and SASL need.
 
-Part 2.3: a frame is a size (4 bytes), a data offset (1, in words), a type (1), a channel (2), and a performative, which
-is a described list.
+A frame has a size (4 bytes), a data offset in words (1), a type (1), a channel (2) and a performative, which is a
+described list (AMQP 1.0 §2.3).
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ DISPOSITION: Final = 0x15
 _NULL, _TRUE, _LONG_TRUE = b"\x40", b"\x41", b"\x56\x01"
 _HEADER = 8
 _SMALLEST = 11
-"""With so many bytes a frame tells its performative; a heartbeat at the end is looked at with what follows."""
+"""The bytes needed to identify a performative. A trailing heartbeat is shorter and is kept until more data arrives."""
 _PERFORMATIVE: Final = struct.Struct(">IBBHBBB").unpack_from
-"""A frame's header, and the descriptor of its performative in its usual form, `_SHORT`."""
+"""Unpacks a frame header and the usual, short form of the performative's descriptor."""
 _SHORT: Final = 0x53
 _AMQP: Final = int.from_bytes(b"AMQP", "big")
 _WATCHED: Final = frozenset({BEGIN, ATTACH, FLOW})
 _HANDLE, _DELIVERY_COUNT, _CREDIT, _DRAIN, _ECHO = 4, 5, 6, 8, 9
-"""Fields of a flow (part 2.7.4)."""
+"""Field indexes of a flow frame (AMQP 1.0 §2.7.4)."""
 _SERIAL, _HALF = 0xFFFFFFFF, 1 << 31
 
 
 class WireError(ValueError):
-    """These bytes are no frames of AMQP."""
+    """The input is not a valid AMQP frame."""
 
 
 class Frame(NamedTuple):
@@ -63,40 +63,40 @@ class Frame(NamedTuple):
 
     channel: int
     code: int
-    """The performative's descriptor; 0: an empty frame."""
+    """The performative's descriptor code, or 0 for an empty frame."""
     data: bytes
     start: int
-    """Where the frame starts in `data`."""
+    """The offset of the frame in `data`."""
     begin: int
-    """Where its performative begins."""
+    """The offset of the performative in `data`."""
     end: int
 
     @property
     def raw(self) -> bytes:
-        """Its bytes."""
+        """The encoded frame."""
         return self.data[self.start : self.end]
 
 
 class Frames:
-    """Cuts one direction of a connection into frames. It keeps no more than one that is not whole yet."""
+    """Splits a byte stream into frames, buffering at most one incomplete frame."""
 
-    def __init__(self, most: int = 2**32) -> None:
-        self.most = most
-        """The largest frame that is allowed."""
-        self.kept = b""
-        """The beginning of a frame."""
+    def __init__(self, max_size: int = 2**32) -> None:
+        self.max_size = max_size
+        """The maximum frame size, in bytes."""
+        self.buffered = b""
+        """The bytes of an incomplete frame."""
 
     def feed(self, data: bytes) -> Iterator[Frame]:
-        """The frames that `data` completes; their `data` begins with what was kept. Raises `WireError`."""
-        if self.kept:
-            data = self.kept + data
+        """Yield the frames that `data` completes, or raise `WireError`. Offsets include previously buffered bytes."""
+        if self.buffered:
+            data = self.buffered + data
         at, size = 0, len(data)
         while size - at >= _HEADER:
             if data.startswith(b"AMQP", at):
                 at += _HEADER
                 continue
             length = int.from_bytes(data[at : at + 4], "big")
-            if not _HEADER <= length <= self.most:
+            if not _HEADER <= length <= self.max_size:
                 raise WireError(f"invalid frame size: {length} bytes")
             if size - at < length:
                 break
@@ -104,22 +104,22 @@ class Frames:
             channel = (data[at + 6] << 8) | data[at + 7]
             at = end
             yield Frame(channel, _code(data, begin, end), data, start, begin, end)
-        self.kept = data[at:]
+        self.buffered = data[at:]
 
 
 class FramePicker:
-    """Picks begins, attaches and flows out of one direction of a connection; passes over the rest as fast as it can."""
+    """Extracts begin, attach and flow frames from a byte stream, and skips all others cheaply."""
 
     def __init__(self) -> None:
-        self._kept = b""
+        self._buffered = b""
         self._skip = 0
-        """Bytes to come of a frame that does not matter."""
+        """The remaining length of a frame that is being skipped."""
 
     def feed(self, data: bytes) -> list[Frame]:
-        """The begins, attaches and flows that `data` completes."""
+        """Return the begin, attach and flow frames that `data` completes."""
         found: list[Frame] = []
-        if self._kept:
-            data = self._kept + data
+        if self._buffered:
+            data = self._buffered + data
         at, size = self._skip, len(data)
         while size - at >= _SMALLEST:
             length, offset, _, channel, constructor, descriptor, code = _PERFORMATIVE(data, at)
@@ -131,7 +131,7 @@ class FramePicker:
                 if not constructor and descriptor == _SHORT:
                     found.append(Frame(channel, code, data, at, at + _HEADER, at + length))
             at += max(length, _HEADER)
-        self._skip, self._kept = (at - size, b"") if at >= size else (0, data[at:])
+        self._skip, self._buffered = (at - size, b"") if at >= size else (0, data[at:])
         return found
 
 
@@ -145,19 +145,19 @@ def _code(data: bytes, begin: int, end: int) -> int:
 
 
 def fields_of(frame: Frame) -> list[bytes]:
-    """The encoded fields of a performative; fields at the end that say nothing may be missing."""
+    """Return the encoded fields of a performative. Trailing null fields may be absent."""
     data, begin, end = frame.data, frame.begin, frame.end
     at = skip(data, begin + 1, end)
     return [data[field : skip(data, field, end)] for field in elements(data, at)]
 
 
 def uint(value: int) -> bytes:
-    """A uint."""
+    """Encode a uint, modulo 2**32."""
     return b"\x70" + (value & 0xFFFFFFFF).to_bytes(4, "big")
 
 
 def packed(code: int, fields: Sequence[bytes], channel: int = 0, kind: int = 0) -> bytes:
-    """A frame with one performative; kind 1: SASL."""
+    """Encode a frame with one performative. `kind` is 0 for AMQP and 1 for SASL."""
     body = b"\x00\x53%c%b" % (code, compound(LIST, len(fields), b"".join(fields)))
     return struct.pack(">IBBH", _HEADER + len(body), 2, kind, channel) + body
 
@@ -173,23 +173,23 @@ def flow_frame(
     credit: int,
     drain: bool = False,
 ) -> bytes:
-    """The flow with which a sender tells the state of its link."""
+    """Encode a flow frame that reports a sender's link state."""
     session = [uint(incoming), uint(window), uint(outgoing), uint(window)]
     link = [handle, uint(delivery_count), uint(credit)]
     return packed(FLOW, [*session, *link, *([_NULL, _TRUE] if drain else [])], channel)
 
 
 class LinkState(NamedTuple):
-    """What a flow says of a link (part 2.7.4)."""
+    """The link fields of a flow frame."""
 
     handle: int
     limit: int
-    """delivery-count + link-credit, which stays as it is while messages pass: the last one that may be sent."""
+    """delivery-count + link-credit. Transfers do not change this sum."""
     drain: bool
 
 
 def link_state(frame: Frame) -> LinkState | None:
-    """Read a flow; None: it speaks of its session alone."""
+    """Parse a flow frame. Return None if it has only session fields."""
     fields = fields_of(frame)
     if len(fields) <= _CREDIT or fields[_HANDLE] == _NULL:
         return None
@@ -198,9 +198,9 @@ def link_state(frame: Frame) -> LinkState | None:
     return LinkState(_number(fields[_HANDLE]), limit, drain)
 
 
-def reaches(limit: int, wanted: int) -> bool:
-    """Is this limit the wanted one, or a later one? They are serial numbers of 32 bits (RFC 1982)."""
-    return (limit - wanted) & _SERIAL < _HALF
+def reaches(limit: int, required: int) -> bool:
+    """Return whether `limit >= required` in 32-bit serial number arithmetic (RFC 1982)."""
+    return (limit - required) & _SERIAL < _HALF
 
 
 def _number(field: bytes) -> int:
@@ -209,7 +209,7 @@ def _number(field: bytes) -> int:
 
 
 def with_echo(frame: Frame) -> bytes:
-    """The same flow, asking for an answer."""
+    """Re-encode a flow frame with its echo flag set."""
     fields = fields_of(frame)
     fields += [_NULL] * (_ECHO + 1 - len(fields))
     fields[_ECHO] = _TRUE
@@ -217,15 +217,15 @@ def with_echo(frame: Frame) -> bytes:
 
 
 def wants_echo(frame: Frame) -> bool:
-    """Does this flow ask for the state of a link?"""
-    return _says(frame, _ECHO)
+    """Return whether a flow frame requests the state of a link."""
+    return _has_flag(frame, _ECHO)
 
 
 def drains(frame: Frame) -> bool:
-    """Does this flow drain a link?"""
-    return _says(frame, _DRAIN)
+    """Return whether a flow frame drains a link."""
+    return _has_flag(frame, _DRAIN)
 
 
-def _says(frame: Frame, flag: int) -> bool:
+def _has_flag(frame: Frame, flag: int) -> bool:
     fields = fields_of(frame)
     return len(fields) > flag and fields[flag] in (_TRUE, _LONG_TRUE) and fields[_HANDLE] != _NULL

@@ -1,13 +1,14 @@
-"""The headers of an AMQP 1.0 message, in its bytes: fields of the properties section, and application properties. Pure.
+"""Delivery headers, read from the properties and application-properties sections of an encoded message.
 
-Each section is named by where its list or map begins, 0: there is none; `split` or `quick` has let it through.
+Each section is passed as the offset of its list or map, or 0 if it is absent. `split` or `quick` must have validated
+it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from links.amqp.wire.values import LIST, STRING, element, items, opened, text
+from links.amqp.wire.values import LIST, STRING, element, items, open_compound, text
 from settlement.attempts import header_count
 
 __all__ = ["GROUP_ID", "WELL_KNOWN", "Headers", "copies", "field", "identity"]
@@ -19,25 +20,25 @@ WELL_KNOWN = {
     "content-type": 6,
     "partition-key": 10,
 }
-"""The headers that travel as a field of the properties section, and which one; `partition-key` is group-id."""
+"""The field index of each header that maps to the properties section. `partition-key` maps to group-id."""
 
 GROUP_ID = WELL_KNOWN["partition-key"]
 
 
 def field(raw: bytes, properties: int, index: int) -> bytes | None:
-    """A field of the properties section as the value of a header."""
+    """Return a field of the properties section as a header value."""
     at = element(raw, properties, index) if properties else None
     return None if at is None else text(raw, at)
 
 
 def identity(raw: bytes, properties: int) -> tuple[str | None, str | None]:
-    """The message id and the group-id; None: not set."""
+    """Return the message-id and the group-id, each None if it is not set."""
     if not properties:
         return None, None
-    if raw[properties] == LIST and raw[properties + 1]:  # as `opened`, without a call: most are such
+    if raw[properties] == LIST and raw[properties + 1]:  # inlines the common case of `open_compound`
         count, first = raw[properties + 2], properties + 3
     else:
-        count, first, _ = opened(raw, properties, LIST)
+        count, first, _ = open_compound(raw, properties, LIST)
     name = key = None
     if count:
         name = raw[first + 2 : first + 2 + raw[first + 1]] if raw[first] == STRING else text(raw, first)
@@ -49,26 +50,26 @@ def identity(raw: bytes, properties: int) -> tuple[str | None, str | None]:
     )
 
 
-def copies(raw: bytes, named: int, retry_header: str) -> int:
-    """How many copies stand behind a message, by the application property of this name (0: absent)."""
-    at = items(raw, named).get(retry_header) if named else None
+def copies(raw: bytes, app_properties: int, retry_header: str) -> int:
+    """Return the retry count in the application property `retry_header`, or 0 if it is absent."""
+    at = items(raw, app_properties).get(retry_header) if app_properties else None
     value = None if at is None else text(raw, at)
     return 0 if value is None else header_count({retry_header: value}, retry_header)
 
 
 class Headers(Mapping[str, bytes]):
-    """The headers of a message, read when they are first looked at; looking never fails.
+    """The headers of a message, decoded on first access. Decoding never fails.
 
-    A value without a form as text (null, list, map) is no header; a copy carries it all the same. Where an application
-    property has the name of a well-known header that is set, the well-known one is seen.
+    Values that have no text form (null, lists and maps) are omitted, although a republished message keeps them. A field
+    of the properties section takes precedence over an application property of the same name.
     """
 
-    __slots__ = ("_named", "_properties", "_raw", "_read")
+    __slots__ = ("_app_properties", "_properties", "_raw", "_read")
 
-    def __init__(self, raw: bytes, properties: int, named: int) -> None:
+    def __init__(self, raw: bytes, properties: int, app_properties: int) -> None:
         self._raw = raw
         self._properties = properties
-        self._named = named
+        self._app_properties = app_properties
         self._read: dict[str, bytes] | None = None
 
     def __getitem__(self, name: str) -> bytes:
@@ -89,8 +90,8 @@ class Headers(Mapping[str, bytes]):
     def _all(self) -> dict[str, bytes]:
         if self._read is None:
             raw = self._raw
-            places = items(raw, self._named) if self._named else {}
-            found = {name: text(raw, at) for name, at in places.items()}
+            offsets = items(raw, self._app_properties) if self._app_properties else {}
+            found = {name: text(raw, at) for name, at in offsets.items()}
             for name, index in WELL_KNOWN.items():
                 if (value := field(raw, self._properties, index)) is not None:
                     found[name] = value

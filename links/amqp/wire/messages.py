@@ -1,7 +1,7 @@
-"""What goes out: letters written as AMQP 1.0 messages, and copies of messages spliced from what came in. Pure.
+"""Encoding of outgoing messages, and of copies of received messages.
 
-A copy is never decoded and encoded again: what is not changed goes byte for byte, so that types, several
-data sections and a footer stay as they came.
+A copy is spliced from the original bytes instead of being decoded and re-encoded. This preserves AMQP types, multiple
+data sections and the footer.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from links.amqp.wire.values import (
     compound,
     elements,
     items,
-    opened,
+    open_compound,
     scalar,
     skip,
     string,
@@ -53,33 +53,37 @@ def _described(section: int, value: bytes) -> bytes:
     return b"\x00\x53%c%b" % (section, value)
 
 
-# --- letters
+# --- new messages
 
 
-def encode(letter: OutgoingMessage, *, durable: bool) -> bytes:
-    """A letter as a message: without a header section unless `durable`.
+def encode(message: OutgoingMessage, *, durable: bool) -> bytes:
+    """Encode a message. It has a header section only if `durable` is true.
 
-    Its key is the group-id, also where a header `partition-key` says another. Raises `ValueError` for a header that
-    AMQP cannot carry byte for byte: a well-known one that is not UTF-8, a content-type that is not ASCII.
+    The key becomes the group-id and overrides any `partition-key` header.
+
+    Raises:
+        ValueError: If a well-known header is not UTF-8, or content-type is not ASCII.
     """
     fields: dict[int, bytes] = {}
-    named: list[bytes] = []
-    for name, value in letter.headers.items():
+    app_properties: list[bytes] = []
+    for name, value in message.headers.items():
         field = WELL_KNOWN.get(name)
         if field is None:
-            named += string(_name(name)), string(value) if _is_utf8(value) else variable(BINARY, value)
+            app_properties += string(_name(name)), string(value) if _is_utf8(value) else variable(BINARY, value)
         else:
             fields[field] = _well_known(name, field, value)
-    if letter.key is not None:
-        fields[_GROUP_ID] = string(_name(letter.key))
+    if message.key is not None:
+        fields[_GROUP_ID] = string(_name(message.key))
     sections = [_DURABLE_HEADER] if durable else []
     if fields:
         last = max(fields)
-        listed = [fields.get(field, _NULL) for field in range(last + 1)]
-        sections.append(_described(PROPERTIES, compound(LIST, last + 1, b"".join(listed))))
-    if named:
-        sections.append(_described(APPLICATION_PROPERTIES, compound(MAP, len(named), b"".join(named))))
-    return b"".join((*sections, _DATA, variable(BINARY, letter.body)))
+        values = [fields.get(field, _NULL) for field in range(last + 1)]
+        sections.append(_described(PROPERTIES, compound(LIST, last + 1, b"".join(values))))
+    if app_properties:
+        sections.append(
+            _described(APPLICATION_PROPERTIES, compound(MAP, len(app_properties), b"".join(app_properties)))
+        )
+    return b"".join((*sections, _DATA, variable(BINARY, message.body)))
 
 
 def _is_utf8(value: bytes) -> bool:
@@ -118,61 +122,63 @@ def copy(
     retry_header: str | None = None,
     attempt: int | None = None,
     user: bytes | None = None,
-    lasting: bool | None = None,
+    strip_ttl: bool | None = None,
     durable: bool = False,
 ) -> bytes:
-    """The message `raw` to be published again: a copy with the retry count `attempt`, a dead letter without one.
+    """Prepare `raw` for republishing: as a retry copy if `attempt` is given, otherwise as a dead letter.
 
-    No delivery annotations, no user-id but that of `user`, and no header section, unless `durable` is set or the
-    original was durable: then one with durable, priority and, in a copy, ttl. A dead letter has no ttl: it waits for a
-    person. `lasting`: shall it be without ttl? None: a dead letter shall, which is one without a count.
+    Delivery annotations are removed, as is a user-id other than `user`. The result has a header section only if
+    `durable` is true or the original was durable, and that section has only durable, priority and ttl. `strip_ttl`
+    removes the ttl too. It is the default for dead letters, which must not expire before they are inspected.
 
-    Bytes that are no message go on as they came, without a count: a letter that stops here would stop the line.
+    A malformed message is returned unchanged, because failing to republish it would block the subscription.
     """
     count: _Entry | None = None
     if retry_header is not None and attempt is not None:
         count = _Entry(retry_header, string(_name(retry_header)), string(b"%d" % attempt))
     try:
-        return _copy(raw, count, user, lasting=count is None if lasting is None else lasting, durable=durable)
+        return _copy(raw, count, user, strip_ttl=count is None if strip_ttl is None else strip_ttl, durable=durable)
     except Undecodable:
         return raw
 
 
 @attrs.frozen
 class _Entry:
-    """What is set in a map."""
+    """A map entry to set."""
 
     name: str
     key: bytes
     value: bytes
-    """Both with their constructors."""
+    """Like `key`, encoded with its constructor."""
 
 
-def _copy(raw: bytes, count: _Entry | None, user: bytes | None, *, lasting: bool, durable: bool) -> bytes:
+def _copy(raw: bytes, count: _Entry | None, user: bytes | None, *, strip_ttl: bool, durable: bool) -> bytes:
     sections = walk(raw)
     parts = [_DURABLE_HEADER] if durable and all(code != HEADER for code, *_ in sections) else []
     for code, start, at, end in sections:
         if count is not None and code >= APPLICATION_PROPERTIES:
-            was = at if code == APPLICATION_PROPERTIES else None
-            parts.append(_with(raw, was, APPLICATION_PROPERTIES, count))
+            existing = at if code == APPLICATION_PROPERTIES else None
+            parts.append(_with_entry(raw, existing, APPLICATION_PROPERTIES, count))
             count = None
-            if was is not None:
+            if existing is not None:
                 continue
         if code == HEADER:
-            parts.append(_header(raw, at, lasting=lasting, durable=durable))
+            parts.append(_header(raw, at, strip_ttl=strip_ttl, durable=durable))
         elif code == PROPERTIES:
-            parts.append(_of_user(raw, start, at, end, user))
+            parts.append(_filter_user_id(raw, start, at, end, user))
         elif code != DELIVERY_ANNOTATIONS:
             parts.append(raw[start:end])
     if count is not None:
-        parts.append(_with(raw, None, APPLICATION_PROPERTIES, count))
+        parts.append(_with_entry(raw, None, APPLICATION_PROPERTIES, count))
     return b"".join(parts)
 
 
 def with_annotation(raw: bytes, name: str, value: int) -> bytes:
-    """The message `raw` with this message annotation set, for `Scheduled`: a ulong, or a `Timestamp`.
+    """Return `raw` with a message annotation set to a ulong or `Timestamp`, for `Scheduled` delays.
 
-    Raises `ValueError` for a name that is not ASCII or a number that 64 bits do not hold, and `Undecodable`.
+    Raises:
+        ValueError: If `name` is not ASCII or `value` does not fit in 64 bits.
+        Undecodable: If `raw` is malformed.
     """
     try:
         entry = _Entry(name, symbol(name), unsigned(value))
@@ -184,42 +190,44 @@ def with_annotation(raw: bytes, name: str, value: int) -> bytes:
     before = 0
     for code, start, at, end in walk(raw):
         if code == MESSAGE_ANNOTATIONS:
-            return raw[:start] + _with(raw, at, code, entry) + raw[end:]
+            return raw[:start] + _with_entry(raw, at, code, entry) + raw[end:]
         if code < MESSAGE_ANNOTATIONS:
             before = end
-    return raw[:before] + _with(raw, None, MESSAGE_ANNOTATIONS, entry) + raw[before:]
+    return raw[:before] + _with_entry(raw, None, MESSAGE_ANNOTATIONS, entry) + raw[before:]
 
 
-def _with(raw: bytes, at: int | None, section: int, entry: _Entry) -> bytes:
-    """The section whose map is at `at` (None: there was none) with one entry set, the others byte for byte."""
+def _with_entry(raw: bytes, at: int | None, section: int, entry: _Entry) -> bytes:
+    """Return a section with `entry` set in the map at `at`, or in a new map if `at` is None."""
     if at is None:
         return _described(section, compound(MAP, 2, entry.key + entry.value))
-    count, first, end = opened(raw, at, MAP)
-    was = items(raw, at).get(entry.name)
-    if was is None:
+    count, first, end = open_compound(raw, at, MAP)
+    existing = items(raw, at).get(entry.name)
+    if existing is None:
         return _described(section, compound(MAP, count + 2, raw[first:end] + entry.key + entry.value))
-    return _described(section, compound(MAP, count, raw[first:was] + entry.value + raw[skip(raw, was, end) : end]))
+    return _described(
+        section, compound(MAP, count, raw[first:existing] + entry.value + raw[skip(raw, existing, end) : end])
+    )
 
 
-def _header(raw: bytes, at: int, *, lasting: bool, durable: bool) -> bytes:
-    """The header section of a copy: durable, priority and, unless it is `lasting`, ttl; or nothing."""
+def _header(raw: bytes, at: int, *, strip_ttl: bool, durable: bool) -> bytes:
+    """Return the header section for a copy, or no bytes if the copy is not durable."""
     fields = elements(raw, at)
     if not durable and (not fields or scalar(raw, fields[0]) is not True):
         return b""
-    last = _TTL if lasting else _TTL + 1
+    last = _TTL if strip_ttl else _TTL + 1
     kept = [raw[field : skip(raw, field, len(raw))] for field in fields[_PRIORITY:last]]
     return _described(HEADER, compound(LIST, 1 + len(kept), b"".join((_TRUE, *kept))))
 
 
-def _of_user(raw: bytes, start: int, at: int, end: int, user: bytes | None) -> bytes:
-    """The properties section, its user-id null where it is not `user`."""
+def _filter_user_id(raw: bytes, start: int, at: int, end: int, user: bytes | None) -> bytes:
+    """Return the properties section, with user-id cleared unless it equals `user`."""
     fields = elements(raw, at)
     if len(fields) <= _USER_ID or raw[fields[_USER_ID]] == NULL:
         return raw[start:end]
     claimed = fields[_USER_ID]
     if user is not None and text(raw, claimed) == user:
         return raw[start:end]
-    count, first, last = opened(raw, at, LIST)
+    count, first, last = open_compound(raw, at, LIST)
     return _described(
         PROPERTIES, compound(LIST, count, raw[first:claimed] + _NULL + raw[skip(raw, claimed, last) : last])
     )

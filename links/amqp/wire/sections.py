@@ -1,11 +1,10 @@
-"""The sections of an AMQP 1.0 message as they came (part 3 §3.2): found by their offsets, read on first use. Pure.
+"""Locating and lazily decoding the sections of a message (AMQP 1.0 §3.2).
 
-`split` passes over the sections once and checks everything that a later look needs: a message that it lets through
-never fails a handler's look at its headers. Only `Sections.body` may still say `Undecodable`. `quick` says the same of
-a message that is written as brokers and clients write most of them, at a third of the price, and of others nothing.
+`split` validates enough in one pass that reading the headers later cannot fail. Only `Sections.body` can still raise
+`Undecodable`. `quick` does the same at a third of the cost, but only for the most common encoding.
 
-A header section is the broker's count: an absent field is 0, no section at all is None, and that difference decides in
-`settlement.amqp`.
+The delivery count is 0 if the header section omits it, and None if there is no header section. `settlement.amqp`
+depends on that difference.
 """
 
 from __future__ import annotations
@@ -67,14 +66,14 @@ _SYMBOLIC = {
 }
 
 Part: TypeAlias = tuple[int, int, int, int]
-"""One section: its code, where it begins, where its value begins, where it is over."""
+"""A section's code, start offset, value offset and end offset."""
 
 _SMALL_UINT, _UINT_0 = 0x52, 0x43
 _DURABLE, _PRIORITY, _TTL, _FIRST_ACQUIRER, _DELIVERY_COUNT = range(5)
 
 
 def walk(raw: bytes) -> list[Part]:
-    """The sections of a message, in the order that the standard gives them. Raises `Undecodable`."""
+    """List the sections of a message. Raise `Undecodable` if they are malformed or out of order."""
     parts: list[Part] = []
     at, end, last = 0, len(raw), HEADER - 1
     while at < end:
@@ -92,18 +91,18 @@ def walk(raw: bytes) -> list[Part]:
 
 
 def _descriptor(raw: bytes, at: int, end: int) -> tuple[int, int]:
-    """A descriptor in one of its longer forms: ulong of nine bytes, symbol."""
+    """Read a descriptor encoded as a full ulong or a symbol. Return its code and end offset."""
     if raw[at]:
         raise Undecodable(f"expected a section at byte {at}, not a value of type {NAMES.get(raw[at], hex(raw[at]))}")
-    behind = skip(raw, at + 1, end)
+    after = skip(raw, at + 1, end)
     value = scalar(raw, at + 1)
     match value:
         case int():
-            return value, behind
+            return value, after
         case str():
-            return _SYMBOLIC.get(value.encode(), 0), behind
+            return _SYMBOLIC.get(value.encode(), 0), after
         case _:
-            return 0, behind
+            return 0, after
 
 
 def _check_order(last: int, code: int, at: int) -> None:
@@ -116,9 +115,9 @@ def _check_order(last: int, code: int, at: int) -> None:
 
 
 def split(raw: bytes) -> Sections:
-    """Find the sections of a message. Raises `Undecodable`."""
+    """Locate and validate the sections of a message, or raise `Undecodable`."""
     count: int | None = None
-    header = properties = named = bodies = body = end = kind = 0
+    header = properties = app_properties = bodies = body = end = kind = 0
     for code, _, at, after in walk(raw):
         if code >= DATA:
             if code != FOOTER:
@@ -131,16 +130,16 @@ def split(raw: bytes) -> Sections:
             properties = at
         elif code == APPLICATION_PROPERTIES:
             check(raw, at, MAP)
-            named = at
+            app_properties = at
         elif code == HEADER:
             check(raw, at, LIST)
             header = at
             count = _count(raw, at)
-    return Sections(raw, count, header, properties, named, kind, body, end, bodies)
+    return Sections(raw, count, header, properties, app_properties, kind, body, end, bodies)
 
 
 def _count(raw: bytes, header: int) -> int:
-    """The field delivery-count of a header section; absent or null, it is 0 (part 3 §3.2.1)."""
+    """Read delivery-count from a header section. It defaults to 0 (AMQP 1.0 §3.2.1)."""
     at = element(raw, header, _DELIVERY_COUNT)
     if at is None:
         return 0
@@ -156,21 +155,24 @@ def _count(raw: bytes, header: int) -> int:
     return count
 
 
-# --- a message as most are
+# --- fast path
 
 _SHORT = 0x53
-"""A descriptor in its shortest form: 0, this, and the section's code."""
-_FOUR = struct.Struct(">I").unpack_from
+"""The smallulong constructor. A short descriptor is a zero byte, this byte and the section code."""
+_UINT32 = struct.Struct(">I").unpack_from
 
 
 def quick(raw: bytes) -> tuple[int | None, int, int, int] | None:
-    """As `split`, where each section has its short descriptor and the body is one data section; None: look closer.
+    """Parse a message that has only short descriptors and a single data section.
 
-    Gives the delivery-count, and where the properties, the application properties (0: there are none) and the body
-    begin. (It looks at single bytes, since `startswith` or a slice costs as much as five of them.)
+    This compares individual bytes, because `startswith` or a slice costs as much as five index operations.
+
+    Returns:
+        The delivery count, and the offsets of the properties, application properties and body (0 if absent). None if
+        the caller must use `split` instead.
     """
     count: int | None = None
-    at = properties = named = 0
+    at = properties = app_properties = 0
     last, end = HEADER - 1, len(raw)
     try:
         while not raw[at] and raw[at + 1] == _SHORT:
@@ -179,17 +181,21 @@ def quick(raw: bytes) -> tuple[int | None, int, int, int] | None:
                 return None
             last = code
             if code == DATA:
-                over = at + (2 + raw[at + 1] if raw[at] == BINARY else 5 + _FOUR(raw, at + 1)[0])
-                return (count, properties, named, at) if over == end and raw[at] in (BINARY, LONG_BINARY) else None
+                body_end = at + (2 + raw[at + 1] if raw[at] == BINARY else 5 + _UINT32(raw, at + 1)[0])
+                return (
+                    (count, properties, app_properties, at)
+                    if body_end == end and raw[at] in (BINARY, LONG_BINARY)
+                    else None
+                )
             if code == APPLICATION_PROPERTIES:
-                named, at = at, check(raw, at, MAP)
+                app_properties, at = at, check(raw, at, MAP)
             elif code == PROPERTIES:
                 properties, at = at, check(raw, at, LIST)
             elif code != HEADER:
                 at = skip(raw, at, end)
             elif raw[at] == LIST:
                 header, at = at, at + 2 + raw[at + 1]
-                count = _counted(raw[header:at])
+                count = _cached_count(raw[header:at])
             else:
                 return None
     except (IndexError, struct.error, Undecodable):
@@ -198,31 +204,30 @@ def quick(raw: bytes) -> tuple[int | None, int, int, int] | None:
 
 
 @lru_cache(256)
-def _counted(header: bytes) -> int:
-    """The delivery-count of a header section; those of a queue are much the same, so they are remembered."""
+def _cached_count(header: bytes) -> int:
+    """Validate a header section and return its delivery-count. Headers rarely differ, so results are cached."""
     check(header, 0, LIST)
     return _count(header, 0)
 
 
 @attrs.frozen
 class Properties:
-    """The properties section (part 3 §3.2.4). What a field holds is its sender's word; its type is not checked.
+    """The properties section (AMQP 1.0 §3.2.4). Unset fields are None, and types are not validated.
 
     Attributes:
-        message_id: The message's name: an unsigned number, a UUID, bytes or a text. None, the default here and below:
-            not set.
-        user_id: Who made the message: bytes.
-        to: The address that it goes to.
-        subject: What it is about: a text.
-        reply_to: The address that an answer goes to.
-        correlation_id: Which message it answers, as that one's `message_id` says.
-        content_type: The MIME type of its body: a `Symbol`.
-        content_encoding: What else was done to its body, such as `gzip`: a `Symbol`.
-        absolute_expiry_time: When it is worth nothing any more: a `Timestamp`, milliseconds since 1970.
-        creation_time: When it was made: a `Timestamp`, milliseconds since 1970.
-        group_id: The group that it belongs to: a text, a delivery's `key`.
-        group_sequence: Its place in the group: a number of 32 bits.
-        reply_to_group_id: The group that an answer belongs to: a text.
+        message_id: The message id: an unsigned integer, UUID, bytes or str.
+        user_id: The user who produced the message, as bytes.
+        to: The destination address.
+        subject: A summary of the message.
+        reply_to: The address for replies.
+        correlation_id: The id of a related message, such as a request.
+        content_type: The body's MIME type, as a `Symbol`.
+        content_encoding: The body's encoding, such as `gzip`, as a `Symbol`.
+        absolute_expiry_time: When the message expires, as a `Timestamp`.
+        creation_time: When the message was created, as a `Timestamp`.
+        group_id: The message's group, which becomes the delivery's `key`.
+        group_sequence: The message's 32-bit sequence number in its group.
+        reply_to_group_id: The group for replies.
     """
 
     message_id: Value = None
@@ -245,62 +250,62 @@ _FIELDS = len(attrs.fields(Properties))
 
 @attrs.define(eq=False)
 class Sections:
-    """A message as it came, and where its sections are.
+    """An encoded message and the offsets of its sections.
 
     Attributes:
-        raw: The whole message, encoded.
-        delivery_count: How often the broker says that it delivered before, 0 or more (part 3 §3.2.1); None: there is no
-            header section, it does not say.
-        properties_at: Where the list of the properties section begins, an offset into `raw`; 0, the default: there is
-            none.
-        named_at: Where the map of the application properties begins, likewise.
+        raw: The encoded message.
+        delivery_count: The broker's count of earlier failed deliveries, or None if there is no header section.
+        properties_at: The offset of the properties list in `raw`, or 0 if it is absent.
+        app_properties_at: The offset of the application-properties map in `raw`, or 0 if it is absent.
     """
 
     raw: bytes
     delivery_count: int | None
     _header: int = 0
-    """Where the list of its fields begins; 0: there is none."""
+    """The offset of the header list, or 0 if it is absent."""
     properties_at: int = 0
-    named_at: int = 0
+    app_properties_at: int = 0
     _kind: int = 0
-    """Of the body's first section."""
+    """The code of the first body section."""
     _at: int = 0
     _end: int = 0
     _bodies: int = 0
 
     @property
     def durable(self) -> bool:
-        """Shall the message outlive the broker's restart?"""
+        """Whether the message is marked to survive a broker restart."""
         return self._field(_DURABLE) is True
 
     @property
     def priority(self) -> int | None:
-        """None: not said, which means 4."""
+        """The priority, or None for the default of 4."""
         return self._number(_PRIORITY)
 
     @property
     def ttl(self) -> int | None:
-        """How long the message is worth delivering, in milliseconds; None: for ever."""
+        """The time to live in milliseconds, or None if it is unlimited."""
         return self._number(_TTL)
 
     @property
     def properties(self) -> Properties:
-        """The properties section, each field in its type."""
+        """The decoded properties section."""
         if not self.properties_at:
             return Properties()
         return Properties(*[scalar(self.raw, at) for at in elements(self.raw, self.properties_at)[:_FIELDS]])
 
     @property
     def application_properties(self) -> dict[str, Value]:
-        """The application properties, each in its type."""
+        """The decoded application properties."""
         return (
-            {name: scalar(self.raw, at) for name, at in items(self.raw, self.named_at).items()} if self.named_at else {}
+            {name: scalar(self.raw, at) for name, at in items(self.raw, self.app_properties_at).items()}
+            if self.app_properties_at
+            else {}
         )
 
     @property
     def headers(self) -> Headers:
-        """Well-known headers and application properties, as text names to bytes."""
-        return Headers(self.raw, self.properties_at, self.named_at)
+        """The well-known headers and application properties, with values as bytes."""
+        return Headers(self.raw, self.properties_at, self.app_properties_at)
 
     @property
     def key(self) -> str | None:
@@ -309,9 +314,10 @@ class Sections:
 
     @property
     def body(self) -> bytes:
-        """The body: data sections end to end; an amqp-value that is a binary, a string or null; none is empty.
+        """The concatenated data sections, or a binary or string amqp-value. A missing or null body is empty.
 
-        Raises `Undecodable` for a body that has no bytes.
+        Raises:
+            Undecodable: If the body has any other type.
         """
         if not self._bodies:
             return b""
@@ -333,8 +339,8 @@ class Sections:
         return text(self.raw, at) or b""
 
     def copies(self, retry_header: str) -> int:
-        """How many copies stand behind this message, by its application property of this name (0: absent)."""
-        return copies(self.raw, self.named_at, retry_header)
+        """Return the retry count in the application property `retry_header`, or 0 if it is absent."""
+        return copies(self.raw, self.app_properties_at, retry_header)
 
     def _data(self, at: int, end: int) -> bytes:
         code = self.raw[at]

@@ -1,10 +1,10 @@
-"""AMQP 1.0 values in bytes: how long one is, what it says, how one is written. Pure; one value, never a tree.
+"""Skipping, decoding and encoding of individual AMQP 1.0 values.
 
-Part 1 §1.2 of the standard: the upper half of a constructor says how a value's length is found, so that any value can
-be passed over without being read; a list, a map or an array is passed over by its size, however deep it is. Nothing in
-here recurses, and nothing loops longer than the bytes are.
+The upper four bits of a constructor determine how to find a value's length (AMQP 1.0 §1.2), so any value can be skipped
+without decoding it, however deeply it is nested. Stack depth is constant, and every loop is bounded by the input
+length.
 
-Text that is not UTF-8 is no reason to lose a message: a header keeps its bytes, a `str` has backslash escapes.
+Invalid UTF-8 does not make a message undecodable: a header keeps its bytes, and a `str` gets backslash escapes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = [
     "element",
     "elements",
     "items",
-    "opened",
+    "open_compound",
     "scalar",
     "skip",
     "string",
@@ -43,7 +43,7 @@ __all__ = [
 
 
 class Undecodable(ValueError):
-    """The bytes are no AMQP 1.0 message, or one whose body has no bytes. It says what is wrong, never what is in it."""
+    """A message is malformed or has an unsupported body type. The error never includes message content."""
 
 
 class Symbol(str):
@@ -60,11 +60,11 @@ class Timestamp(int):
 
 @attrs.frozen
 class Other:
-    """A value that is kept and not read: a list, a map, an array, a described value.
+    """A list, map, array or described value that is left encoded.
 
     Attributes:
-        type: What it is, such as `list`, `described value`.
-        raw: Its bytes, with its constructor.
+        type: The name of the type, such as `list` or `described value`.
+        raw: The encoded value, including its constructor.
     """
 
     type: str
@@ -72,20 +72,20 @@ class Other:
 
 
 Value: TypeAlias = bool | int | float | str | bytes | UUID | Decimal | Other | None
-"""A `char` is a text of one character; a `Symbol` and a `Timestamp` say that they are."""
+"""A decoded value. A char is a one-character `str`; symbols and timestamps are `Symbol` and `Timestamp` instances."""
 
 NULL = 0x40
 BINARY, STRING, SYMBOL = 0xA0, 0xA1, 0xA3
-"""With a size of one byte."""
+"""Constructors with a one-byte size."""
 LONG_BINARY, LONG_STRING, LONG_SYMBOL = 0xB0, 0xB1, 0xB3
-"""With a size of four."""
+"""Constructors with a four-byte size."""
 LIST, MAP = 0xC0, 0xC1
-"""With a size of one byte; `_LARGER` more: with a size of four."""
+"""Constructors with a one-byte size. Add `_LARGER` for a four-byte size."""
 _LARGER = 0x10
 _LIST_0 = 0x45
 _DESCRIBED = 0x00
 _ONE_BYTE = 256
-"""The first size that a size of one byte cannot say."""
+"""The smallest size that does not fit in one byte."""
 
 NAMES = {
     _DESCRIBED: "described value",
@@ -98,7 +98,7 @@ NAMES = {
     0xA0: "binary", 0xB0: "binary", 0xA1: "string", 0xB1: "string", 0xA3: "symbol", 0xB3: "symbol",
     _LIST_0: "list", 0xC0: "list", 0xD0: "list", 0xC1: "map", 0xD1: "map", 0xE0: "array", 0xF0: "array",
 }  # fmt: skip
-"""Every constructor of part 1 §1.6, and what a value of it is called."""
+"""The type name of every constructor (AMQP 1.0 §1.6)."""
 
 _FIXED = {0x4: 1, 0x5: 2, 0x6: 3, 0x7: 5, 0x8: 9, 0x9: 17}
 _SIZED, _SIZED_BY_FOUR, _ILLEGAL, _SEVERAL = 0, -1, -2, -3
@@ -113,17 +113,14 @@ def _width(code: int) -> int:
 
 
 _WIDTHS = tuple(map(_width, range(256)))
-"""By constructor: the length of the value with its constructor, or how to find it."""
+"""For each constructor, the total length of a fixed-width value, or a marker for how to find the length."""
 
 
 # --- reading
 
 
 def skip(raw: bytes, at: int, end: int) -> int:
-    """Where the value that begins at `at` is over; not behind `end`.
-
-    Raises `Undecodable` where it is cut short, or is none.
-    """
+    """Return the end offset of the value at `at`. Raise `Undecodable` if it is invalid or extends past `end`."""
     try:
         width = _WIDTHS[raw[at]]
         if width > 0:
@@ -144,22 +141,22 @@ def skip(raw: bytes, at: int, end: int) -> int:
 
 
 def _skip_described(raw: bytes, at: int, end: int) -> int:
-    """A descriptor and a value, each of which may be described in turn: counted, so that depth costs no stack."""
-    due = 1
-    while due:
+    """Skip a described value. Nested descriptors are counted instead of recursed into, to bound stack use."""
+    remaining = 1
+    while remaining:
         if at >= end:
             raise Undecodable(f"truncated data: a value is missing at byte {at}")
         if raw[at] == _DESCRIBED:
-            at, due = at + 1, due + 1
+            at, remaining = at + 1, remaining + 1
         else:
-            at, due = skip(raw, at, end), due - 1
+            at, remaining = skip(raw, at, end), remaining - 1
     return at
 
 
-def opened(raw: bytes, at: int, code: int) -> tuple[int, int, int]:
-    """The list (`code` LIST) or map (MAP) at `at`, which `skip` passed: how many values, where the first begins, end.
+def open_compound(raw: bytes, at: int, code: int) -> tuple[int, int, int]:
+    """Return the element count, first element offset and end offset of a list or map that `skip` has validated.
 
-    A null is an empty one. Raises `Undecodable` for a value of another type, and for a size that cannot be.
+    `code` is `LIST` or `MAP`. A null counts as empty. Any other type, or an impossible size, raises `Undecodable`.
     """
     found = raw[at]
     if found == code and (size := raw[at + 1]):
@@ -178,11 +175,11 @@ def opened(raw: bytes, at: int, code: int) -> tuple[int, int, int]:
 
 
 def check(raw: bytes, at: int, code: int) -> int:
-    """See that the list or map at `at` holds as many values as it says; gives where it ends. Raises `Undecodable`."""
-    if raw[at] == code and (size := raw[at + 1]):  # as `opened`, without a call: most are such
+    """Validate the element count of the list or map at `at`. Return its end offset, or raise `Undecodable`."""
+    if raw[at] == code and (size := raw[at + 1]):  # inlines the common case of `open_compound`
         count, at, end = raw[at + 2], at + 3, at + 2 + size
     else:
-        count, at, end = opened(raw, at, code)
+        count, at, end = open_compound(raw, at, code)
     left = count
     try:
         while left:
@@ -201,14 +198,14 @@ def check(raw: bytes, at: int, code: int) -> int:
             raise
         at = -1
     if at != end or (code == MAP and count % 2):
-        what = "keys and values" if code == MAP else "values"
-        raise Undecodable(f"the {NAMES[code]} ending at byte {end} does not contain the declared number of {what}")
+        contents = "keys and values" if code == MAP else "values"
+        raise Undecodable(f"the {NAMES[code]} ending at byte {end} does not contain the declared number of {contents}")
     return end
 
 
 def element(raw: bytes, at: int, index: int) -> int | None:
-    """Where this value of the list at `at`, which `check` passed, begins; None: the list is shorter."""
-    count, at, end = opened(raw, at, LIST)
+    """Return the offset of an element in a list that `check` has validated, or None if the list is too short."""
+    count, at, end = open_compound(raw, at, LIST)
     if index >= count:
         return None
     for _ in range(index):
@@ -218,8 +215,8 @@ def element(raw: bytes, at: int, index: int) -> int | None:
 
 
 def elements(raw: bytes, at: int) -> list[int]:
-    """Where each value of the list at `at` begins. Raises `Undecodable`."""
-    count, at, end = opened(raw, at, LIST)
+    """Return the offset of each element in the list at `at`, or raise `Undecodable`."""
+    count, at, end = open_compound(raw, at, LIST)
     found: list[int] = []
     try:
         for _ in range(count):
@@ -234,11 +231,8 @@ def elements(raw: bytes, at: int) -> list[int]:
 
 
 def items(raw: bytes, at: int) -> dict[str, int]:
-    """Where the value of each name in the map at `at` begins. A key that is no text has no name, and is passed over.
-
-    Raises `Undecodable`.
-    """
-    count, at, end = opened(raw, at, MAP)
+    """Return the value offset for each string or symbol key in the map at `at`, or raise `Undecodable`."""
+    count, at, end = open_compound(raw, at, MAP)
     found: dict[str, int] = {}
     try:
         for _ in range((count + 1) // 2):
@@ -262,7 +256,7 @@ def items(raw: bytes, at: int) -> dict[str, int]:
 
 
 def scalar(raw: bytes, at: int) -> Value:
-    """The value at `at`, which `skip` passed; never raises."""
+    """Decode the value at `at`. This never raises if `skip` has validated the value."""
     code = raw[at]
     start, end = at + 1, skip(raw, at, len(raw))
     if code >= BINARY:
@@ -272,9 +266,9 @@ def scalar(raw: bytes, at: int) -> Value:
 
 
 def text(raw: bytes, at: int) -> bytes | None:
-    """The value at `at`, which `skip` passed, as the value of a header; never raises.
+    """Convert the value at `at` to a header value. This never raises if `skip` has validated the value.
 
-    None where it has no form as text: a null, a list, a map, an array, a described value.
+    The result is None for a null, list, map, array or described value.
     """
     code = raw[at]
     if code in (STRING, BINARY, SYMBOL):
@@ -331,21 +325,21 @@ _EXPONENT_BITS = {4: 8, 8: 10, 16: 14}
 
 
 def _decimal(payload: bytes) -> Decimal:
-    """IEEE 754-2008, binary integer encoding (part 1 §1.6.13): sign, exponent, and coefficient in one of two forms."""
+    """Decode an IEEE 754-2008 decimal in binary integer encoding (AMQP 1.0 §1.6.13)."""
     bits, size, width = int.from_bytes(payload), len(payload) * 8, _EXPONENT_BITS[len(payload)]
     sign = "-" if bits >> (size - 1) else ""
     lead = bits >> (size - 6) & 0b11111
-    if lead >= 0b11110:  # noqa: PLR2004 -- the standard's bits
+    if lead >= 0b11110:  # noqa: PLR2004 -- the bit patterns for infinity and NaN
         return Decimal("NaN" if lead & 1 else f"{sign}Infinity")
     digits = size * 9 // 32 - 2
     bias = (3 << (width - 3)) + digits - 2
-    room = size - 1 - width
-    if lead >> 3 == 0b11:  # noqa: PLR2004 -- likewise
-        exponent = bits >> (room - 2) & (1 << width) - 1
-        coefficient = 0b100 << (room - 2) | bits & (1 << (room - 2)) - 1
+    coefficient_bits = size - 1 - width
+    if lead >> 3 == 0b11:  # noqa: PLR2004 -- the bit pattern for a large coefficient
+        exponent = bits >> (coefficient_bits - 2) & (1 << width) - 1
+        coefficient = 0b100 << (coefficient_bits - 2) | bits & (1 << (coefficient_bits - 2)) - 1
     else:
-        exponent = bits >> room & (1 << width) - 1
-        coefficient = bits & (1 << room) - 1
+        exponent = bits >> coefficient_bits & (1 << width) - 1
+        coefficient = bits & (1 << coefficient_bits) - 1
     if coefficient >= 10**digits:
         coefficient = 0
     return Decimal(f"{sign}{coefficient}E{exponent - bias}")
@@ -367,7 +361,7 @@ _READERS: dict[int, Callable[[bytes], Any]] = {
 
 
 def variable(code: int, payload: bytes) -> bytes:
-    """A binary, string or symbol (`code` BINARY, STRING, SYMBOL)."""
+    """Encode a variable-width value. `code` is `BINARY`, `STRING` or `SYMBOL`."""
     size = len(payload)
     if size < _ONE_BYTE:
         return b"%c%c%b" % (code, size, payload)
@@ -375,24 +369,24 @@ def variable(code: int, payload: bytes) -> bytes:
 
 
 def string(payload: bytes) -> bytes:
-    """A string of these UTF-8 bytes."""
+    """Encode UTF-8 bytes as a string."""
     return variable(STRING, payload)
 
 
 def symbol(name: str) -> bytes:
-    """A symbol. Raises `ValueError` for a name that is not ASCII."""
+    """Encode a symbol. Raise `ValueError` if `name` is not ASCII."""
     return variable(SYMBOL, name.encode("ascii"))
 
 
 def unsigned(number: int) -> bytes:
-    """A ulong, or what a `Timestamp` says. Raises `OverflowError` where 64 bits do not hold it."""
+    """Encode a ulong, or a timestamp for a `Timestamp`. Raise `OverflowError` if it does not fit in 64 bits."""
     if isinstance(number, Timestamp):
         return b"\x83" + number.to_bytes(8, signed=True)
     return b"\x53%c" % number if 0 <= number < _ONE_BYTE else b"\x80" + number.to_bytes(8)
 
 
 def compound(code: int, count: int, payload: bytes) -> bytes:
-    """A list (`code` LIST) or map (MAP) of so many values, each of one byte or more."""
+    """Encode a `LIST` or `MAP` from `count` already encoded values."""
     size = len(payload)
     if size + 1 < _ONE_BYTE:
         return b"%c%c%c%b" % (code, size + 1, count, payload)
