@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from typing import Final
 
 import trio
 
+from links.abc import log
 from links.amqp.addresses import Address
 from links.amqp.connection import AmqpConnection
 from links.amqp.rabbitmq import persists_by_default
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 
 __all__ = ["DurabilityCheck"]
-
-_log = logging.getLogger("trio_settlement")
 
 LOOKUP_TIMEOUT: Final = 5.0
 """Seconds to wait for a queue's type before warning without it."""
@@ -52,7 +50,7 @@ class DurabilityCheck:
     def _warn(self, address: Address) -> None:
         if not self._warned:
             self._warned = True
-            _log.warning(
+            log.warning(
                 "messages published to %r on %s are not marked durable and may be lost when the broker restarts; "
                 "pass durable=True to AmqpBroker to keep them, or durable=False to accept that",
                 address.name,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -11,7 +10,7 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links.abc import Broker, Link, Lost, Source
+from links.abc import Broker, Link, Lost, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic
 from links.amqp.base_broker import BaseBroker
 from links.amqp.connection import ATTACH_TIMEOUT, LOOKUP_RETRY_INTERVAL, AmqpConnection
@@ -32,8 +31,6 @@ from settlement.plans import Plan, Publish, TooLong
 from settlement.policy import Ending, Policy, positive
 
 __all__ = ["AmqpSource"]
-
-_log = logging.getLogger("trio_settlement")
 
 LOOKUP_RETRY_TIMEOUT: Final = 60.0
 """Seconds for which an attach keeps repeating the queue lookup if that failed on the previous attach."""
@@ -230,7 +227,13 @@ class AmqpSource(Source[bytes]):
         def on_result(info: QueueInfo) -> None:
             self._check_support(connection, info, subscription, policy)
             link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
-            _log.info("subscription %r: queue %r is a %s queue", subscription, info.name, info.kind)
+            log.info(
+                "subscription %r: queue %r is a %s queue",
+                subscription,
+                info.name,
+                info.kind,
+                extra=log_fields(subscription),
+            )
 
         try:
             queue = self._address.queue(connection.peer) if connection.peer.is_rabbitmq else None
@@ -266,8 +269,9 @@ class AmqpSource(Source[bytes]):
                 reason = f"subscription {subscription!r}: cannot read the type of queue {queue!r} ({error})"
                 if not (isinstance(self._delays, Native) and delays_natively(connection.peer, "quorum")):
                     self._warn_once(
+                        subscription,
                         f"{reason}; the lookup is retried automatically, and until it succeeds, retries are counted by "
-                        "republishing the message"
+                        "republishing the message",
                     )
                     return None
                 self._lookup_failed = True
@@ -298,21 +302,22 @@ class AmqpSource(Source[bytes]):
                 )
             if policy.max_attempts is not None:
                 self._warn_once(
+                    subscription,
                     f"subscription {subscription!r}: retry copies for max_attempts={policy.max_attempts} are "
                     f"published to topic {self.name!r}, so every subscriber receives them, even one that "
-                    "acknowledged the original; consume from a queue to avoid these duplicates"
+                    "acknowledged the original; consume from a queue to avoid these duplicates",
                 )
         if info is not None:
             has_dead_letter = policy.dead_letter is not None
             warning = delivery_limit_warning(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)
             if warning is not None:  # logged on every attach, because the queue may have been redeclared
-                _log.warning("subscription %r: %s", subscription, warning)
+                log.warning("subscription %r: %s", subscription, warning, extra=log_fields(subscription))
 
-    def _warn_once(self, warning: str) -> None:
+    def _warn_once(self, subscription: str, warning: str) -> None:
         """Log a warning once per source instead of on every attach."""
         if warning not in self._warnings:
             self._warnings.add(warning)
-            _log.warning("%s", warning)
+            log.warning("%s", warning, extra=log_fields(subscription))
 
     async def _attach_link(
         self, connection: AmqpConnection, info: QueueInfo | None, lost: Lost, probe: QueueTypeProbe | None

@@ -52,6 +52,8 @@ async def test_a_mute_management_is_waited_for_once(
     said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert sorted(text.partition(":")[0] for text in said) == [f"subscription {name!r}" for name in ("a", "b", "c")]
     assert all("cannot read the type" in text for text in said)
+    fields = [vars(record)["subscription"] for record in caplog.records if record.levelno == logging.WARNING]
+    assert sorted(fields) == ["a", "b", "c"]
 
 
 async def test_a_link_of_a_publisher_that_is_never_answered_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
