@@ -31,7 +31,7 @@ from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import AttributeAlias
 from settlement.attempts import RETRY_HEADER
 from settlement.groups import alone, raise_bare
-from settlement.outcomes import seconds
+from settlement.outcomes import Duration, as_seconds, seconds
 
 __all__ = ["BaseBroker", "Password"]
 
@@ -53,7 +53,7 @@ class BaseBroker(Broker):
         plain_text: bool = False,
         ssl_context: ssl.SSLContext | None = None,
         container_id: str = "trio-settlement",
-        heartbeat: float = 30.0,
+        heartbeat: Duration = 30.0,
         durable: bool | None = None,
         identity: str | None = None,
         retry_header: str = RETRY_HEADER,
@@ -126,7 +126,7 @@ class BaseBroker(Broker):
     # --- connecting
 
     async def run(
-        self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Connect to the next URL and keep the connection open until it fails or is cancelled.
 
@@ -145,6 +145,7 @@ class BaseBroker(Broker):
         Cancellation:
             Closes the connection, shielded for up to `close_timeout`.
         """
+        close_timeout = as_seconds(close_timeout)
         index, self._next_index = self._next_index, (self._next_index + 1) % len(self._targets)
         target = self._targets[index]
         credentials = await self._login(index)

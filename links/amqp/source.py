@@ -26,7 +26,7 @@ from links.errors import LinkBroken, LinkRefused
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, Verb, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination
-from settlement.outcomes import RetryAfter
+from settlement.outcomes import Duration, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong
 from settlement.policy import Ending, Policy, positive
 
@@ -189,7 +189,7 @@ class AmqpSource(Source[bytes]):
         self,
         subscription: str,
         lost: Lost,
-        close_timeout: float,
+        close_timeout: Duration,
         policy: Policy = Policy(),
         *,
         limit: int = 1,  # noqa: ARG002 -- `receive` is given the free capacity
@@ -220,6 +220,7 @@ class AmqpSource(Source[bytes]):
         Cancellation:
             Detaches the link and ends the session, shielded for up to `close_timeout`.
         """
+        close_timeout = as_seconds(close_timeout)
         await self._broker.until_up()
         connection = self._broker.connection
         add_context = partial(self._add_context, subscription)

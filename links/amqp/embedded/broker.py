@@ -22,6 +22,7 @@ from links.amqp.embedded.store import QueuePolicy, Store, decode_message
 from links.amqp.engine.settings import Settings
 from links.errors import LinkError
 from settlement.delivery import OutgoingMessage
+from settlement.outcomes import Duration, as_seconds
 
 __all__ = ["EmbeddedBroker", "QueuePolicy"]
 
@@ -76,7 +77,7 @@ class EmbeddedBroker(Exchange):
         users: Mapping[str, str] | None = None,
         anonymous: bool = True,
         topic_prefix: str = "topic://",
-        idle_timeout: float = 60.0,
+        idle_timeout: Duration = 60.0,
         max_message: int = 64 * 2**20,
         keep: int = 10_000,
     ) -> None:
@@ -86,7 +87,7 @@ class EmbeddedBroker(Exchange):
         self.anonymous = anonymous
         self.settings = Settings(
             container="embedded",
-            idle_timeout=idle_timeout,
+            idle_timeout=as_seconds(idle_timeout),
             max_message=max_message,
             properties={"product": "trio-settlement embedded"},
             capabilities=("ANONYMOUS-RELAY",),
