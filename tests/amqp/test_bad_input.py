@@ -89,10 +89,16 @@ def queue(**options: Any) -> Any:
             lambda: queue(delays=Stored(broker().publisher("t"))),
             ["Stored(queue) requires a SQL queue, as returned by sql_broker.queue"],
         ),
-        (lambda: queue(delays=Stored(broker().queue("t"))), ["'t' on amqp://", "keeps no letters", "a queue table"]),
-        (lambda: queue(delays=Hold(5), settle=AT_MOST_ONCE), ["delays must be", "at most once", "Hold"]),
-        (lambda: queue(delays=Native(), settle=AT_MOST_ONCE), ["delays must be", "at most once", "Native"]),
-        (lambda: Scheduled(""), ["Scheduled(annotation) must be a name"]),
+        (
+            lambda: queue(delays=Stored(broker().queue("t"))),
+            ["'t' on amqp://", "cannot store delayed messages", "a SQL queue table"],
+        ),
+        (lambda: queue(delays=Hold(5), settle=AT_MOST_ONCE), ["needs an unsettled delivery", "AT_MOST_ONCE", "Hold"]),
+        (
+            lambda: queue(delays=Native(), settle=AT_MOST_ONCE),
+            ["needs an unsettled delivery", "AT_MOST_ONCE", "Native"],
+        ),
+        (lambda: Scheduled(""), ["Scheduled(annotation) must not be empty"]),
         # a dead letter that goes round for ever
         (
             lambda: Subscription(queue(), handler, policy=Policy(dead_letter="orders")),

@@ -182,7 +182,7 @@ async def test_bytes_that_come_in_the_tick_of_a_break_are_nobodys(autojump_clock
         await receiver.attached()
         receiver.grant(1)
         server.publish("orders", BODY)
-        with pytest.raises(ConnectionBroken, match="cut"):
+        with pytest.raises(ConnectionBroken, match="connection was lost"):
             await receiver.receive(1)
         await trio.testing.wait_all_tasks_blocked()
         assert [type(error) for error in ended] == [ConnectionBroken]

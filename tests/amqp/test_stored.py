@@ -167,9 +167,9 @@ async def test_what_is_forwarded_carries_no_user_id_of_another(world: World) -> 
 @pytest.mark.parametrize(
     ("role", "fragments"),
     [
-        ("payload", ["table 'jobs': there is no payload", "bytes that hold the message"]),
+        ("payload", ["table 'jobs': there is no payload", "the message body"]),
         ("headers", ["table 'jobs': there is no headers", "Table(…, headers=…)"]),
-        ("retry_after", ["table 'jobs': there is no retry_after", "a time until when it waits"]),
+        ("retry_after", ["table 'jobs': there is no retry_after", "the time when the message is due"]),
     ],
 )
 def test_a_table_without_a_role_that_a_copy_needs_is_refused(tmp_path: Path, role: str, fragments: list[str]) -> None:
@@ -187,7 +187,7 @@ def test_a_table_without_a_role_that_a_copy_needs_is_refused(tmp_path: Path, rol
 def test_a_role_that_no_insert_writes_is_refused(tmp_path: Path, role: str) -> None:
     database = Database(tmp_path / "delays.db")
     queue = database.queue(table=database.table(generated=[role]))
-    with pytest.raises(ValueError, match=rf"column '{role}' \({role}\) must not be in generated"):
+    with pytest.raises(ValueError, match=rf"column '{role}' \({role}\) must not be listed in generated"):
         AmqpBroker("amqp://localhost").queue("orders", delays=Stored(queue))
 
 
@@ -230,7 +230,7 @@ async def test_a_payload_of_texts_is_refused_at_start_up(world: World) -> None:
     """A message is bytes; PostgreSQL would refuse each, SQLite would keep some as texts."""
     world.database.run("ALTER TABLE jobs DROP COLUMN payload")
     world.database.run("ALTER TABLE jobs ADD COLUMN payload TEXT")
-    with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) holds texts.*BLOB"):
+    with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) has a text type.*BLOB"):
         async with serving(world, Handler()):
             pytest.fail("it was entered")
 
@@ -240,7 +240,7 @@ async def test_a_subscription_of_the_users_own_on_that_table_is_refused(world: W
     sql = world.database.broker()
     queue = sql.queue(world.database.table())
     orders = world.amqp().queue("orders", delays=Stored(queue))
-    with pytest.raises(LinkRefused, match="is already subscribed on this broker"):
+    with pytest.raises(LinkRefused, match="is already consumed on this broker"):
         async with open_runtime(Subscription(orders, Handler()), Subscription(queue, Handler())):
             pytest.fail("it was entered")
 

@@ -80,7 +80,7 @@ async def test_a_payload_of_texts_is_refused(mysql_database: str) -> None:
     async with server.running():
         broker = AmqpBroker("amqp://localhost", connect=server.connect)
         store = SqlBroker(mysql_database).queue(DELAYS)
-        with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) holds texts.*BLOB"):
+        with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) has a text type.*BLOB"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Stored(store)), Handler())):
                 pytest.fail("it was entered")
 

@@ -61,7 +61,7 @@ async def test_a_payload_of_texts_is_refused(database: str) -> None:
     async with server.running():
         broker = AmqpBroker("amqp://localhost", connect=server.connect)
         store = tables.broker().queue(tables.table())
-        with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) holds texts.*bytea"):
+        with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) has a text type.*bytea"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Stored(store)), Handler())):
                 pytest.fail("it was entered")
 
