@@ -40,11 +40,11 @@ def _validate_name(name: str) -> str:
 class Address:
     """The base class of `Queue`, `Topic` and `Raw`.
 
-    Attributes:
-        name: The name of the address.
-
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
+
+    Attributes:
+        name: The name of the address.
     """
 
     name: str = attrs.field(converter=_validate_name)
@@ -94,11 +94,11 @@ class Address:
 class Queue(Address):
     """The address of a queue.
 
-    Attributes:
-        name: The queue name, without percent-encoding.
-
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
+
+    Attributes:
+        name: The queue name, without percent-encoding.
     """
 
     def on(self, peer: Peer) -> Terminus:
@@ -126,11 +126,11 @@ class Topic(Address):
 
     RabbitMQ 4 does not support consuming from a topic. Bind a queue to an exchange instead.
 
-    Attributes:
-        name: The topic's address, which is sent to the broker unchanged.
-
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
+
+    Attributes:
+        name: The topic's address, which is sent to the broker unchanged.
     """
 
     def on(self, peer: Peer) -> Terminus:  # noqa: ARG002
@@ -142,11 +142,11 @@ class Topic(Address):
 class Raw(Address):
     """An address that is sent to the broker unchanged, such as RabbitMQ's `/exchanges/<exchange>/<key>`.
 
-    Attributes:
-        name: The address, already percent-encoded if the broker requires that.
-
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
+
+    Attributes:
+        name: The address, already percent-encoded if the broker requires that.
     """
 
     def queue(self, peer: Peer) -> str | None:

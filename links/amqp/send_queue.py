@@ -51,7 +51,7 @@ class SendQueue:
             A message that is still queued is removed and not sent.
         """
         if not self._waiting and self._broker.presence is ConnectionState.UP:
-            self._broker.check_home()
+            self._broker.check_same_run()
             await trio.lowlevel.checkpoint_if_cancelled()
             sender = self._connection().sender_now(self._address)
             if sender is not None and not self._waiting and (sent := sender.send_nowait(raw)) is not None:

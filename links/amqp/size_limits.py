@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from settlement.amqp import Modified, Verb
+from settlement.amqp import Modified, SettlementAction
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Publish, TooLong, Wait
 
 __all__ = ["apply_size_limit"]
 
 
-def apply_size_limit(plan: Plan[Verb], excess: Callable[[Publish], TooLong | None]) -> Plan[Verb]:
+def apply_size_limit(
+    plan: Plan[SettlementAction], excess: Callable[[Publish], TooLong | None]
+) -> Plan[SettlementAction]:
     """Return `plan` if all its messages fit, or else a plan that requeues the original after the same delays.
 
     `excess` checks one message. With `AT_MOST_ONCE` the original cannot be requeued, so the plan is unchanged.

@@ -23,7 +23,7 @@ from links.amqp.rabbitmq import STREAM_UNSUPPORTED, QueueInfo, counts, delays_na
 from links.amqp.size_limits import apply_size_limit
 from links.amqp.stored import StoringPublisher, address_of, check_broker, message_of
 from links.errors import LinkBroken, LinkRefused
-from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, Verb, decide
+from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, SettlementAction, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination
 from settlement.outcomes import Duration, RetryAfter, as_seconds
@@ -157,7 +157,7 @@ class AmqpSource(Source[bytes]):
                 f"dead_letter must differ from the source {self.name!r}, or dead letters would be redelivered forever"
             )
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Verb]:
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a plan, without I/O.
 
         This follows the decision table in `settlement.amqp`, with two exceptions:

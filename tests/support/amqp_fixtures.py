@@ -53,7 +53,7 @@ class Reads(Enum):
 
 @attrs.frozen(kw_only=True)
 class Can:
-    """How brokers differ; each is asserted somewhere, and stands in docs/brokers.md."""
+    """How brokers differ; each is asserted somewhere, and stands in docs/rabbitmq.md."""
 
     counts: bool = True
     """The delivery-count grows with *modified*, delivery-failed, and when the connection broke."""
