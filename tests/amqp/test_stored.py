@@ -208,7 +208,7 @@ async def test_two_brokers_in_one_table_are_refused(world: World) -> None:
         return Subscription(source, Handler(), name=name)
 
     assert list(Runtime(named("a", one), named("b", one)).statistics()) == ["a", "b", "jobs (stored)"]
-    with pytest.raises(ValueError, match="give each a table or a group of its own"):
+    with pytest.raises(ValueError, match="give each its own table or group"):
         Runtime(named("a", one), named("b", another))
 
 

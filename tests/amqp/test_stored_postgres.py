@@ -70,7 +70,7 @@ async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """DESIGN 3.6: a step before a verb waits, *degraded*; what needs no table is handled as ever."""
-    monkeypatch.setattr("actors.dead_letter_publisher.SLOW", 0.2)
+    monkeypatch.setattr("actors.publishing.SLOW", 0.2)
     tables = PostgresTables(database).create()
     server = EmbeddedBroker()
     handler = Handler({b"late": [RetryAfter(0.1)]})

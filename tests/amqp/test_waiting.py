@@ -96,7 +96,7 @@ async def test_a_dropped_runtime_leaves_what_is_held_unsettled(autojump_clock: t
 # --- waiting for the broker
 
 
-@pytest.mark.parametrize("step", ["publishing to dead", "copies to orders"])
+@pytest.mark.parametrize("step", ["publishing to dead", "republishing to orders"])
 async def test_a_letter_that_merely_waits_is_degraded(autojump_clock: trio.testing.MockClock, step: str) -> None:
     """A broker that stops reading fails nothing: the mark comes within seconds, and goes when it reads again."""
     letters, main = EmbeddedBroker(idle_timeout=0.0), EmbeddedBroker()
@@ -119,7 +119,7 @@ async def test_a_letter_that_merely_waits_is_degraded(autojump_clock: trio.testi
         letters.peers[0].freeze()
         await trio.sleep(8.0)
         (mark,) = runtime.statistics()["orders"].degraded
-        assert mark.startswith(f"{step}: amqp://far:5672 has not confirmed it for 5 s")
+        assert mark.startswith(f"{step}: amqp://far:5672 has not confirmed the message after 5 s")
         letters.peers[0].thaw()
         await until(lambda: runtime.statistics()["orders"].degraded == ())
 

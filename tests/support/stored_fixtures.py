@@ -77,8 +77,8 @@ async def serving(
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the backoff of rows that cannot be published, in every module that imports this fixture."""
-    monkeypatch.setattr(stored_delay_relay, "LEAST", 0.02)
-    monkeypatch.setattr(stored_delay_relay, "MOST", 0.2)
+    monkeypatch.setattr(stored_delay_relay, "FIRST_DELAY", 0.02)
+    monkeypatch.setattr(stored_delay_relay, "MAX_DELAY", 0.2)
 
 
 async def check_shared_table(store: Callable[[], SqlQueue[Any]]) -> None:
