@@ -1,16 +1,8 @@
-"""`amqp-consume-CREDIT`, `amqp-read-CREDIT`: messages of 1 KiB from a quorum queue of RabbitMQ 4.3, an accept for each.
+"""`amqp-consume-CREDIT`, `amqp-read-CREDIT`: consume 1 KiB messages from a RabbitMQ quorum queue.
 
-Ours: `open_runtime` with one subscription of that credit at concurrency 32. Peers: proton's `Container` (explicit
-accept, `prefetch` of that size), our own engine without link and runtime (`-bare`: receive, find the body, accept,
-give the credit back), RabbitMQ's own client for Python on proton (`-rabbitmq`), and rhea on node (`-rhea`). In
-`amqp-consume` the handler of every side does nothing; in `amqp-read` it reads body, message id and one header. A
-message is one data section, one application property and a message id. The figure is CPU time of the client per
-message, since RabbitMQ runs on the same machine; the rates on the wall stand beside it. Rounds of all are interleaved;
-the queue is filled before each.
+The figure is client CPU time per message, because RabbitMQ shares the machine and limits the rate.
 
-Targets: Container 5 and 4 (`read`), rhea 1.1, bare 0.8 and 0.9 (`read`).
-
-What it does not show: a network, TLS, or a handler that waits.
+Target ratios: Container 5 (`amqp-read`: 4), rhea 1.1, bare engine 0.8 (`amqp-read`: 0.9).
 """
 
 from __future__ import annotations
@@ -26,7 +18,7 @@ from benchmarks.amqp_peers import Rhea, consume, rabbitmq_client
 from benchmarks.amqp_rabbit import BODY, HEADERS, Rabbit, bare_connection, rabbitmq
 from benchmarks.drive import drive, nothing
 from benchmarks.result import Result
-from benchmarks.stopwatch import Spent, Stopwatch, median
+from benchmarks.stopwatch import Stopwatch, Timing, median
 from links.amqp import AmqpBroker
 from links.amqp.engine.events import ACCEPTED, Terminus
 from links.amqp.wire.headers import Headers, identity
@@ -39,8 +31,8 @@ CREDITS: Final = (200, 1000)
 WITH_RHEA: Final = 1000
 ROUNDS: Final = 4
 
-Side: TypeAlias = Callable[[Rabbit, int, int, bool], Spent]
-"""Of a node, takes so many messages with this credit, and reads them or not."""
+Side: TypeAlias = Callable[[Rabbit, int, int, bool], Timing]
+"""Consumes one round, given the node, the message count, the credit and whether to read each message."""
 
 
 async def read(delivery: Delivery[bytes]) -> Outcome:
@@ -51,19 +43,19 @@ async def read(delivery: Delivery[bytes]) -> Outcome:
     return Ack()
 
 
-def ours(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Spent:
-    """The runtime."""
+def ours(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
+    """Consume through the runtime."""
     queue = AmqpBroker(rabbit.url).queue(rabbit.queue, credit=credit)
     stopwatch = Stopwatch()
     trio.run(drive, queue, count, CONCURRENCY, stopwatch, read if reads else nothing)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
-def bare(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Spent:
-    """The engine and its connection alone."""
+def bare(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
+    """Consume with the protocol engine alone."""
     stopwatch = Stopwatch()
     trio.run(_bare, rabbit, count, credit, reads, stopwatch)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 async def _bare(rabbit: Rabbit, count: int, credit: int, reads: bool, stopwatch: Stopwatch) -> None:
@@ -72,35 +64,35 @@ async def _bare(rabbit: Rabbit, count: int, credit: int, reads: bool, stopwatch:
         await receiver.attached()
         stopwatch()
         receiver.grant(credit)
-        left = count
-        while left:
-            for arrival in await receiver.receive(left):
-                _look(arrival.raw, reads)
+        remaining = count
+        while remaining:
+            for arrival in await receiver.receive(remaining):
+                _decode(arrival.raw, reads)
                 receiver.settle(arrival, ACCEPTED)
                 receiver.grant(1)
-                left -= 1
+                remaining -= 1
     stopwatch()
 
 
-def _look(raw: bytes, reads: bool) -> None:
-    """No more than our own link and handler read of it."""
+def _decode(raw: bytes, reads: bool) -> None:
+    """Decode the same parts of a message as the link and the handler do."""
     found = quick(raw)
     assert found is not None
-    _, properties, named, at = found
-    body = raw[at + 5 :] if raw[at] == LONG_BINARY else raw[at + 2 :]
+    _, properties, application_properties, offset = found
+    body = raw[offset + 5 :] if raw[offset] == LONG_BINARY else raw[offset + 2 :]
     if reads:
         assert len(body) == len(BODY)
         assert identity(raw, properties)[0]
-        assert Headers(raw, properties, named)["kind"] == HEADERS["kind"]
+        assert Headers(raw, properties, application_properties)["kind"] == HEADERS["kind"]
 
 
-def once(side: Side, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Spent:
-    """One round: nothing is left of what was there."""
+def once(side: Side, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
+    """Fill the queue, measure one round and check that the queue is empty."""
     trio.run(rabbit.fill, count)
     gc.collect()
-    spent = side(rabbit, count, credit, reads)
+    elapsed = side(rabbit, count, credit, reads)
     trio.run(rabbit.check, 0)
-    return spent
+    return elapsed
 
 
 def run(*, quick: bool) -> list[Result]:
@@ -125,8 +117,8 @@ def measure(case: str, *, quick: bool, reads: bool) -> list[Result]:
                 peers["-rabbitmq"] = "rabbitmq-amqp-python-client", client
             if rhea is not None and credit == WITH_RHEA:
                 peers["-rhea"] = "rhea on node", rhea.consume
-            mine: list[Spent] = []
-            theirs: dict[str, list[Spent]] = {suffix: [] for suffix in peers}
+            mine: list[Timing] = []
+            theirs: dict[str, list[Timing]] = {suffix: [] for suffix in peers}
             for _ in range(ROUNDS):
                 mine.append(once(ours, rabbit, count, credit, reads))
                 for suffix, (_, side) in peers.items():
@@ -136,7 +128,7 @@ def measure(case: str, *, quick: bool, reads: bool) -> list[Result]:
     return results
 
 
-def result(case: str, mine: list[Spent], theirs: list[Spent], peer: str) -> Result:
+def result(case: str, mine: list[Timing], theirs: list[Timing], peer: str) -> Result:
     """What the rounds came to."""
     middle, other = median(mine), median(theirs)
     return Result(

@@ -1,9 +1,6 @@
-"""The peers of the AMQP cases, written as their own documentation writes them.
+"""Other AMQP clients. docs/performance.md explains their settings.
 
-proton's `Container` and `BlockingConnection` (https://qpid.apache.org/releases/qpid-proton-0.40.0/proton/python/docs/)
-run in this process; rhea on node in a process of its own. Each takes the same messages from the same queue, accepts
-each, reads body, message id and one header where that is asked for, and is done when the broker has answered the
-goodbye that follows the last accept.
+Each consumer accepts every message and stops the clock when the broker confirms that the connection is closed.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ from proton.reactor import Container
 from proton.utils import BlockingConnection
 
 from benchmarks.amqp_rabbit import BODY, HEADERS, Rabbit
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 
 __all__ = ["Rhea", "consume", "publish", "rabbitmq_client"]
 
@@ -34,11 +31,11 @@ _UNAVAILABLE = 75
 
 
 class _Consumer(MessagingHandler):
-    """Takes so many, accepts each by hand, leaves."""
+    """Accepts `count` messages, then closes the connection."""
 
     def __init__(self, rabbit: Rabbit, count: int, credit: int, reads: bool, stopwatch: Stopwatch) -> None:
         super().__init__(prefetch=credit, auto_accept=False)
-        self.left = count
+        self.remaining = count
         self._reads = reads
         self._rabbit = rabbit
         self._stopwatch = stopwatch
@@ -54,8 +51,8 @@ class _Consumer(MessagingHandler):
         if self._reads:
             _read(event.message)
         self.accept(event.delivery)
-        self.left -= 1
-        if not self.left:
+        self.remaining -= 1
+        if not self.remaining:
             event.connection.close()
 
     def on_connection_closed(self, event: Any) -> None:  # noqa: ARG002
@@ -68,16 +65,16 @@ def _read(message: Any) -> None:
     assert message.properties["kind"] == HEADERS["kind"].decode()
 
 
-def consume(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Spent:
-    """Proton's `Container`, with that `prefetch`."""
+def consume(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
+    """Consume with proton's `Container`."""
     stopwatch = Stopwatch()
     consumer = _Consumer(rabbit, count, credit, reads, stopwatch)
     Container(consumer).run()
-    assert consumer.left == 0
-    return stopwatch.spent(count)
+    assert consumer.remaining == 0
+    return stopwatch.timing(count)
 
 
-def rabbitmq_client() -> Callable[[Rabbit, int, int, bool], Spent] | None:
+def rabbitmq_client() -> Callable[[Rabbit, int, int, bool], Timing] | None:
     """RabbitMQ's own client for Python; None where it is not installed: a line has said so."""
     try:
         client = importlib.import_module("rabbitmq_amqp_python_client")
@@ -87,14 +84,14 @@ def rabbitmq_client() -> Callable[[Rabbit, int, int, bool], Spent] | None:
     return partial(_consume_with, client)
 
 
-def _consume_with(client: Any, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Spent:
+def _consume_with(client: Any, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
     """As its README has it: an environment, a connection, a consumer of that credit, `run`, each accepted by hand."""
     stopwatch = Stopwatch()
 
     class Handler(client.AMQPMessagingHandler):  # type: ignore[misc]  # it may not be installed
         def __init__(self) -> None:
             super().__init__()  # pyright: ignore[reportUnknownMemberType] -- the same
-            self.left = count
+            self.remaining = count
 
         def on_amqp_message(self, event: Any) -> None:
             if reads:
@@ -103,8 +100,8 @@ def _consume_with(client: Any, rabbit: Rabbit, count: int, credit: int, reads: b
                 assert message.id
                 assert message.application_properties["kind"] == HEADERS["kind"].decode()
             self.delivery_context.accept(event)
-            self.left -= 1
-            if not self.left:
+            self.remaining -= 1
+            if not self.remaining:
                 raise KeyboardInterrupt  # as its examples leave `run`; `stop()` would leave the accepts unwritten
 
     handler = Handler()
@@ -117,12 +114,12 @@ def _consume_with(client: Any, rabbit: Rabbit, count: int, credit: int, reads: b
         consumer.run()
     connection.close()
     stopwatch()
-    assert handler.left == 0
-    return stopwatch.spent(count)
+    assert handler.remaining == 0
+    return stopwatch.timing(count)
 
 
-def publish(rabbit: Rabbit, count: int) -> Spent:
-    """Proton's `BlockingConnection`: each message is sent when the one before is confirmed."""
+def publish(rabbit: Rabbit, count: int) -> Timing:
+    """Publish with proton's `BlockingConnection`, which waits for each confirmation."""
     stopwatch = Stopwatch()
     connection = BlockingConnection(rabbit.url, timeout=60)
     sender = connection.create_sender(rabbit.address)
@@ -133,7 +130,7 @@ def publish(rabbit: Rabbit, count: int) -> Spent:
         assert delivery.remote_state == proton.Delivery.ACCEPTED
     stopwatch()
     connection.close()
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 @attrs.frozen
@@ -153,7 +150,7 @@ class Rhea:
         assert done.returncode == 0, done.stderr
         return cls(*done.stdout.split("\n")[:2])
 
-    def consume(self, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Spent:
+    def consume(self, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
         """As the process tells it of itself."""
         program = [self.node, str(_INTEROP / "consume_fast.js"), rabbit.url, rabbit.address]
         done = subprocess.run(  # noqa: S603
@@ -165,4 +162,4 @@ class Rhea:
         )
         told = cast("dict[str, Any]", json.loads(done.stdout.splitlines()[-1]))
         assert told.get("count") == count, told
-        return Spent.of(count, told["cpu_seconds"], told["wall_seconds"])
+        return Timing.of(count, told["cpu_seconds"], told["wall_seconds"])

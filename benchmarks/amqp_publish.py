@@ -1,12 +1,6 @@
-"""`amqp-publish`: messages of 1 KiB to a quorum queue of RabbitMQ 4.3, each confirmed.
+"""`amqp-publish`: publish 1 KiB messages to a RabbitMQ quorum queue and wait for the confirmations.
 
-Ours: one publisher, shared by 64 tasks of which each waits for the confirmation of one message before it publishes the
-next one. Peer: the sender of proton's `BlockingConnection`, which does the same with one message at a time. The figure
-is CPU time of the client per message, since RabbitMQ runs on the same machine; the rates on the wall stand beside it:
-there the peer waits for the disk. `amqp-publish-1000`: 1,000 tasks, many more than RabbitMQ gives credit (170), beside
-the 64: a task that waits for credit costs next to nothing. Rounds of the two are interleaved.
-
-What it does not show: a network, TLS, or one message alone, which takes both of them as long as the broker does.
+`amqp-publish-1000` uses many more tasks than RabbitMQ grants credit (170), to show the cost of waiting for credit.
 """
 
 from __future__ import annotations
@@ -21,18 +15,18 @@ from benchmarks.amqp_consume import ROUNDS, result
 from benchmarks.amqp_peers import publish
 from benchmarks.amqp_rabbit import BODY, HEADERS, Rabbit, rabbitmq
 from benchmarks.result import Result
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.amqp import AmqpBroker
 
 TASKS: Final = 64
 MANY_TASKS: Final = 1000
 
 
-def ours(rabbit: Rabbit, count: int, tasks: int = TASKS) -> Spent:
-    """The publisher."""
+def ours(rabbit: Rabbit, count: int, tasks: int = TASKS) -> Timing:
+    """Publish from `tasks` tasks that share one publisher."""
     stopwatch = Stopwatch()
     trio.run(_ours, rabbit, count, tasks, stopwatch)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 async def _ours(rabbit: Rabbit, count: int, tasks: int, stopwatch: Stopwatch) -> None:
@@ -41,8 +35,8 @@ async def _ours(rabbit: Rabbit, count: int, tasks: int, stopwatch: Stopwatch) ->
     number = numbers()
 
     async def publish_some() -> None:
-        while (mine := next(number)) < count:
-            await publisher.publish(BODY, {**HEADERS, "message-id": b"%032d" % mine})
+        while (index := next(number)) < count:
+            await publisher.publish(BODY, {**HEADERS, "message-id": b"%032d" % index})
 
     async with broker.connect():
         stopwatch()
@@ -55,9 +49,9 @@ async def _ours(rabbit: Rabbit, count: int, tasks: int, stopwatch: Stopwatch) ->
 def run(*, quick: bool) -> list[Result]:
     """Interleaved rounds, medians."""
     many, few = (10_000, 1_000) if quick else (40_000, 4_000)
-    mine: list[Spent] = []
-    wide: list[Spent] = []
-    theirs: list[Spent] = []
+    mine: list[Timing] = []
+    wide: list[Timing] = []
+    theirs: list[Timing] = []
     with rabbitmq() as rabbit:
         if rabbit is None:
             return []

@@ -1,4 +1,4 @@
-"""What the cases on RabbitMQ share: a node, a quorum queue, its messages, the clock."""
+"""The RabbitMQ node, queue and messages of the AMQP cases."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ __all__ = ["BODY", "HEADERS", "Rabbit", "bare_connection", "rabbitmq"]
 VERSION: Final = "4.3"
 BODY: Final = b"x" * 1024
 HEADERS: Final = {"kind": b"benchmark"}
-"""One application property; each message has an id besides."""
+"""Each message has this application property and a message id."""
 
 
 @attrs.frozen
 class Rabbit:
-    """A node, and a quorum queue on it."""
+    """A quorum queue on a RabbitMQ node."""
 
     url: str = attrs.field(repr=False)
     queue: str = attrs.field(factory=lambda: f"benchmark-{uuid4().hex[:12]}")
 
     @property
     def address(self) -> str:
-        """As the peers attach to it."""
+        """The queue's AMQP address."""
         return f"/queues/{self.queue}"
 
     async def declare(self) -> None:
@@ -52,23 +52,23 @@ class Rabbit:
             await manage.delete(self.queue)
 
     async def fill(self, count: int) -> None:
-        """Put so many messages into the queue, each confirmed."""
+        """Publish `count` messages and wait for their confirmations."""
         async with bare_connection(self.url) as connection:
             sender = connection.attach_sender(await connection.begin(), Terminus(self.address))
             await sender.attached()
             sent: list[Sent] = []
             for number in range(count):
-                letter = OutgoingMessage(BODY, {**HEADERS, "message-id": b"%032d" % number})
-                sent.append(await sender.send(encode(letter, durable=False)))
+                message = OutgoingMessage(BODY, {**HEADERS, "message-id": b"%032d" % number})
+                sent.append(await sender.send(encode(message, durable=False)))
             for each in sent:
                 assert await each.answered() == ACCEPTED
 
     async def check(self, count: int) -> None:
-        """Wait until so many messages are ready, for ten seconds."""
-        until = trio.current_time() + 10
+        """Wait up to ten seconds until exactly `count` messages are ready."""
+        deadline = trio.current_time() + 10
         async with bare_connection(self.url) as connection, management(connection) as manage:
             while (ready := await manage.count(self.queue)) != count:
-                assert trio.current_time() < until, f"{ready} messages are in the queue, not {count}"
+                assert trio.current_time() < deadline, f"{ready} messages are in the queue, not {count}"
                 await trio.sleep(0.02)
 
     async def purge(self) -> None:
@@ -92,7 +92,7 @@ def rabbitmq() -> Generator[Rabbit | None, None, None]:
 
 @asynccontextmanager
 async def bare_connection(url: str) -> AsyncGenerator[ClientConnection, None]:
-    """A connection of our bare engine for the block; behind it the goodbye has been answered."""
+    """Open a connection of the protocol engine. On exit, wait for the broker to confirm the close."""
     target = parse(url)
     stream = await dial(target)
     settings = Settings("benchmark", hostname=target.hostname, login=login(target))

@@ -1,4 +1,4 @@
-"""`amqp-read-CREDIT`: as `amqp-consume-CREDIT`, and every side reads the message. See amqp_consume.py."""
+"""`amqp-read-CREDIT`: like `amqp-consume-CREDIT`, but every handler reads the message."""
 
 from __future__ import annotations
 

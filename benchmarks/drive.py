@@ -1,4 +1,4 @@
-"""Our side of every benchmark: a whole runtime, an empty handler, one accept per message."""
+"""Run a full runtime with a handler that only acknowledges."""
 
 from __future__ import annotations
 
@@ -8,34 +8,37 @@ from typing import Any
 import trio
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
-from benchmarks.rounds import LONGEST
+from benchmarks.rounds import ROUND_TIMEOUT
 from links.abc import Received, Source
 from settlement import Ack, Delivery, FinalStatus, Outcome
 
 
-def never_lost(received: Received[Any], line: FinalStatus) -> None:
-    """No delivery of a benchmark is taken back."""
-    raise AssertionError(f"{received} was lost: {line}")
+def never_lost(received: Received[Any], status: FinalStatus) -> None:
+    """Fail the benchmark if a link loses a delivery."""
+    raise AssertionError(f"{received} was lost: {status}")
 
 
 async def handle(_delivery: Delivery[bytes]) -> Outcome:
-    """Do nothing, as a handler does it."""
+    """Yield to the scheduler once and acknowledge."""
     await trio.lowlevel.checkpoint()
     return Ack()
 
 
 async def nothing(_delivery: Delivery[bytes]) -> Outcome:
-    """Do nothing, as the callback of a peer does it."""
+    """Acknowledge without yielding, like a peer's synchronous callback."""
     return Ack()
 
 
 async def until_acked(runtime: Runtime, name: str, count: int) -> None:
-    """Look at the ledger now and then, at most after a quarter of what is left: the looking costs next to nothing."""
-    began = trio.current_time()
-    with trio.fail_after(LONGEST):
+    """Poll the ledger until `count` messages are acknowledged.
+
+    Sleeping for a quarter of the estimated remaining time keeps the polling cheap and the end time accurate.
+    """
+    start = trio.current_time()
+    with trio.fail_after(ROUND_TIMEOUT):
         while (acked := runtime.ledger(name).acked) < count:
-            left = (trio.current_time() - began) / max(acked, 1) * (count - acked)
-            await trio.sleep(min(max(left / 4, 0.005), 0.1))
+            remaining = (trio.current_time() - start) / max(acked, 1) * (count - acked)
+            await trio.sleep(min(max(remaining / 4, 0.005), 0.1))
 
 
 async def drive(
@@ -45,29 +48,29 @@ async def drive(
     clock: Callable[[], float],
     handle: Callable[[Delivery[bytes]], Awaitable[Outcome]] = handle,
 ) -> float:
-    """Seconds of this clock from the first message to the end of the drain; the ledger must say `count` acked.
+    """Consume `count` messages and return the time on `clock` from the end of start-up to the end of the drain.
 
-    The ledger tells when all was handled, so that the handler is nothing but what a peer's is.
+    Progress is read from the ledger, so that the handler does no counting.
     """
     async with open_runtime(Subscription(queue, handle, concurrency=concurrency)) as runtime:
-        began = clock()
+        start = clock()
         await until_acked(runtime, queue.name, count)
         runtime.drain()
         await runtime.finished()
-        spent = clock() - began
+        elapsed = clock() - start
     assert runtime.ledger(queue.name).acked == count
-    return spent
+    return elapsed
 
 
 async def handle_batch(_batch: Sequence[Delivery[bytes]]) -> Outcome:
-    """Do nothing."""
+    """Yield to the scheduler once and acknowledge the batch."""
     await trio.lowlevel.checkpoint()
     return Ack()
 
 
 async def drive_batches(queue: Source[bytes], count: int, size: int, clock: Callable[[], float]) -> float:
-    """As `drive`, so many messages at once; without the drain."""
+    """Like `drive`, with batches of `size`. The clock stops at the last acknowledgement, before the drain."""
     async with open_runtime(BatchSubscription(queue, handle_batch, size=size, wait=0.01)) as runtime:
-        began = clock()
+        start = clock()
         await until_acked(runtime, queue.name, count)
-        return clock() - began
+        return clock() - start

@@ -9,13 +9,13 @@ import importlib
 import threading
 from typing import Any
 
-from benchmarks.rounds import LONGEST, TEXT, WORKERS
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.rounds import ROUND_TIMEOUT, TEXT, WORKERS
+from benchmarks.stopwatch import Stopwatch, Timing
 
 __all__ = ["firm_queue"]
 
 
-def firm_queue(url: str, count: int) -> Spent:
+def firm_queue(url: str, count: int) -> Timing:
     """Jobs that do nothing, in an empty database; `url` as SQLAlchemy has it."""
     firm: Any = importlib.import_module("firm.queue")
     supervisor: Any = importlib.import_module("firm.queue.supervisor")
@@ -35,7 +35,7 @@ def firm_queue(url: str, count: int) -> Spent:
     config = supervisor.SupervisorConfig(workers=[supervisor.WorkerConfig(threads=WORKERS)])
     with supervisor.ThreadSupervisor(runtime, config):
         stopwatch()
-        assert done.wait(LONGEST)
+        assert done.wait(ROUND_TIMEOUT)
         stopwatch()
     runtime.engine.dispose()
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)

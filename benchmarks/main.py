@@ -21,14 +21,14 @@ MODULES = {
     "sqlite-growth": "sqlite_growth",
     "postgres-lease": "postgres_lease",
     "postgres-row-lock": "postgres_row_lock",
-    "postgres-batch": "postgres_hundred",
-    "postgres-single": "postgres_hundred",
+    "postgres-batch": "postgres_batch",
+    "postgres-single": "postgres_batch",
     "postgres-publish": "postgres_publish",
     "postgres-growth": "postgres_growth",
     "mysql-lease": "mysql_lease",
     "mysql-row-lock": "mysql_row_lock",
     "mysql-advisory": "mysql_advisory",
-    "mysql-batch": "mysql_hundred",
+    "mysql-batch": "mysql_batch",
     "amqp-consume": "amqp_consume",
     "amqp-read": "amqp_read",
     "amqp-publish": "amqp_publish",
@@ -51,7 +51,7 @@ def main(arguments: list[str]) -> int:
     chosen = dict.fromkeys(MODULES[name] for name in named)
     if not chosen:
         parser.error(f"no case begins with {options.only!r}; there are: {', '.join(MODULES)}")
-    began = time.monotonic()
+    start = time.monotonic()
     print(f"Python {platform.python_version()}, {platform.machine()}; ratios are medians over interleaved rounds")
     results: list[Result] = []
     for name in chosen:
@@ -79,7 +79,7 @@ def main(arguments: list[str]) -> int:
             )
             + "\n"
         )
-    print(f"{len(results)} cases in {time.monotonic() - began:.0f} s; load average {os.getloadavg()[0]:.1f}")
+    print(f"{len(results)} cases in {time.monotonic() - start:.0f} s; load average {os.getloadavg()[0]:.1f}")
     return 0
 
 

@@ -1,13 +1,4 @@
-"""`memory-dispatch`: what the whole runtime costs per message, beyond link and handler.
-
-Ours: `open_runtime` with one subscription at concurrency 32. Peer: what trio's own documentation builds from a nursery
-and a limit (https://trio.readthedocs.io/en/stable/reference-core.html, "Nurseries and spawning" and `trio.Semaphore`):
-one task and one cancel scope per message behind a semaphore of 32, over the same memory link, settled as each handler
-ends. The figure is CPU time of this process per message, since both sides use one core; rounds of the two are
-interleaved.
-
-What it does not show: a broker's own cost, decoding, or a handler that does something.
-"""
+"""`memory-dispatch`: the runtime's CPU time per message on the in-memory transport."""
 
 from __future__ import annotations
 
@@ -31,27 +22,27 @@ PEER = "a nursery, a semaphore of 32 and a cancel scope per message"
 
 
 def broker(count: int, lease: float | None) -> tuple[MemoryBroker, MemoryQueue]:
-    """A queue with `count` messages of 100 bytes."""
-    made = MemoryBroker()
-    made.fill("orders", [OutgoingMessage(b"x" * 100) for _ in range(count)])
-    return made, made.queue("orders", lease=lease)
+    """Create a queue with `count` messages of 100 bytes."""
+    memory = MemoryBroker()
+    memory.fill("orders", [OutgoingMessage(b"x" * 100) for _ in range(count)])
+    return memory, memory.queue("orders", lease=lease)
 
 
 async def ours(count: int, lease: float | None) -> float:
-    """CPU seconds for `count` messages through the runtime."""
+    """Return the CPU seconds that the runtime needs for `count` messages."""
     _, queue = broker(count, lease)
     return await drive(queue, count, CONCURRENCY, time.process_time)
 
 
 async def peer(count: int, lease: float | None) -> float:
-    """CPU seconds for `count` messages through one task each."""
-    made, queue = broker(count, lease)
+    """Return the CPU seconds with one task and one cancel scope per message, limited by a semaphore."""
+    memory, queue = broker(count, lease)
     limit = trio.Semaphore(CONCURRENCY)
     acknowledge = Plan(FinalStatus.ACKED, Accept())
 
-    async with made.connect(), queue.attach("peer", never_lost, 1.0) as link:
+    async with memory.connect(), queue.attach("peer", never_lost, 1.0) as link:
 
-        async def one(received: Received[bytes]) -> None:
+        async def process(received: Received[bytes]) -> None:
             try:
                 with trio.CancelScope():
                     await handle(received.delivery)
@@ -59,39 +50,39 @@ async def peer(count: int, lease: float | None) -> float:
             finally:
                 limit.release()
 
-        began = time.process_time()
-        left = count
+        start = time.process_time()
+        remaining = count
         async with trio.open_nursery() as nursery:
-            while left:
-                batch = await link.receive(min(left, 2 * CONCURRENCY))
-                left -= len(batch)
+            while remaining:
+                batch = await link.receive(min(remaining, 2 * CONCURRENCY))
+                remaining -= len(batch)
                 for received in batch:
                     await limit.acquire()
-                    nursery.start_soon(one, received)
-        spent = time.process_time() - began
-    assert not made.ready("orders")
-    return spent
+                    nursery.start_soon(process, received)
+        elapsed = time.process_time() - start
+    assert not memory.ready("orders")
+    return elapsed
 
 
 async def bare(count: int, lease: float | None) -> float:
-    """CPU seconds for the link and the handler alone, in turn: what is left of ours is the runtime (DESIGN 3.2)."""
-    made, queue = broker(count, lease)
+    """Return the CPU seconds of the link and the handler alone, called sequentially."""
+    memory, queue = broker(count, lease)
     acknowledge = Plan(FinalStatus.ACKED, Accept())
 
-    async with made.connect(), queue.attach("bare", never_lost, 1.0) as link:
-        began = time.process_time()
-        left = count
-        while left:
+    async with memory.connect(), queue.attach("bare", never_lost, 1.0) as link:
+        start = time.process_time()
+        remaining = count
+        while remaining:
             batch = await link.receive(2 * CONCURRENCY)
-            left -= len(batch)
+            remaining -= len(batch)
             for received in batch:
                 await handle(received.delivery)
             await link.settle([Settlement(received, acknowledge) for received in batch])
-        return time.process_time() - began
+        return time.process_time() - start
 
 
 def once(side: Callable[[int, float | None], Awaitable[float]], count: int, lease: float | None) -> float:
-    """Microseconds of CPU per message, one round."""
+    """Measure one round, in microseconds of CPU per message."""
     gc.collect()
     return trio.run(partial(side, count, lease)) / count * 1e6
 

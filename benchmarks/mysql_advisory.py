@@ -1,13 +1,4 @@
-"""`mysql-advisory-1-mariadb`, `-8-mysql` and so on: a queue table whose rows are in work under a named lock each.
-
-Ours: `open_runtime` with one subscription of that concurrency, so with so many connections. Peer: the bare loop of
-mysql_rounds.py: a SELECT of as many rows as there are tasks whose lock nobody holds, GET_LOCK of one after the other,
-UPDATE of its attempt; then DELETE, RELEASE_LOCK. The servers and the figure are those of mysql_lease.py.
-
-Target: 0.6 of the loop.
-
-What it does not show: keys that many rows share, a network, or a disk that is slow to sync.
-"""
+"""`mysql-advisory-CONCURRENCY-SERVER`: advisory locks against a minimal loop. Every row has a different lock name."""
 
 from __future__ import annotations
 
@@ -15,18 +6,18 @@ from typing import Final
 
 from pymysql.cursors import Cursor
 
-from benchmarks.mysql_rounds import Form, Found, servers
+from benchmarks.mysql_rounds import Rows, Strategy, servers
 from benchmarks.result import Result
 from links.sql import AdvisoryLock
 
 
-def claim(cursor: Cursor, room: int) -> Found:
-    """One row out of so many; whoever was faster may have deleted it, so the attempt is counted behind the lock."""
+def claim(cursor: Cursor, limit: int) -> Rows:
+    """Lock one of `limit` candidates. The UPDATE follows the lock, as another task may have deleted the row."""
     while True:
         cursor.execute(
             "SELECT id, attempt, body FROM jobs FORCE INDEX (jobs_due) WHERE due <= UTC_TIMESTAMP(6) "
             "AND IS_FREE_LOCK(CONCAT('job-', id)) ORDER BY due, id LIMIT %s",
-            [room],
+            [limit],
         )
         found = cursor.fetchall()
         if not found:
@@ -40,17 +31,17 @@ def claim(cursor: Cursor, room: int) -> Found:
             cursor.execute("DO RELEASE_LOCK(CONCAT('job-', %s))", [row[0]])
 
 
-def settle(cursor: Cursor, rows: Found) -> None:
-    """In that order: else somebody would find the row, and its lock free."""
+def settle(cursor: Cursor, rows: Rows) -> None:
+    """Delete the row before releasing its lock, so that no other task can claim it in between."""
     ((key, *_),) = rows
     cursor.execute("DELETE FROM jobs WHERE id = %s", [key])
     cursor.execute("DO RELEASE_LOCK(CONCAT('job-', %s))", [key])
 
 
-FORM: Final = Form("advisory", AdvisoryLock("job-{id}"), claim, settle, ahead=True)
+STRATEGY: Final = Strategy("advisory", AdvisoryLock("job-{id}"), claim, settle, ahead=True)
 
 
 def run(*, quick: bool) -> list[Result]:
     """Each size on each server, interleaved rounds, medians."""
     with servers() as urls:
-        return [result for kind, url in urls.items() for result in FORM.sizes(kind, url, quick=quick)]
+        return [result for kind, url in urls.items() for result in STRATEGY.sizes(kind, url, quick=quick)]

@@ -1,9 +1,7 @@
-"""What the cases on MariaDB and MySQL share: durable servers, a table of jobs of 100 bytes, and each form.
+"""The servers, table and minimal loop of the MariaDB and MySQL cases. Target ratio against the loop: 0.6.
 
-The peer is a bare loop: so many trio tasks without runtime and link, each with a connection of PyMySQL's of its own at
-READ COMMITTED, in autocommit; a claim is one call in a thread, a settlement another one, each of as many statements as
-one writes by hand, one message each. It names its index as our claims do: where a claim is for 100 rows out of 2,000
-both servers would sort otherwise, and lock all that they sort.
+Each task of the loop has a PyMySQL connection and makes one thread call to claim and one to settle. Like the library,
+the loop forces its index. Otherwise both servers sort the table for a large claim, and lock every row that they sort.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from pymysql.cursors import Cursor
 from benchmarks.drive import drive
 from benchmarks.result import Result
 from benchmarks.rounds import BODY, compared
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import Lease, SqlBroker, Table
 from links.sql.queue import SqlQueue
 from settlement.sql import ClaimForm
@@ -30,21 +28,21 @@ from tests.servers.mysql import KINDS, a_server
 from tests.servers.packages import Unavailable
 
 DURABLE: Final = {"innodb_flush_log_at_trx_commit": "1", "innodb_doublewrite": "1"}
-"""As both come: each COMMIT is on the disk when it is answered, and so is each page before it is written over."""
+"""Restores the servers' default durability, which the test servers turn off."""
 SHOWN: Final = ("innodb_flush_log_at_trx_commit", "innodb_doublewrite", "log_bin")
 READ_COMMITTED: Final = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
 LOOP: Final = "trio tasks, PyMySQL in threads"
 TARGET: Final = 0.6
 """Of the bare loop, for every form."""
 
-Found: TypeAlias = tuple[tuple[Any, ...], ...]
-Claim: TypeAlias = Callable[[Cursor, int], Found]
-"""Claims up to so many rows; gives id, attempt as it was, body. None is left where it gives none."""
-Settle: TypeAlias = Callable[[Cursor, Found], None]
+Rows: TypeAlias = tuple[tuple[Any, ...], ...]
+Claim: TypeAlias = Callable[[Cursor, int], Rows]
+"""Claims up to the given number of rows and returns their id, attempt and body. No rows means an empty queue."""
+Settle: TypeAlias = Callable[[Cursor, Rows], None]
 
 
 def connect(url: str) -> pymysql.Connection[Cursor]:
-    """A connection that is not ours."""
+    """Open a plain PyMySQL connection."""
     parts = urlsplit(url)
     return pymysql.connect(
         host=parts.hostname,
@@ -57,8 +55,8 @@ def connect(url: str) -> pymysql.Connection[Cursor]:
     )
 
 
-def said(url: str, *statements: str) -> Found:
-    """Say these; the rows of the last one."""
+def execute(url: str, *statements: str) -> Rows:
+    """Execute the statements and return the rows of the last one."""
     with connect(url) as connection, connection.cursor() as cursor:
         for statement in statements:
             cursor.execute(statement)
@@ -76,81 +74,78 @@ def servers() -> Generator[dict[str, str], None, None]:
             except Unavailable as why:
                 print(f"mysql: {kind} is left out: {why}", flush=True)
                 continue
-            said(server.url, "CREATE DATABASE bench")
-            ((version, *values),) = said(server.url, f"SELECT VERSION(), {', '.join(f'@@{name}' for name in SHOWN)}")
+            execute(server.url, "CREATE DATABASE bench")
+            ((version, *values),) = execute(server.url, f"SELECT VERSION(), {', '.join(f'@@{name}' for name in SHOWN)}")
             shown = ", ".join(f"{name}={value}" for name, value in zip(SHOWN, values, strict=True))
             print(f"{kind} {version}: {shown}", flush=True)
             urls[kind] = f"{server.url}bench"
         yield urls
 
 
-# --- a form
-
-
 @attrs.frozen
-class Form:
-    """A form and its bare loop."""
+class Strategy:
+    """A claim strategy and the equivalent minimal loop."""
 
     name: str
-    form: ClaimForm
+    strategy: ClaimForm
     claim: Claim
     settle: Settle
-    ahead: bool = False
-    """A claim of the loop takes one row, and looks at as many as there are tasks."""
+    selects_candidates: bool = False
+    """Whether the loop selects one candidate row per task, of which it claims one."""
 
     @property
     def table(self) -> Table[bytes]:
-        """The jobs, with a lease where this is one."""
+        """The queue table, with a lease column if the strategy needs one."""
         return Table(
             "jobs",
             id="id",
             payload="body",
             retry_after="due",
             attempt="attempt",
-            locked_until="locked_until" if isinstance(self.form, Lease) else None,
+            locked_until="locked_until" if isinstance(self.strategy, Lease) else None,
             generated=("id",),
         )
 
     def queue(self, url: str) -> SqlQueue[bytes]:
-        """Of the table."""
-        return SqlBroker(url).queue(self.table, claim=self.form)
+        """Return the table's queue."""
+        return SqlBroker(url).queue(self.table, claim=self.strategy)
 
     def fill(self, url: str, count: int) -> None:
-        """A new table, as its own DDL says, with `count` rows that are due."""
-        said(url, "DROP TABLE IF EXISTS jobs, dead_jobs", *filter(str.strip, self.table.ddl("mysql").split(";\n")))
+        """Recreate the table with `count` rows that are due."""
+        execute(url, "DROP TABLE IF EXISTS jobs, dead_jobs", *filter(str.strip, self.table.ddl("mysql").split(";\n")))
         with connect(url) as connection, connection.cursor() as cursor:
             cursor.executemany("INSERT INTO jobs (body) VALUES (%s)", [[BODY]] * count)
-        said(url, "ANALYZE TABLE jobs")
+        execute(url, "ANALYZE TABLE jobs")
 
-    def ours(self, url: str, count: int, concurrency: int) -> Spent:
-        """The runtime, to the end of a new table."""
+    def ours(self, url: str, count: int, concurrency: int) -> Timing:
+        """Consume a new table through the runtime."""
         self.fill(url, count)
         stopwatch = Stopwatch()
         trio.run(drive, self.queue(url), count, concurrency, stopwatch)
         check(url)
-        return stopwatch.spent(count)
+        return stopwatch.timing(count)
 
-    def bare(self, url: str, count: int, concurrency: int, *, room: int = 1) -> Spent:
-        """The loop, to the end of a new table; `room`: rows of a claim, at most."""
+    def bare(self, url: str, count: int, concurrency: int, *, limit: int = 1) -> Timing:
+        """Consume a new table with the minimal loop, claiming up to `limit` rows at a time."""
         self.fill(url, count)
         stopwatch = Stopwatch()
-        trio.run(self._bare, url, concurrency, max(room, concurrency if self.ahead else 1), stopwatch)
+        trio.run(self._bare, url, concurrency, max(limit, concurrency if self.selects_candidates else 1), stopwatch)
         check(url)
-        return stopwatch.spent(count)
+        return stopwatch.timing(count)
 
-    async def _bare(self, url: str, concurrency: int, room: int, stopwatch: Stopwatch) -> None:
+    async def _bare(self, url: str, concurrency: int, limit: int, stopwatch: Stopwatch) -> None:
         connections = [connect(url) for _ in range(concurrency)]
         limiter = trio.CapacityLimiter(concurrency)
         stopwatch()
         async with trio.open_nursery() as nursery:
             for connection in connections:
-                nursery.start_soon(self._task, connection.cursor(), room, limiter)
+                nursery.start_soon(self._task, connection.cursor(), limit, limiter)
         stopwatch()
         for connection in connections:
             connection.close()
 
-    async def _task(self, cursor: Cursor, room: int, limiter: trio.CapacityLimiter) -> None:
-        while rows := await trio.to_thread.run_sync(self.claim, cursor, room, limiter=limiter):
+    async def _task(self, cursor: Cursor, limit: int, limiter: trio.CapacityLimiter) -> None:
+        while rows := await trio.to_thread.run_sync(self.claim, cursor, limit, limiter=limiter):
             await trio.lowlevel.checkpoint()
             await trio.to_thread.run_sync(self.settle, cursor, rows, limiter=limiter)
 
@@ -169,5 +164,5 @@ class Form:
 
 
 def check(url: str) -> None:
-    """None is left."""
-    assert said(url, "SELECT count(*) FROM jobs") == ((0,),)
+    """Assert that the table is empty."""
+    assert execute(url, "SELECT count(*) FROM jobs") == ((0,),)

@@ -1,14 +1,6 @@
-"""`postgres-growth-…`: what a message costs where the table is large, against a table of 10^3 rows that are due.
+"""`postgres-growth-*`: time per message in a large table, against a table of 1,000 rows.
 
-`-10000`, `-100000`, `-1000000`: so many rows are due. Beside 10^3 that are due: `-finished`, 10^6 that are finished and
-stay; `-delayed`, 10^5 that are not due yet; `-deleted`, 10^5 that were deleted from the head of the queue, with no
-vacuum since. Quick: 10^5 at most.
-
-Ours on both sides: a link, leases, 500 messages claimed and settled 10 at a time; the figure is their time on the wall,
-all of it, so what the first claim pays counts. Each round makes its tables anew, with autovacuum off; one of them is
-there at a time, 300 MB at most. Target: at most twice (a ratio of 0.5).
-
-What it does not show: a table without the index, or a snapshot that is kept open so that nothing can be cleaned up.
+Only one table exists at a time, of at most 300 MB. Target ratio: 0.5.
 """
 
 from __future__ import annotations
@@ -32,8 +24,8 @@ from tests.servers.postgres import server
 
 SMALLEST: Final = 1_000
 MESSAGES: Final = 500
-ROOM: Final = 10
-KEPT: Final = Table(
+CLAIM_SIZE: Final = 10
+WITH_PROCESSED_AT: Final = Table(
     "jobs",
     id="id",
     payload="body",
@@ -53,8 +45,8 @@ _DELETED: Final = "DELETE FROM jobs WHERE id <= %(count)s"
 
 
 @attrs.frozen
-class Situation:
-    """A table, and what is written before and behind the rows that are due."""
+class Scenario:
+    """A table, with statements that run before and after its due rows are inserted."""
 
     table: Table[Any]
     due: int = SMALLEST
@@ -62,8 +54,8 @@ class Situation:
     before: str = ""
     after: str = ""
 
-    def make(self, url: str) -> None:
-        """Make it, as its own DDL says; what was deleted is not cleaned up."""
+    def create(self, url: str) -> None:
+        """Recreate the table. Rows that `after` deletes are not vacuumed."""
         values = {"body": BODY, "count": self.others}
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute(b"DROP TABLE IF EXISTS jobs, dead_jobs")
@@ -79,37 +71,37 @@ class Situation:
 
     def measure(self, url: str) -> float:
         """Microseconds per message, on a new table."""
-        self.make(url)
+        self.create(url)
         return trio.run(_measure, url, self.table)
 
 
 async def _measure(url: str, table: Table[Any]) -> float:
     broker = SqlBroker(url)
     queue = broker.queue(table, claim=Lease(LEASE))
-    async with broker.connect(), queue.attach("growth", never_lost, 5.0, limit=ROOM) as link:
-        began = time.perf_counter()
+    async with broker.connect(), queue.attach("growth", never_lost, 5.0, limit=CLAIM_SIZE) as link:
+        start = time.perf_counter()
         done = 0
         while done < MESSAGES:
-            some = await link.receive(ROOM)
-            verdicts = await link.settle(
-                [Settlement(each, queue.decide(Ack(), each.delivery, Policy())) for each in some]
+            batch = await link.receive(CLAIM_SIZE)
+            failures = await link.settle(
+                [Settlement(each, queue.decide(Ack(), each.delivery, Policy())) for each in batch]
             )
-            assert not any(verdicts), verdicts
-            done += len(some)
-        return (time.perf_counter() - began) / done * 1e6
+            assert not any(failures), failures
+            done += len(batch)
+        return (time.perf_counter() - start) / done * 1e6
 
 
 def run(*, quick: bool) -> list[Result]:
     """Each against the smallest of its table, interleaved rounds, medians."""
     few, many = (100_000, 100_000) if quick else (100_000, 1_000_000)
-    situations = {str(size): Situation(TABLE, due=size) for size in (10_000, 100_000, 1_000_000) if size <= many}
-    situations["finished"] = Situation(KEPT, others=many, before=_FINISHED)
-    situations["delayed"] = Situation(TABLE, others=few, before=_DELAYED)
-    situations["deleted"] = Situation(TABLE, others=few, before=_DUE, after=_DELETED)
+    situations = {str(size): Scenario(TABLE, due=size) for size in (10_000, 100_000, 1_000_000) if size <= many}
+    situations["finished"] = Scenario(WITH_PROCESSED_AT, others=many, before=_FINISHED)
+    situations["delayed"] = Scenario(TABLE, others=few, before=_DELAYED)
+    situations["deleted"] = Scenario(TABLE, others=few, before=_DUE, after=_DELETED)
     results: list[Result] = []
     with server() as url:
         for name, situation in situations.items():
-            smallest = Situation(situation.table)
+            smallest = Scenario(situation.table)
             pairs = [(situation.measure(url), smallest.measure(url)) for _ in range(3 if quick else 5)]
             results.append(
                 Result(

@@ -1,15 +1,6 @@
-"""`postgres-lease-1`, `-8`, `-32`: a queue table on PostgreSQL, one message at a time to so many handlers, leased.
+"""`postgres-lease-CONCURRENCY`: leases against a minimal loop and other libraries.
 
-Ours: `open_runtime` with one subscription of that concurrency, so that a claim asks for all free places. Peer: a trio
-loop without runtime and link, on the same kind of connection: one statement claims n rows, one settles them.
-`postgres-lease-8-procrastinate`, `-firm-queue`, `-faststream-outbox`: the same work by those (postgres_peers.py), as
-their pages recommend. `postgres-lease-8-async-commit`: ours with synchronous_commit off, by the URL alone, against ours
-with it on. The server is a PostgreSQL of its own on this machine, synchronous_commit on, as it comes. Messages per
-second of wall time, the client's CPU beside them; rounds are interleaved.
-
-Targets: 0.6 of the loop; procrastinate 5, firm-queue 5, faststream-outbox 3.
-
-What it does not show: a network, a disk that is slow to sync, or a handler that does something.
+Target ratios: loop 0.6, procrastinate 5, firm-queue 5, faststream-outbox 3.
 """
 
 from __future__ import annotations
@@ -19,10 +10,10 @@ from functools import partial
 import trio
 
 from benchmarks.postgres_peers import workers
-from benchmarks.postgres_rounds import TABLE, check, driven, fill, leased
+from benchmarks.postgres_rounds import TABLE, check, consume_table, fill, leased
 from benchmarks.result import Result
 from benchmarks.rounds import compared
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql.postgres.trio_connection import TrioConnection
 from tests.servers.postgres import server
 
@@ -32,31 +23,31 @@ PEERS = {"procrastinate": 2_000, "firm-queue": 500, "faststream-outbox": 3_000}
 CLAIM = b"""WITH due AS MATERIALIZED (
     SELECT id FROM jobs WHERE due <= (SELECT clock_timestamp())
       AND (locked_until IS NULL OR locked_until <= (SELECT clock_timestamp()))
-    ORDER BY due, id LIMIT %(room)s FOR UPDATE SKIP LOCKED)
+    ORDER BY due, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED)
 UPDATE jobs j SET locked_until = clock_timestamp() + interval '30 s', attempt = j.attempt + 1 FROM due
 WHERE j.id = due.id RETURNING j.id, j.locked_until, j.attempt, j.body"""
 SETTLE = b"""DELETE FROM jobs j USING unnest(%(ids)s::bigint[], %(tokens)s::timestamptz[]) AS g(id, token)
 WHERE j.id = g.id AND j.locked_until = g.token"""
 
 
-def ours(url: str, count: int, concurrency: int) -> Spent:
-    """The runtime."""
-    return driven(url, leased(url), count, concurrency)
+def ours(url: str, count: int, concurrency: int) -> Timing:
+    """Consume through the runtime."""
+    return consume_table(url, leased(url), count, concurrency)
 
 
-def bare(url: str, count: int, concurrency: int) -> Spent:
-    """The loop of two statements."""
+def bare(url: str, count: int, concurrency: int) -> Timing:
+    """Consume with one statement to claim `concurrency` rows and one to delete them."""
     fill(url, TABLE, count)
     stopwatch = Stopwatch()
     trio.run(_bare, url, concurrency, stopwatch)
     check(url)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 async def _bare(url: str, concurrency: int, stopwatch: Stopwatch) -> None:
     connection = await TrioConnection.open(url)
     stopwatch()
-    while rows := await (await connection.execute(CLAIM, {"room": concurrency})).fetchall():
+    while rows := await (await connection.execute(CLAIM, {"limit": concurrency})).fetchall():
         for _ in rows:
             await trio.lowlevel.checkpoint()
         values = {"ids": [row[0] for row in rows], "tokens": [row[1] for row in rows]}

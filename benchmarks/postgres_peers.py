@@ -17,8 +17,8 @@ from typing import Any, Protocol
 import psycopg
 
 from benchmarks.firm_peer import firm_queue
-from benchmarks.rounds import BODY, LONGEST, TEXT, WORKERS
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.rounds import BODY, ROUND_TIMEOUT, TEXT, WORKERS
+from benchmarks.stopwatch import Stopwatch, Timing
 
 __all__ = ["publishers", "workers"]
 
@@ -30,11 +30,11 @@ def _fresh(url: str) -> None:
         connection.execute(b"CREATE SCHEMA public")
 
 
-def _at_once(main: Callable[[Stopwatch], Awaitable[None]], count: int) -> Spent:
-    async def run() -> Spent:
+def _at_once(main: Callable[[Stopwatch], Awaitable[None]], count: int) -> Timing:
+    async def run() -> Timing:
         stopwatch = Stopwatch()
         await main(stopwatch)
-        return stopwatch.spent(count)
+        return stopwatch.timing(count)
 
     return asyncio.run(run())
 
@@ -42,7 +42,7 @@ def _at_once(main: Callable[[Stopwatch], Awaitable[None]], count: int) -> Spent:
 # --- procrastinate
 
 
-def _procrastinate(url: str, count: int, size: int = 0) -> Spent:
+def _procrastinate(url: str, count: int, size: int = 0) -> Timing:
     """A worker; with a size: publishing, so many at once."""
     library: Any = importlib.import_module("procrastinate")
     app = library.App(connector=library.PsycopgConnector(conninfo=url))
@@ -81,7 +81,7 @@ def _procrastinate(url: str, count: int, size: int = 0) -> Spent:
 # --- pgqueuer
 
 
-def _pgqueuer(url: str, count: int, size: int = 0) -> Spent:
+def _pgqueuer(url: str, count: int, size: int = 0) -> Timing:
     """A worker; with a size: publishing, so many at once."""
     library: Any = importlib.import_module("pgqueuer")
     asyncpg = importlib.import_module("asyncpg")
@@ -119,7 +119,7 @@ def _pgqueuer(url: str, count: int, size: int = 0) -> Spent:
 # --- firm-queue
 
 
-def _firm(url: str, count: int) -> Spent:
+def _firm(url: str, count: int) -> Timing:
     _fresh(url)
     return firm_queue(url.replace("postgresql:", "postgresql+psycopg:"), count)
 
@@ -127,7 +127,7 @@ def _firm(url: str, count: int) -> Spent:
 # --- faststream-outbox
 
 
-def _outbox(url: str, count: int) -> Spent:
+def _outbox(url: str, count: int) -> Timing:
     library: Any = importlib.import_module("faststream_outbox")
     sqlalchemy: Any = importlib.import_module("sqlalchemy")
     aio: Any = importlib.import_module("sqlalchemy.ext.asyncio")
@@ -152,7 +152,7 @@ def _outbox(url: str, count: int) -> Spent:
             await broker.publish_batch(*([TEXT] * count), queue="jobs", session=session)
         stopwatch()
         await broker.start()
-        await asyncio.wait_for(done.wait(), LONGEST)
+        await asyncio.wait_for(done.wait(), ROUND_TIMEOUT)
         await broker.stop()
         stopwatch()
         await engine.dispose()
@@ -169,12 +169,12 @@ _MODULES: dict[str, str] = {
 
 
 class _Publishing(Protocol):
-    def __call__(self, url: str, count: int, size: int) -> Spent: ...
+    def __call__(self, url: str, count: int, size: int) -> Timing: ...
 
 
-def workers(case: str, names: Sequence[str]) -> dict[str, Callable[[str, int], Spent]]:
+def workers(case: str, names: Sequence[str]) -> dict[str, Callable[[str, int], Timing]]:
     """Those that are installed, by their names; of the others a line says so."""
-    sides: dict[str, Callable[[str, int], Spent]] = {
+    sides: dict[str, Callable[[str, int], Timing]] = {
         "procrastinate": _procrastinate,
         "pgqueuer": _pgqueuer,
         "firm-queue": _firm,

@@ -1,11 +1,4 @@
-"""`postgres-publish-1`, `postgres-publish-many`: 100 bytes into a queue table on PostgreSQL, one by one or 1,000 each.
-
-Ours: one publisher, one task; each `publish` and each `publish_many` is a transaction that is on the disk when it
-returns. Peers (postgres_peers.py), by their own calls for one and for many: procrastinate and pgqueuer. The server is
-that of postgres_lease.py. Messages per second of wall time, the client's CPU beside them; rounds are interleaved.
-
-What it does not show: several publishers at once, or a network.
-"""
+"""`postgres-publish-1-*`, `postgres-publish-many-*`: publish 1 or 1,000 messages per transaction from one task."""
 
 from __future__ import annotations
 
@@ -17,20 +10,20 @@ from benchmarks.postgres_peers import publishers
 from benchmarks.postgres_rounds import TABLE, check, fill
 from benchmarks.result import Result
 from benchmarks.rounds import BODY, compared
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import SqlBroker
 from tests.servers.postgres import server
 
 PEERS = ("procrastinate", "pgqueuer")
 
 
-def ours(url: str, count: int, size: int) -> Spent:
-    """`count` messages, `size` at once."""
+def ours(url: str, count: int, size: int) -> Timing:
+    """Publish `count` messages, `size` per call."""
     fill(url, TABLE, 0)
     stopwatch = Stopwatch()
     trio.run(_ours, url, count, size, stopwatch)
     check(url, count)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 async def _ours(url: str, count: int, size: int, stopwatch: Stopwatch) -> None:

@@ -1,4 +1,4 @@
-"""What the cases on PostgreSQL share: a table of jobs of 100 bytes, and our side of a round."""
+"""The server and table of the PostgreSQL cases."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import trio
 
 from benchmarks.drive import drive
 from benchmarks.rounds import BODY, LEASE
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import Lease, SqlBroker, Table
 from links.sql.queue import SqlQueue
 
@@ -25,7 +25,7 @@ TABLE: Final = Table(
 
 
 def fill(url: str, table: Table[Any], count: int) -> None:
-    """A new table, as its own DDL says, with `count` rows that are due."""
+    """Recreate the table with `count` rows that are due."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(b"DROP TABLE IF EXISTS jobs, dead_jobs")
         connection.execute(table.ddl("postgresql").encode())
@@ -34,20 +34,20 @@ def fill(url: str, table: Table[Any], count: int) -> None:
 
 
 def check(url: str, count: int = 0) -> None:
-    """So many are left."""
+    """Assert that the table has `count` rows."""
     with psycopg.connect(url) as connection:
         assert connection.execute(b"SELECT count(*) FROM jobs").fetchone() == (count,)
 
 
 def leased(url: str, *, limit: int | None = None) -> SqlQueue[bytes]:
-    """The table as a queue of the lease form."""
+    """Return the table's queue with the lease strategy."""
     return SqlBroker(url).queue(TABLE, claim=Lease(LEASE), limit=limit)
 
 
-def driven(url: str, queue: SqlQueue[bytes], count: int, concurrency: int) -> Spent:
-    """Our runtime on a new table with `count` rows, to its end."""
+def consume_table(url: str, queue: SqlQueue[bytes], count: int, concurrency: int) -> Timing:
+    """Consume a new table of `count` rows through the runtime."""
     fill(url, queue.table, count)
     stopwatch = Stopwatch()
     trio.run(drive, queue, count, concurrency, stopwatch)
     check(url)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)

@@ -1,14 +1,6 @@
-"""`postgres-row-lock-1`, `-8`, `-32`: a queue table on PostgreSQL whose rows are locked while so many handlers run.
+"""`postgres-row-lock-CONCURRENCY`: row locks against minimal loops and procrastinate.
 
-Ours: `open_runtime` with one subscription of that concurrency, so with so many connections. Peer: so many trio tasks
-without runtime and link, each with a connection of the same kind: one string with BEGIN and SELECT … FOR UPDATE SKIP
-LOCKED, one with DELETE and COMMIT. Beside it, for scale, the same with both in one string: a settlement and the next
-claim by one message, which leaves no room for a pause between them. `postgres-row-lock-8-procrastinate`: the same work
-by that (postgres_peers.py). The server and the figure are those of postgres_lease.py.
-
-Targets: 0.6 of the loop; procrastinate 5.
-
-What it does not show: a network, a disk that is slow to sync, or a handler that writes in its transaction.
+Target ratios: loop with two round trips 0.6, procrastinate 5.
 """
 
 from __future__ import annotations
@@ -19,10 +11,10 @@ import trio
 from psycopg import AsyncClientCursor
 
 from benchmarks.postgres_peers import workers
-from benchmarks.postgres_rounds import check, driven, fill
+from benchmarks.postgres_rounds import check, consume_table, fill
 from benchmarks.result import Result
 from benchmarks.rounds import compared
-from benchmarks.stopwatch import Spent, Stopwatch, median
+from benchmarks.stopwatch import Stopwatch, Timing, median
 from links.sql import RowLock, SqlBroker, Table
 from links.sql.postgres.trio_connection import TrioConnection
 from tests.servers.postgres import server
@@ -33,18 +25,18 @@ CLAIM = b"""BEGIN; SELECT id, attempt, body FROM jobs WHERE due <= (SELECT clock
 SETTLE = b"DELETE FROM jobs WHERE id = %(id)s; COMMIT"
 
 
-def ours(url: str, count: int, concurrency: int) -> Spent:
-    """The runtime."""
-    return driven(url, SqlBroker(url).queue(LOCKED, claim=RowLock()), count, concurrency)
+def ours(url: str, count: int, concurrency: int) -> Timing:
+    """Consume through the runtime."""
+    return consume_table(url, SqlBroker(url).queue(LOCKED, claim=RowLock()), count, concurrency)
 
 
-def bare(url: str, count: int, concurrency: int, *, chained: bool = False) -> Spent:
-    """The tasks of two strings each; `chained`: of one."""
+def bare(url: str, count: int, concurrency: int, *, chained: bool = False) -> Timing:
+    """Consume with one connection per task. If `chained`, a settlement and the next claim share a round trip."""
     fill(url, LOCKED, count)
     stopwatch = Stopwatch()
     trio.run(_bare, url, concurrency, chained, stopwatch)
     check(url)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 async def _bare(url: str, concurrency: int, chained: bool, stopwatch: Stopwatch) -> None:
@@ -52,13 +44,13 @@ async def _bare(url: str, concurrency: int, chained: bool, stopwatch: Stopwatch)
     stopwatch()
     async with trio.open_nursery() as nursery:
         for connection in connections:
-            nursery.start_soon(_two_strings if not chained else _one_string, connection)
+            nursery.start_soon(_two_round_trips if not chained else _one_round_trip, connection)
     stopwatch()
     for connection in connections:
         connection.finish()
 
 
-async def _two_strings(connection: TrioConnection) -> None:
+async def _two_round_trips(connection: TrioConnection) -> None:
     cursor = AsyncClientCursor(connection)
     while True:
         await cursor.execute(CLAIM)
@@ -70,7 +62,7 @@ async def _two_strings(connection: TrioConnection) -> None:
         await cursor.execute(SETTLE, {"id": row[0]})
 
 
-async def _one_string(connection: TrioConnection) -> None:
+async def _one_round_trip(connection: TrioConnection) -> None:
     cursor = AsyncClientCursor(connection)
     await cursor.execute(CLAIM)
     cursor.nextset()

@@ -1,14 +1,6 @@
-"""`pubsub-consume-N`: messages of 1 KiB from our embedded service, N in a response at most, each acknowledged.
+"""`pubsub-consume-N`: consume 1 KiB messages, at most N per response, against Google's client.
 
-Ours: `open_runtime` with one subscription at concurrency 32, leases and receipts on, and batches of 100 (`-batch`).
-Peer: Google's own client in the same run, with its streaming pull and a callback that acknowledges. The handler of each
-side does nothing. The service is a process of its own on the same machine. The figure is messages per second on the
-wall; the client's CPU per message stands beside it. `pubsub-consume-emulator`: the same on Google's emulator, whose
-pace bounds the wall time, so that the figure is the CPU.
-
-Targets: 1.5 at 100 in a response, 3 at 10, 4 at 1; batches 2.5 at 100; 2 on the emulator.
-
-What it does not show: a network, TLS, or a handler that waits.
+Target ratios: 1.5 at N=100 (batches: 2.5), 3 at N=10, 4 at N=1, and 2 on Google's emulator.
 """
 
 from __future__ import annotations
@@ -28,33 +20,33 @@ from google.cloud import pubsub_v1  # pyright: ignore[reportMissingTypeStubs]
 from benchmarks.drive import drive, drive_batches, nothing
 from benchmarks.pubsub_service import PROJECT, Service, embedded, emulator
 from benchmarks.result import Result
-from benchmarks.stopwatch import Spent, Stopwatch, median
+from benchmarks.stopwatch import Stopwatch, Timing, median
 from links.pubsub import PubSubBroker
 
 CONCURRENCY: Final = 32
 BATCH: Final = 100
 ROUNDS: Final = 3
 COUNTS: Final = {100: 40_000, 10: 20_000, 1: 10_000}
-"""By how many are in a response."""
+"""Messages per round, by messages per response."""
 
-Side: TypeAlias = Callable[[Service, str, int], Spent]
+Side: TypeAlias = Callable[[Service, str, int], Timing]
 _numbers = counter(1)
 
 
-def ours(service: Service, name: str, count: int) -> Spent:
-    """The runtime."""
+def ours(service: Service, name: str, count: int) -> Timing:
+    """Consume through the runtime."""
     source = PubSubBroker(PROJECT, emulator=service.address).subscription(name)
     stopwatch = Stopwatch()
     trio.run(drive, source, count, CONCURRENCY, stopwatch, nothing)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
-def batches(service: Service, name: str, count: int) -> Spent:
-    """The runtime, a hundred at a time."""
+def batches(service: Service, name: str, count: int) -> Timing:
+    """Consume through a `BatchSubscription`."""
     source = PubSubBroker(PROJECT, emulator=service.address).subscription(name)
     stopwatch = Stopwatch()
     trio.run(drive_batches, source, count, BATCH, stopwatch)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 def google_client(kind: str, service: Service) -> Any:
@@ -66,8 +58,8 @@ def google_client(kind: str, service: Service) -> Any:
         del os.environ["PUBSUB_EMULATOR_HOST"]
 
 
-def google(service: Service, name: str, count: int) -> Spent:
-    """Google's client."""
+def google(service: Service, name: str, count: int) -> Timing:
+    """Consume with the streaming pull of Google's client."""
     subscriber = google_client("SubscriberClient", service)
     done, seen, stopwatch = threading.Event(), counter(1), Stopwatch()
 
@@ -85,13 +77,13 @@ def google(service: Service, name: str, count: int) -> Spent:
     future.cancel()
     future.result(30)
     subscriber.close()
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
-def once(side: Side, service: Service, count: int) -> Spent:
-    """One round, of a subscription of its own."""
+def once(side: Side, service: Service, count: int) -> Timing:
+    """Measure one round on a new subscription."""
     name = f"round-{next(_numbers)}"
-    service.make(name)
+    service.create(name)
     service.fill(name, count)
     gc.collect()
     return side(service, name, count)
@@ -105,30 +97,32 @@ def run(*, quick: bool) -> list[Result]:
             sides: dict[str, Side] = {"": ours, "-google": google}
             if size == BATCH:
                 sides["-batch"] = batches
-            spent = _rounds(sides, service, most // 4 if quick else most)
-        theirs = median(spent.pop("-google"))
-        for suffix, each in spent.items():
+            elapsed = _rounds(sides, service, most // 4 if quick else most)
+        theirs = median(elapsed.pop("-google"))
+        for suffix, each in elapsed.items():
             mine = median(each)
             results.append(result(f"pubsub-consume-{size}{suffix}", mine, theirs, by_cpu=False))
     with ExitStack() as stack:
         if (service_or_none := stack.enter_context(emulator())) is not None:
-            spent = _rounds({"": ours, "-google": google}, service_or_none, 2_000 if quick else 10_000)
-            results.append(result("pubsub-consume-emulator", median(spent[""]), median(spent["-google"]), by_cpu=True))
+            elapsed = _rounds({"": ours, "-google": google}, service_or_none, 2_000 if quick else 10_000)
+            results.append(
+                result("pubsub-consume-emulator", median(elapsed[""]), median(elapsed["-google"]), by_cpu=True)
+            )
     return results
 
 
-def _rounds(sides: Mapping[str, Side], service: Service, count: int) -> dict[str, list[Spent]]:
-    spent: dict[str, list[Spent]] = {suffix: [] for suffix in sides}
+def _rounds(sides: Mapping[str, Side], service: Service, count: int) -> dict[str, list[Timing]]:
+    elapsed: dict[str, list[Timing]] = {suffix: [] for suffix in sides}
     for _ in range(ROUNDS):
         for suffix, side in sides.items():
-            spent[suffix].append(once(side, service, count))
-    return spent
+            elapsed[suffix].append(once(side, service, count))
+    return elapsed
 
 
-def result(case: str, mine: Spent, theirs: Spent, *, by_cpu: bool) -> Result:
+def result(case: str, mine: Timing, theirs: Timing, *, by_cpu: bool) -> Result:
     """By the rate on the wall, or by the CPU of the client."""
     aside = f"CPU {mine.cpu:.1f} and {theirs.cpu:.1f} µs, {mine.rate:.0f} and {theirs.rate:.0f} messages/s"
-    make = partial(Result, case, peer_name="Google's client", aside=aside)
+    create = partial(Result, case, peer_name="Google's client", aside=aside)
     if by_cpu:
-        return make(ours=mine.cpu, peer=theirs.cpu, ratio=theirs.cpu / mine.cpu, unit="µs of CPU")
-    return make(ours=mine.rate, peer=theirs.rate, ratio=mine.rate / theirs.rate, unit="messages/s")
+        return create(ours=mine.cpu, peer=theirs.cpu, ratio=theirs.cpu / mine.cpu, unit="µs of CPU")
+    return create(ours=mine.rate, peer=theirs.rate, ratio=mine.rate / theirs.rate, unit="messages/s")

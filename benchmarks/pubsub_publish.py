@@ -1,14 +1,4 @@
-"""`pubsub-publish`: messages of 1 KiB to our embedded service, each confirmed with its id.
-
-Ours: one publisher, shared by 2,000 tasks of which each waits for the id of one message before it publishes the next
-one. Peer: Google's own client with its default batches, which is given all messages at once and asked for each future's
-result at the end. The service is a process of its own on the same machine. The figure is messages per second on the
-wall; the client's CPU per message stands beside it. Rounds of the two are interleaved.
-
-Target: 1.5.
-
-What it does not show: a network, TLS, or one message alone: ours leaves at once, the peer's waits 10 ms for others.
-"""
+"""`pubsub-publish`: publish 1 KiB messages and wait for their ids, against Google's client. Target ratio: 1.5."""
 
 from __future__ import annotations
 
@@ -20,20 +10,20 @@ import trio
 from benchmarks.pubsub_consume import ROUNDS, google_client, result
 from benchmarks.pubsub_service import BODY, PROJECT, Service, embedded
 from benchmarks.result import Result
-from benchmarks.stopwatch import Spent, Stopwatch, median
+from benchmarks.stopwatch import Stopwatch, Timing, median
 
 TOPIC: Final = "published"
 
 
-def ours(service: Service, count: int) -> Spent:
-    """The publisher."""
+def ours(service: Service, count: int) -> Timing:
+    """Publish with this library."""
     stopwatch = Stopwatch()
     trio.run(service.publish, TOPIC, count, stopwatch)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
-def google(service: Service, count: int) -> Spent:
-    """Google's client."""
+def google(service: Service, count: int) -> Timing:
+    """Pass all messages to Google's client, then wait for the futures."""
     publisher: Any = google_client("PublisherClient", service)
     topic = publisher.topic_path(PROJECT, TOPIC)
     publisher.publish(topic, BODY).result(30)  # connecting does not count on either side
@@ -44,16 +34,16 @@ def google(service: Service, count: int) -> Spent:
         future.result(60)
     stopwatch()
     publisher.stop()
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
 def run(*, quick: bool) -> list[Result]:
     """Interleaved rounds, medians."""
     count = 5_000 if quick else 30_000
-    mine: list[Spent] = []
-    theirs: list[Spent] = []
+    mine: list[Timing] = []
+    theirs: list[Timing] = []
     with embedded(100) as service:
-        service.make(TOPIC, subscribed=False)  # so that the service keeps nothing
+        service.create(TOPIC, subscribed=False)  # so that the service keeps nothing
         for _ in range(ROUNDS):
             gc.collect()
             mine.append(ours(service, count))

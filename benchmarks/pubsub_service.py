@@ -1,4 +1,4 @@
-"""A Pub/Sub for the cases: our embedded service in a process of its own, or Google's emulator, each with a backlog."""
+"""Run the embedded Pub/Sub service or Google's emulator in a separate process."""
 
 from __future__ import annotations
 
@@ -20,57 +20,59 @@ from tests.servers.pubsub import an_emulator
 PROJECT: Final = "bench"
 BODY: Final = b"x" * 1024
 TASKS: Final = 2_000
-"""That publish at once."""
+"""The number of tasks that publish concurrently."""
 
 
 @attrs.frozen
 class Service:
-    """One that runs."""
+    """A running Pub/Sub service."""
 
     address: str
 
-    def make(self, name: str, *, subscribed: bool = True) -> None:
-        """A topic and a subscription of this name."""
-        trio.run(self._make, name, subscribed)
+    def create(self, name: str, *, subscribed: bool = True) -> None:
+        """Create a topic and, if `subscribed`, a subscription of the same name."""
+        trio.run(self._create, name, subscribed)
 
-    async def _make(self, name: str, subscribed: bool) -> None:
+    async def _create(self, name: str, subscribed: bool) -> None:
         broker = PubSubBroker(PROJECT, emulator=self.address)
         topic, subscription = f"projects/{PROJECT}/topics/{name}", f"projects/{PROJECT}/subscriptions/{name}"
         async with broker.connect():
             await broker.life.call(CREATE_TOPIC, CREATE_TOPIC.request(name=topic))
             if subscribed:
-                wanted = CREATE_SUBSCRIPTION.request(name=subscription, topic=topic, ack_deadline_seconds=60)
-                await broker.life.call(CREATE_SUBSCRIPTION, wanted)
+                subscription_request = CREATE_SUBSCRIPTION.request(
+                    name=subscription, topic=topic, ack_deadline_seconds=60
+                )
+                await broker.life.call(CREATE_SUBSCRIPTION, subscription_request)
 
     def fill(self, name: str, count: int) -> None:
-        """So many messages wait in the subscription."""
+        """Publish a backlog of `count` messages."""
         trio.run(self.publish, name, count, Stopwatch())
 
     async def publish(self, name: str, count: int, stopwatch: Stopwatch) -> None:
-        """By many tasks, each of which waits for its answer."""
+        """Publish from many tasks, each of which waits for one message id at a time."""
         broker = PubSubBroker(PROJECT, emulator=self.address)
-        left = iter(range(count))
+        remaining = iter(range(count))
 
-        async def some() -> None:
+        async def publish_remaining() -> None:
             publisher = broker.publisher(name)
-            for _ in left:
+            for _ in remaining:
                 await publisher.publish(BODY)
 
         async with broker.connect():
             await broker.publisher(name).publish(BODY)
-            next(left)
+            next(remaining)
             stopwatch()
             async with trio.open_nursery() as nursery:
                 for _ in range(min(TASKS, count)):
-                    nursery.start_soon(some)
+                    nursery.start_soon(publish_remaining)
             stopwatch()
 
 
 @contextmanager
 def embedded(per_response: int) -> Generator[Service, None, None]:
-    """Ours, with so many messages in a response at most."""
+    """Run the embedded service with at most `per_response` messages per response."""
     command = [sys.executable, "-m", "benchmarks.pubsub_service", str(per_response)]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)  # noqa: S603 -- our own
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)  # noqa: S603 -- runs this module
     try:
         assert process.stdout is not None
         yield Service(process.stdout.readline().strip())

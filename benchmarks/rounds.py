@@ -8,14 +8,14 @@ from collections.abc import Callable
 from typing import Final
 
 from benchmarks.result import Result
-from benchmarks.stopwatch import Spent, median
+from benchmarks.stopwatch import Timing, median
 
 BODY: Final = b"x" * 100
 TEXT: Final = BODY.decode()
 """The same, for those who send texts."""
 WORKERS: Final = 8
 """Handlers of a peer that runs several at once."""
-LONGEST: Final = 600.0
+ROUND_TIMEOUT: Final = 600.0
 """Seconds for one round: a queue that holds fewer messages than were asked for ends it, too."""
 LEASE: Final = 30.0
 
@@ -23,15 +23,15 @@ LEASE: Final = 30.0
 def compared(
     case: str,
     peer: str,
-    ours: Callable[[], Spent],
-    theirs: Callable[[], Spent],
+    ours: Callable[[], Timing],
+    theirs: Callable[[], Timing],
     rounds: int,
     *,
     aside: str = "",
     target: float | None = None,
 ) -> Result:
     """Rounds of the two, one after the other; the medians of their rates, and beside them their CPU, and the target."""
-    pairs: list[tuple[Spent, Spent]] = []
+    pairs: list[tuple[Timing, Timing]] = []
     for _ in range(rounds):
         gc.collect()
         mine = ours()

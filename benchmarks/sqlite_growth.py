@@ -1,10 +1,6 @@
-"""`sqlite-growth`: what one claim of 10 costs on 10^6 rows that wait, against 10^3, with the index that it needs.
+"""`sqlite-growth-ROWS`: time per claim in a large indexed table, against a table of 1,000 rows.
 
-Ours on both sides: a link that claims from a table with `due` and the index `(due, id)`. The figure is the median time
-on the wall of a claim, the hop into the thread included. Target: flat, at most twice (a ratio of 0.5). The files, 100
-MB at most, lie in a temporary folder that is deleted.
-
-What it does not show: a table without the index, or rows that were finished and stay.
+The temporary files take up to 100 MB. Target ratio: 0.5.
 """
 
 from __future__ import annotations
@@ -37,8 +33,8 @@ SIZES: Final = (1_000, 10_000, 100_000, 1_000_000)
 CLAIMS: Final = 50
 
 
-def made(folder: Path, count: int) -> Path:
-    """A file with `count` rows of 20 bytes that are due."""
+def create_database(folder: Path, count: int) -> Path:
+    """Create a database with `count` due rows of 20 bytes."""
     path = folder / f"{count}.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
@@ -53,20 +49,20 @@ def made(folder: Path, count: int) -> Path:
 
 
 async def claims(path: Path) -> float:
-    """Microseconds for a claim of 10, the median of many; behind them all goes back."""
+    """Return the median microseconds per claim of 10 rows, and release the rows."""
     broker = SqlBroker(f"sqlite:///{path}")
-    spent: list[float] = []
+    elapsed: list[float] = []
     held: list[Received[bytes]] = []
     async with (
         broker.connect(),
         broker.queue(TABLE, claim=Lease(300.0)).attach("growth", never_lost, 5.0, limit=10 * CLAIMS) as link,
     ):
         for _ in range(CLAIMS):
-            began = time.perf_counter()
+            start = time.perf_counter()
             held += await link.receive(10)
-            spent.append(time.perf_counter() - began)
+            elapsed.append(time.perf_counter() - start)
         await link.give_back(held)
-    return statistics.median(spent) * 1e6
+    return statistics.median(elapsed) * 1e6
 
 
 def run(*, quick: bool) -> list[Result]:
@@ -74,7 +70,7 @@ def run(*, quick: bool) -> list[Result]:
     rounds = 1 if quick else 3
     results: list[Result] = []
     with tempfile.TemporaryDirectory() as name:
-        paths = [made(Path(name), size) for size in SIZES]
+        paths = [create_database(Path(name), size) for size in SIZES]
         for size, path in zip(SIZES[1:], paths[1:], strict=True):
             pairs = [(trio.run(claims, path), trio.run(claims, paths[0])) for _ in range(rounds)]
             results.append(

@@ -27,15 +27,15 @@ def _huey(huey: Any, folder: Path, count: int) -> float:
     enqueue = queue.task()(job)
     for _ in range(count):
         enqueue(BODY)
-    began = time.perf_counter()
+    start = time.perf_counter()
     done = 0
     while (task := queue.dequeue()) is not None:
         queue.execute(task)
         done += 1
-    spent = time.perf_counter() - began
+    elapsed = time.perf_counter() - start
     assert done == count
     queue.storage.close()
-    return spent
+    return elapsed
 
 
 def _firm(firm: Any, folder: Path, count: int) -> float:
@@ -49,14 +49,14 @@ def _firm(firm: Any, folder: Path, count: int) -> float:
     queued = firm.job()(job)
     for _ in range(count):
         queued.enqueue(BODY)
-    began = time.perf_counter()
+    start = time.perf_counter()
     done = 0
     while some := run_ready(runtime, limit=10):
         done += some
-    spent = time.perf_counter() - began
+    elapsed = time.perf_counter() - start
     assert done == count
     runtime.engine.dispose()
-    return spent
+    return elapsed
 
 
 def peers() -> dict[str, Callable[[Path, int], float]]:

@@ -1,6 +1,6 @@
-"""proton's own blocking client. `python blocking.py URL ADDRESS produce|consume COUNT`; a JSON line for each fact.
+"""Run proton's blocking client: `python blocking.py URL ADDRESS produce|consume COUNT`.
 
-consume 0: until the other side detaches the link.
+Prints one JSON line per event. `consume 0` runs until the broker detaches the link.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from proton import Message, symbol
 from proton.utils import BlockingConnection, LinkDetached
 
 
-def tell(**fact: object) -> None:
-    sys.stdout.write(json.dumps(fact) + "\n")
+def report(**event: object) -> None:
+    sys.stdout.write(json.dumps(event) + "\n")
     sys.stdout.flush()
 
 
@@ -33,16 +33,16 @@ def produce(connection: BlockingConnection, address: str, count: int) -> None:
                 inferred=True,
             )
         )
-    tell(sent=count)
+    report(sent=count)
 
 
 def consume(connection: BlockingConnection, address: str, count: int) -> None:
     receiver = connection.create_receiver(address, credit=10)
-    tell(attached=True)
+    report(attached=True)
     try:
         for _ in range(count) if count else numbers():
             message: Any = receiver.receive(timeout=60)
-            tell(
+            report(
                 n=message.properties["n"],
                 hash=hashlib.sha256(bytes(message.body)).hexdigest(),
                 message_id=message.id,
@@ -57,11 +57,11 @@ def consume(connection: BlockingConnection, address: str, count: int) -> None:
     except LinkDetached as error:
         if count:
             raise
-        tell(detached=error.condition)
+        report(detached=error.condition)
 
 
 if __name__ == "__main__":
-    url, address, program, most = sys.argv[1:]
+    url, address, program, total = sys.argv[1:]
     connection = BlockingConnection(url, timeout=60, allowed_mechs="ANONYMOUS")
-    {"produce": produce, "consume": consume}[program](connection, address, int(most))
+    {"produce": produce, "consume": consume}[program](connection, address, int(total))
     connection.close()

@@ -1,19 +1,21 @@
 'use strict';
-// Takes messages and answers them by a script; tells what it saw of each.
+// Receives messages, settles them as scripted and reports each one.
 //
 //     node consume.js URL ADDRESS [--count 1] [--credit 10] [--answers accept,...] [--lives 1] [--goodbye close]
 //         [--drain] [--topic] [--second] [--settled] [--window FRAMES]
 //
-// --count: messages of each life; a life is a link, each of the same name. 0: until the other side detaches the link.
-// --answers: of the first message, of the second …, the last for all that follow: accept, reject, release, modify,
-//     fail (modified with delivery-failed), later (… and due in 3 s), undeliverable (… and undeliverable-here), nothing.
-// --goodbye: how a life ends: close or detach (of the link), session or connection (that is ended, the link is not),
-//     never (somebody must kill this process).
-// --drain: drains the link, and ends when that is answered.
-// --second: it settles only after the sender has (rcv-settle-mode second). --settled: it asks for settled messages.
-// --window: how many unsettled messages the session takes before the sender must wait for more window.
+// --count: messages per link. With 0, it runs until the broker detaches the link.
+// --lives: how many links to attach in sequence, all with the same name.
+// --answers: the outcome of each message; the last one repeats. One of accept, reject, release, modify, nothing,
+//     fail (modified with delivery-failed), later (fail, due in 3 s) and undeliverable (fail with undeliverable-here).
+// --goodbye: how each link ends: close, detach, session or connection (closes that without detaching first),
+//     or never (the test must kill the process).
+// --drain: drain the link, and finish when the broker confirms it.
+// --second: settle only after the sender has (rcv-settle-mode second).
+// --settled: ask for pre-settled messages.
+// --window: how many unsettled messages the session accepts before the sender must wait.
 
-const { rhea, read, connect, tell, fail, sha256 } = require('./kit.js');
+const { rhea, read, connect, report, fail, sha256 } = require('./kit.js');
 
 const options = read({
     count: '1', credit: '10', answers: 'accept', lives: '1', goodbye: 'close',
@@ -21,11 +23,11 @@ const options = read({
 });
 const [count, credit] = [Number(options.count), Number(options.credit)];
 const script = options.answers.split(',');
-const waiting = []; // to be answered
-let lives = Number(options.lives);
+const waiting = []; // deliveries not yet settled
+let linksLeft = Number(options.lives);
 let seen = 0;
 let answered = 0;
-let drained; // the link that is
+let drained; // the receiver, once it is drained
 
 const ANSWERS = {
     accept: (delivery) => delivery.accept(),
@@ -65,7 +67,7 @@ function describe(message, answer) {
 const connection = connect(options);
 connection.on('session_close', () => connection.close());
 
-function live() {
+function attach() {
     const receiver = connection.open_receiver({
         name: 'interop',
         source: { address: options.address, capabilities: options.topic ? ['topic'] : undefined },
@@ -74,42 +76,42 @@ function live() {
         autoaccept: false,
         credit_window: 0,
     });
-    let owed; // credit that this life has not given yet
-    let taken = 0;
-    function give(most) {
-        const given = Math.min(most, owed);
-        owed -= given;
-        receiver.add_credit(given);
+    let ungranted; // credit not yet granted on this link
+    let received = 0;
+    function grant(limit) {
+        const amount = Math.min(limit, ungranted);
+        ungranted -= amount;
+        receiver.add_credit(amount);
     }
     receiver.on('receiver_open', () => {
         if (!receiver.source?.address) return; // refused: the reason follows
-        tell({ attached: true });
-        owed = (count || Infinity) - taken; // on a new connection that rhea has made, the credit is not known
+        report({ attached: true });
+        ungranted = (count || Infinity) - received; // after rhea reconnects, the earlier credit is unknown
         if (options.drain) {
             receiver.add_credit(credit);
             receiver.drain_credit();
         } else {
-            give(credit);
+            grant(credit);
         }
     });
     receiver.on('message', ({ message, delivery }) => {
         const answer = script[Math.min(seen++, script.length - 1)];
-        tell(describe(message, answer));
-        waiting.push({ receiver, delivery, answer, give, last: ++taken === count && !options.drain });
+        report(describe(message, answer));
+        waiting.push({ receiver, delivery, answer, grant, last: ++received === count && !options.drain });
         if (waiting.length === 1) setImmediate(answerNext);
     });
     receiver.on('settled', ({ delivery }) => {
-        tell({ settled: delivery.id });
+        report({ settled: delivery.id });
         if (delivery.last) end(receiver);
     });
     receiver.on('receiver_drained', () => {
-        tell({ drained: true });
+        report({ drained: true });
         drained = receiver;
         if (!waiting.length) end(receiver);
     });
     receiver.on('receiver_error', () => {
         if (count > 0) fail(receiver.error);
-        tell({ detached: receiver.error.condition });
+        report({ detached: receiver.error.condition });
         connection.close();
     });
     receiver.on('receiver_close', () => {
@@ -117,19 +119,19 @@ function live() {
     });
 }
 
-// One answer in each round of the loop: rhea says one outcome for two neighbours that it hears of in one tick.
+// Settle one delivery per event loop iteration: rhea sends a single outcome for adjacent deliveries settled in one tick.
 function answerNext() {
-    const { receiver, delivery, answer, give, last } = waiting.shift();
+    const { receiver, delivery, answer, grant, last } = waiting.shift();
     delivery.last = last;
     ANSWERS[answer](delivery);
     answered++;
-    if (!options.drain && answer !== 'nothing') give(1);
+    if (!options.drain && answer !== 'nothing') grant(1);
     if ((last && !options.second) || (drained && !waiting.length)) end(receiver);
     if (waiting.length) setImmediate(answerNext);
 }
 
 function end(receiver) {
-    tell({ answered });
+    report({ answered });
     if (options.goodbye === 'close') receiver.close();
     else if (options.goodbye === 'detach') receiver.detach();
     else if (options.goodbye === 'session') receiver.session.close();
@@ -138,8 +140,8 @@ function end(receiver) {
 
 function next() {
     drained = undefined;
-    if (--lives > 0) live();
+    if (--linksLeft > 0) attach();
     else connection.close();
 }
 
-live();
+attach();

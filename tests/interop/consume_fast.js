@@ -8,7 +8,7 @@
 // Tells {count, wall_seconds, cpu_seconds}, both from the first message until the broker has answered the goodbye that
 // follows the last one's answer.
 
-const { read, connect, tell } = require('./kit.js');
+const { read, connect, report } = require('./kit.js');
 
 const options = read({ count: '20000', credit: '1000', read: '' });
 const count = Number(options.count);
@@ -26,5 +26,5 @@ connection.on('message', ({ message }) => { // rhea accepts it by itself, and to
 });
 connection.on('connection_close', () => {
     const { user, system } = process.cpuUsage(cpu);
-    tell({ count, wall_seconds: Number(process.hrtime.bigint() - wall) / 1e9, cpu_seconds: (user + system) / 1e6 });
+    report({ count, wall_seconds: Number(process.hrtime.bigint() - wall) / 1e9, cpu_seconds: (user + system) / 1e6 });
 });

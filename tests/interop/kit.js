@@ -1,28 +1,28 @@
 'use strict';
-// What the programs share: `node PROGRAM.js URL ADDRESS [--option value ...]` in, a JSON line for each fact out.
-// The first thing that goes wrong is a line {error, description}, and the end with exit code 1.
+// Shared by the programs, which run as `node PROGRAM.js URL ADDRESS [--option value ...]` and print one JSON line per
+// event. On the first error they print {error, description} and exit with status 1.
 
 const { createHash } = require('crypto');
 const { parseArgs } = require('util');
 const rhea = require('rhea');
 
 const LOGIN = {
-    reconnect: { type: 'boolean' }, // rhea's own: the same links on a new connection
-    idle: { type: 'string' }, // milliseconds of silence that we allow the peer
+    reconnect: { type: 'boolean' }, // let rhea reconnect and reattach its links
+    idle: { type: 'string' }, // idle timeout in milliseconds
     anonymous: { type: 'boolean' }, // SASL ANONYMOUS; without it and without a user in the URL there is no SASL layer
 };
 
-function tell(fact) {
-    process.stdout.write(JSON.stringify(fact) + '\n');
+function report(event) {
+    process.stdout.write(JSON.stringify(event) + '\n');
 }
 
 function fail(error) {
     const { condition, description, message } = error || {};
-    tell({ error: condition || 'unknown', description: description || message || '' }); // a pipe is written at once
+    report({ error: condition || 'unknown', description: description || message || '' }); // pipe writes are synchronous
     process.exit(1);
 }
 
-// The options with their defaults (all are strings but flags, which default to false), the URL and the address.
+// Parse the command line. An option whose default is false is a flag; all others are strings.
 function read(defaults) {
     const options = { ...LOGIN };
     for (const [name, value] of Object.entries(defaults)) {
@@ -32,7 +32,7 @@ function read(defaults) {
     return { ...values, url: new URL(positionals[0]), address: positionals[1] };
 }
 
-// A container of its own, so that what it hears is this connection's alone.
+// Use a new container, so that its handlers receive only this connection's events.
 function connect({ url, reconnect, idle, anonymous, window }) {
     const container = rhea.create_container();
     container.on('error', fail);
@@ -41,7 +41,7 @@ function connect({ url, reconnect, idle, anonymous, window }) {
     container.on('connection_error', ({ error }) => fail(error));
     container.on('connection_close', () => {});
     container.on('disconnected', ({ error, reconnecting }) => {
-        if (reconnecting) tell({ disconnected: true });
+        if (reconnecting) report({ disconnected: true });
         else fail(error || { condition: 'disconnected' });
     });
     const login = { host: url.hostname, port: Number(url.port), reconnect: Boolean(reconnect), tcp_no_delay: true };
@@ -57,4 +57,4 @@ function sha256(data) {
     return createHash('sha256').update(data).digest('hex');
 }
 
-module.exports = { rhea, read, connect, tell, fail, sha256 };
+module.exports = { rhea, read, connect, report, fail, sha256 };

@@ -1,12 +1,12 @@
 'use strict';
-// Sends messages and waits for every outcome; tells how many there were of each.
+// Sends messages, waits for their outcomes and reports the count of each outcome.
 //
 //     node produce.js URL ADDRESS [--count 1] [--size 1024] [--first 0] [--settled] [--relay]
 //
-// Message n has the id `id-n` and a body of `size` bytes, `n.n.n.n…`. --settled: sent as settled, there are no outcomes.
-// --relay: the link has no address, each message says its own.
+// Message n has the id `id-n` and a body of `size` bytes, `n.n.n.n…`. --settled: send pre-settled, without outcomes.
+// --relay: attach without a target address, and set `to` on each message.
 
-const { rhea, read, connect, tell, fail } = require('./kit.js');
+const { rhea, read, connect, report, fail } = require('./kit.js');
 
 const options = read({ count: '1', size: '1024', first: '0', settled: false, relay: false });
 const [count, size, first] = [Number(options.count), Number(options.size), Number(options.first)];
@@ -35,15 +35,15 @@ const sender = connection.open_sender({
     snd_settle_mode: options.settled ? 1 : 0,
     treat_modified_as_released: false,
 });
-const room = sender.session.outgoing.available();
+const capacity = sender.session.outgoing.available();
 
 function finish() {
-    tell({ sent, ...outcomes });
+    report({ sent, ...outcomes });
     connection.close();
 }
 
-function whenWritten() { // what is settled leaves rhea's memory when it is written
-    if (sender.session.outgoing.available() === room) finish();
+function whenWritten() { // rhea frees a pre-settled delivery once it is written
+    if (sender.session.outgoing.available() === capacity) finish();
     else setImmediate(whenWritten);
 }
 
@@ -56,7 +56,7 @@ sender.on('sendable', () => {
 for (const outcome of Object.keys(outcomes)) {
     sender.on(outcome, ({ delivery }) => {
         outcomes[outcome]++;
-        if (outcome === 'rejected' && delivery.remote_state.error) tell({ rejected: delivery.remote_state.error.condition });
+        if (outcome === 'rejected' && delivery.remote_state.error) report({ rejected: delivery.remote_state.error.condition });
     });
 }
 sender.on('settled', () => {

@@ -1,4 +1,4 @@
-"""Clients that nobody here wrote, in processes of their own: rhea (JavaScript), and proton's blocking one."""
+"""Run third-party AMQP clients as subprocesses: rhea (JavaScript) and proton's blocking client."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ import attrs
 import pytest
 import trio
 
-__all__ = ["Fact", "Program", "Rhea", "digest", "install", "only", "seen", "until"]
+__all__ = ["Event", "Program", "Rhea", "digest", "install", "only", "seen", "until"]
 
 HERE = Path(__file__).parent
-PATIENCE = 30.0
-"""Seconds for what is awaited of a program, its end too: far more than it takes."""
+TIMEOUT = 30.0
+"""Seconds to wait for a program's output or exit."""
 
-Fact = dict[str, Any]
-"""A line that a program tells."""
+Event = dict[str, Any]
+"""One JSON line of a program's output."""
 
 
 def install() -> Rhea:
-    """Install rhea, once for each checkout. Skips the test where it cannot be had."""
+    """Install rhea once per checkout, or skip the test if it is unavailable."""
     done = subprocess.run([str(HERE / "install")], capture_output=True, text=True, timeout=2000, check=False)
     if done.returncode == 75:
         pytest.skip(done.stderr.strip().splitlines()[-1])
@@ -37,85 +37,85 @@ def install() -> Rhea:
     return Rhea(node, modules)
 
 
-def only(facts: list[Fact], name: str) -> list[Any]:
-    """What the facts that say this say of it, in order."""
-    return [fact[name] for fact in facts if name in fact]
+def only(facts: list[Event], name: str) -> list[Any]:
+    """Return the values of the key `name` in the events that have it."""
+    return [event[name] for event in facts if name in event]
 
 
-def seen(facts: list[Fact]) -> list[tuple[int, int | None]]:
-    """The messages that came, in order: which, and with what delivery-count; None: none was said."""
-    return [(fact["n"], fact.get("delivery_count")) for fact in facts if "n" in fact]
+def seen(facts: list[Event]) -> list[tuple[int, int | None]]:
+    """Return the number and delivery-count (None if absent) of each received message."""
+    return [(event["n"], event.get("delivery_count")) for event in facts if "n" in event]
 
 
 def digest(n: int, size: int = 1024) -> str:
-    """Of the body of message n, `n.n.n.…`."""
+    """Return the SHA-256 of the body of message n, `n.n.n.…`."""
     return hashlib.sha256((b"%d." % n * size)[:size]).hexdigest()
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait until it holds."""
-    with trio.fail_after(PATIENCE):
+    """Wait until the condition is true."""
+    with trio.fail_after(TIMEOUT):
         while not condition():
             await trio.sleep(0.01)
 
 
 @attrs.define
 class Program:
-    """One that runs."""
+    """A running client."""
 
     process: trio.Process
-    facts: list[Fact] = attrs.field(factory=list[Fact])
-    """What it has told."""
-    _told: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
-    _over: bool = False
+    facts: list[Event] = attrs.field(factory=list[Event])
+    """The events that it has printed so far."""
+    _waiters: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
+    _eof: bool = False
 
-    async def hear(self) -> None:
-        stdout, kept = self.process.stdout, b""
+    async def read_output(self) -> None:
+        stdout, partial_line = self.process.stdout, b""
         assert stdout is not None
         async with stdout:
             async for chunk in stdout:
-                *lines, kept = (kept + chunk).split(b"\n")
+                *lines, partial_line = (partial_line + chunk).split(b"\n")
                 self.facts += [json.loads(line) for line in lines]
-                self._told.unpark_all()
-        self._over = True
-        self._told.unpark_all()
+                self._waiters.unpark_all()
+        self._eof = True
+        self._waiters.unpark_all()
 
     @contextmanager
-    def _patiently(self) -> Generator[None, None, None]:
+    def _timeout(self) -> Generator[None, None, None]:
         try:
-            with trio.fail_after(PATIENCE):
+            with trio.fail_after(TIMEOUT):
                 yield
         except trio.TooSlowError:
-            pytest.fail(f"it told no more than {self.facts}")
+            pytest.fail(f"timed out waiting for the client; its output so far: {self.facts}")
 
     async def tells(self, name: str, times: int = 1) -> list[Any]:
-        """Wait until so many facts say this; what they all say of it."""
-        with self._patiently():
-            while len(said := only(self.facts, name)) < times:
-                assert not self._over, self.facts
-                await self._told.park()
-        return said
+        """Wait until `times` events have the key `name`, and return their values."""
+        with self._timeout():
+            while len(values := only(self.facts, name)) < times:
+                assert not self._eof, self.facts
+                await self._waiters.park()
+        return values
 
-    async def ends(self, code: int = 0) -> list[Fact]:
-        """Wait for its end, with this exit code; all that it has told."""
-        with self._patiently():
-            ended = await self.process.wait()
-            while not self._over:
-                await self._told.park()
-        assert ended == code, self.facts
+    async def ends(self, code: int = 0) -> list[Event]:
+        """Wait for the program to exit with `code`, and return all its events."""
+        with self._timeout():
+            exit_code = await self.process.wait()
+            while not self._eof:
+                await self._waiters.park()
+        assert exit_code == code, self.facts
         return self.facts
 
 
 @attrs.frozen
 class Rhea:
-    """Where it is."""
+    """The paths of node and of the installed modules."""
 
     node: str
     modules: str
 
     @asynccontextmanager
     async def running(self, program: str, url: str, address: str, *options: str) -> AsyncGenerator[Program, None]:
-        """A program of this folder, for the block; if it still runs at the end, it is killed."""
+        """Start a program from this folder, and kill it on exit if it is still running."""
         run = partial(
             trio.run_process,
             [sys.executable if program.endswith(".py") else self.node, str(HERE / program), url, address, *options],
@@ -125,14 +125,14 @@ class Rhea:
         )
         async with trio.open_nursery() as nursery:
             running = Program(await nursery.start(run))
-            nursery.start_soon(running.hear)
+            nursery.start_soon(running.read_output)
             try:
                 yield running
             finally:
                 if running.process.returncode is None:
                     running.process.kill()
 
-    async def run(self, program: str, url: str, address: str, *options: str, code: int = 0) -> list[Fact]:
-        """A program of this folder, to its end; what it told."""
+    async def run(self, program: str, url: str, address: str, *options: str, code: int = 0) -> list[Event]:
+        """Run a program from this folder to completion and return its events."""
         async with self.running(program, url, address, *options) as running:
             return await running.ends(code)

@@ -1,12 +1,6 @@
-"""`postgres-batch-100-pgqueuer`, `postgres-single-100-pgqueuer`: leases of 100 messages at once, against pgqueuer's.
+"""`postgres-batch-100-*`, `postgres-single-100-*`: lease 100 rows at a time, against peers that do the same.
 
-Ours: `BatchSubscription(size=100)`, whose handler gets 100 messages, and single deliveries to 8 handlers out of claims
-of 100 (`queue(…, limit=100)`). Peer: pgqueuer at its batch of 100 (postgres_peers.py). The server, the table and the
-figure are those of postgres_lease.py.
-
-Targets: 2 (batches), 1.2 (single deliveries).
-
-What it does not show: pgqueuer writes a log of what became of each job, and we do not.
+Target ratios against pgqueuer: 2 for batches, 1.2 for single deliveries.
 """
 
 from __future__ import annotations
@@ -17,27 +11,27 @@ import trio
 
 from benchmarks.drive import drive_batches
 from benchmarks.postgres_peers import workers
-from benchmarks.postgres_rounds import TABLE, check, driven, fill, leased
+from benchmarks.postgres_rounds import TABLE, check, consume_table, fill, leased
 from benchmarks.result import Result
 from benchmarks.rounds import compared
-from benchmarks.stopwatch import Spent, Stopwatch
+from benchmarks.stopwatch import Stopwatch, Timing
 from tests.servers.postgres import server
 
 SIZE = 100
 
 
-def batches(url: str, count: int) -> Spent:
-    """The runtime in batches."""
+def batches(url: str, count: int) -> Timing:
+    """Consume through a `BatchSubscription`."""
     fill(url, TABLE, count)
     stopwatch = Stopwatch()
     trio.run(drive_batches, leased(url), count, SIZE, stopwatch)
     check(url)
-    return stopwatch.spent(count)
+    return stopwatch.timing(count)
 
 
-def singles(url: str, count: int) -> Spent:
-    """The runtime, 8 handlers, one message each."""
-    return driven(url, leased(url, limit=SIZE), count, 8)
+def singles(url: str, count: int) -> Timing:
+    """Consume with 8 handlers that each take one message at a time."""
+    return consume_table(url, leased(url, limit=SIZE), count, 8)
 
 
 def run(*, quick: bool) -> list[Result]:
