@@ -8,17 +8,18 @@ Target ratios: Container 5 (`amqp-read`: 4), rhea 1.1, bare engine 0.8 (`amqp-re
 from __future__ import annotations
 
 import gc
-import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final, TypeAlias
 
 import trio
 
-from benchmarks.amqp_peers import Rhea, consume, rabbitmq_client
+from benchmarks.amqp_peers import consume, rabbitmq_client, rhea, rhea_versions
 from benchmarks.amqp_rabbit import BODY, HEADERS, Rabbit, bare_connection, rabbitmq
 from benchmarks.drive import drive, nothing
-from benchmarks.result import Result
-from benchmarks.stopwatch import Stopwatch, Timing, median
+from benchmarks.result import CPU
+from benchmarks.rounds import UNLIMITED, Comparison, Peer
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.amqp import AmqpBroker
 from links.amqp.engine.events import ACCEPTED, Terminus
 from links.amqp.wire.headers import Headers, identity
@@ -90,53 +91,33 @@ def once(side: Side, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Ti
     """Fill the queue, measure one round and check that the queue is empty."""
     trio.run(rabbit.fill, count)
     gc.collect()
-    elapsed = side(rabbit, count, credit, reads)
-    trio.run(rabbit.check, 0)
-    return elapsed
+    try:
+        timing = side(rabbit, count, credit, reads)
+        trio.run(rabbit.check, 0)
+    except Exception:
+        trio.run(rabbit.purge)  # the next case uses the same queue
+        raise
+    return timing
 
 
-def run(*, quick: bool) -> list[Result]:
-    """`amqp-consume`."""
-    return measure("amqp-consume", quick=quick, reads=False)
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    return consumers("amqp-consume", quick=quick, reads=False)
 
 
-def measure(case: str, *, quick: bool, reads: bool) -> list[Result]:
-    """Each credit, each peer, interleaved rounds, medians."""
+def consumers(group: str, *, quick: bool, reads: bool) -> Iterator[Comparison]:
+    """Yield one comparison per credit."""
     count = 10_000 if quick else 40_000
-    results: list[Result] = []
-    with rabbitmq() as rabbit:
-        if rabbit is None:
-            return []
-        rhea, client = Rhea.installed(), rabbitmq_client()
+    with rabbitmq() as (rabbit, versions):
         for credit in CREDITS:
-            peers: dict[str, tuple[str, Side]] = {
-                "": ("proton's Container", consume),
-                "-bare": ("our engine without link and runtime", bare),
-            }
-            if client is not None and credit == CREDITS[0]:
-                peers["-rabbitmq"] = "rabbitmq-amqp-python-client", client
-            if rhea is not None and credit == WITH_RHEA:
-                peers["-rhea"] = "rhea on node", rhea.consume
-            mine: list[Timing] = []
-            theirs: dict[str, list[Timing]] = {suffix: [] for suffix in peers}
-            for _ in range(ROUNDS):
-                mine.append(once(ours, rabbit, count, credit, reads))
-                for suffix, (_, side) in peers.items():
-                    theirs[suffix].append(once(side, rabbit, count, credit, reads))
-            for suffix, (name, _) in peers.items():
-                results.append(result(f"{case}-{credit}{suffix}", mine, theirs[suffix], name))
-    return results
-
-
-def result(case: str, mine: list[Timing], theirs: list[Timing], peer: str) -> Result:
-    """What the rounds came to."""
-    middle, other = median(mine), median(theirs)
-    return Result(
-        case=case,
-        ours=middle.cpu,
-        peer=other.cpu,
-        peer_name=peer,
-        ratio=statistics.median(their.cpu / my.cpu for my, their in zip(mine, theirs, strict=True)),
-        unit="µs of CPU per message",
-        aside=f"on the wall: ours {middle.rate:.0f}, peer {other.rate:.0f} messages per second",
-    )
+            case = f"{group}-{credit}"
+            run = partial(once, rabbit=rabbit, count=count, credit=credit, reads=reads)
+            peers = [
+                Peer(case, "proton Container", partial(run, consume)),
+                Peer(f"{case}-bare", "protocol engine alone", partial(run, bare)),
+            ]
+            if credit == WITH_RHEA:
+                peers.append(Peer(f"{case}-rhea", "rhea", partial(run, rhea)))
+                versions.update(rhea_versions())
+            else:
+                peers.append(Peer(f"{case}-rabbitmq", "RabbitMQ Python client", partial(run, rabbitmq_client)))
+            yield Comparison(partial(run, ours), peers, ROUNDS, CPU, UNLIMITED, versions)

@@ -9,25 +9,25 @@ import importlib
 import json
 import os
 import subprocess
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final
 
-import attrs
 import proton
+import trio
 from proton.handlers import MessagingHandler
 from proton.reactor import Container
 from proton.utils import BlockingConnection
 
 from benchmarks.amqp_rabbit import BODY, HEADERS, Rabbit
 from benchmarks.stopwatch import Stopwatch, Timing
-
-__all__ = ["Rhea", "consume", "publish", "rabbitmq_client"]
+from tests.servers.packages import Unavailable
 
 _INTEROP: Final = Path(__file__).parents[1] / "tests" / "interop"
-_UNAVAILABLE = 75
+_UNAVAILABLE: Final = 75
+WARM_UP: Final = 40_000
+"""Messages that rhea consumes before the clock starts, so that V8 has compiled its hot paths."""
 
 
 class _Consumer(MessagingHandler):
@@ -74,23 +74,17 @@ def consume(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
     return stopwatch.timing(count)
 
 
-def rabbitmq_client() -> Callable[[Rabbit, int, int, bool], Timing] | None:
-    """RabbitMQ's own client for Python; None where it is not installed: a line has said so."""
-    try:
-        client = importlib.import_module("rabbitmq_amqp_python_client")
-    except ModuleNotFoundError:
-        print("-rabbitmq: left out: rabbitmq-amqp-python-client is not installed", flush=True)
-        return None
-    return partial(_consume_with, client)
-
-
-def _consume_with(client: Any, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
-    """As its README has it: an environment, a connection, a consumer of that credit, `run`, each accepted by hand."""
+def rabbitmq_client(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
+    """Consume with rabbitmq-amqp-python-client."""
+    client = importlib.import_module("rabbitmq_amqp_python_client")
     stopwatch = Stopwatch()
 
-    class Handler(client.AMQPMessagingHandler):  # type: ignore[misc]  # it may not be installed
+    class Handler(client.AMQPMessagingHandler):
         def __init__(self) -> None:
-            super().__init__()  # pyright: ignore[reportUnknownMemberType] -- the same
+            super().__init__()
+            # `credit=` sets only the first grant. The handler then keeps a window of 10, and has no option for it.
+            (controller,) = (each for each in self.handlers if hasattr(each, "_window"))
+            controller._window = credit  # noqa: SLF001
             self.remaining = count
 
         def on_amqp_message(self, event: Any) -> None:
@@ -102,7 +96,7 @@ def _consume_with(client: Any, rabbit: Rabbit, count: int, credit: int, reads: b
             self.delivery_context.accept(event)
             self.remaining -= 1
             if not self.remaining:
-                raise KeyboardInterrupt  # as its examples leave `run`; `stop()` would leave the accepts unwritten
+                raise KeyboardInterrupt  # ends `run` as its examples do; `stop()` would not flush the accepts
 
     handler = Handler()
     environment = client.Environment(uri=rabbit.url)
@@ -133,33 +127,76 @@ def publish(rabbit: Rabbit, count: int) -> Timing:
     return stopwatch.timing(count)
 
 
-@attrs.frozen
-class Rhea:
-    """Where node and its rhea are."""
+class _Publisher(MessagingHandler):
+    """Publishes `count` messages with at most `window` unconfirmed."""
 
-    node: str
-    modules: str
+    def __init__(self, rabbit: Rabbit, count: int, window: int, stopwatch: Stopwatch) -> None:
+        super().__init__(prefetch=0)
+        self.sent = self.confirmed = 0
+        self._rabbit, self._count, self._window, self._stopwatch = rabbit, count, window, stopwatch
+        self._properties = {name: value.decode() for name, value in HEADERS.items()}
 
-    @classmethod
-    def installed(cls) -> Rhea | None:
-        """Installed once; None where it cannot be had: a line has said why."""
-        done = subprocess.run([_INTEROP / "install"], check=False, capture_output=True, text=True)  # noqa: S603
-        if done.returncode == _UNAVAILABLE:
-            print(f"amqp-consume-1000-rhea: left out: {done.stderr.strip()}", flush=True)
-            return None
-        assert done.returncode == 0, done.stderr
-        return cls(*done.stdout.split("\n")[:2])
+    def on_start(self, event: Any) -> None:
+        connection = event.container.connect(self._rabbit.url, reconnect=False)
+        self._sender = event.container.create_sender(connection, self._rabbit.address)
 
-    def consume(self, rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
-        """As the process tells it of itself."""
-        program = [self.node, str(_INTEROP / "consume_fast.js"), rabbit.url, rabbit.address]
-        done = subprocess.run(  # noqa: S603
-            [*program, "--count", str(count), "--credit", str(credit), *(["--read", "kind"] if reads else [])],
-            env={**os.environ, "NODE_PATH": self.modules},
-            check=False,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        told = cast("dict[str, Any]", json.loads(done.stdout.splitlines()[-1]))
-        assert told.get("count") == count, told
-        return Timing.of(count, told["cpu_seconds"], told["wall_seconds"])
+    def on_link_opened(self, _event: Any) -> None:
+        self._stopwatch()
+
+    def on_sendable(self, _event: Any) -> None:
+        while self.sent < min(self._count, self.confirmed + self._window) and self._sender.credit:
+            self._sender.send(
+                proton.Message(id=f"{self.sent:032}", properties=self._properties, body=BODY, inferred=True)
+            )
+            self.sent += 1
+
+    def on_accepted(self, event: Any) -> None:
+        self.confirmed += 1
+        self.on_sendable(event)
+        if self.confirmed == self._count:
+            self._stopwatch()
+            event.connection.close()
+
+
+def publish_pipelined(rabbit: Rabbit, count: int, window: int) -> Timing:
+    """Publish with proton's `Container`, keeping up to `window` messages in flight."""
+    stopwatch = Stopwatch()
+    publisher = _Publisher(rabbit, count, window, stopwatch)
+    Container(publisher).run()
+    assert publisher.confirmed == count
+    return stopwatch.timing(count)
+
+
+@cache
+def _install_rhea() -> subprocess.CompletedProcess[str]:
+    return subprocess.run([_INTEROP / "install"], check=False, capture_output=True, text=True)  # noqa: S603
+
+
+def _node(*arguments: str) -> dict[str, Any]:
+    """Run node with rhea on its path, and parse its last line as JSON. Raises `Unavailable`."""
+    install = _install_rhea()
+    if install.returncode == _UNAVAILABLE:
+        raise Unavailable(install.stderr.strip())
+    assert install.returncode == 0, install.stderr
+    node, modules = install.stdout.splitlines()
+    process = subprocess.run(  # noqa: S603
+        [node, *arguments], env={**os.environ, "NODE_PATH": modules}, check=False, stdout=subprocess.PIPE, text=True
+    )
+    assert process.returncode == 0, process.stdout
+    return json.loads(process.stdout.splitlines()[-1])
+
+
+def rhea_versions() -> dict[str, str]:
+    """Return the versions of Node.js and rhea, or nothing if they are unavailable."""
+    with suppress(Unavailable):
+        return _node("-p", "JSON.stringify({'Node.js': process.versions.node, rhea: require('rhea/package').version})")
+    return {}
+
+
+def rhea(rabbit: Rabbit, count: int, credit: int, reads: bool) -> Timing:
+    """Add the warm-up messages to the queue, and consume with rhea in a process that times itself."""
+    trio.run(rabbit.fill, WARM_UP)
+    options = [f"--count={count}", f"--credit={credit}", f"--warm-up={WARM_UP}", *(["--read=kind"] if reads else [])]
+    report = _node(str(_INTEROP / "consume_fast.js"), rabbit.url, rabbit.address, *options)
+    assert report.get("count") == count, report
+    return Timing.of(count, report["cpu_seconds"], report["wall_seconds"])

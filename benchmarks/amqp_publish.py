@@ -5,16 +5,18 @@
 
 from __future__ import annotations
 
-import gc
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import count as numbers
 from typing import Final
 
 import trio
 
-from benchmarks.amqp_consume import ROUNDS, result
-from benchmarks.amqp_peers import publish
+from benchmarks.amqp_consume import ROUNDS
+from benchmarks.amqp_peers import publish, publish_pipelined
 from benchmarks.amqp_rabbit import BODY, HEADERS, Rabbit, rabbitmq
-from benchmarks.result import Result
+from benchmarks.result import CPU
+from benchmarks.rounds import Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.amqp import AmqpBroker
 
@@ -46,29 +48,28 @@ async def _ours(rabbit: Rabbit, count: int, tasks: int, stopwatch: Stopwatch) ->
         stopwatch()
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Interleaved rounds, medians."""
-    many, few = (10_000, 1_000) if quick else (40_000, 4_000)
-    mine: list[Timing] = []
-    wide: list[Timing] = []
-    theirs: list[Timing] = []
-    with rabbitmq() as rabbit:
-        if rabbit is None:
-            return []
-        for _ in range(ROUNDS):
-            gc.collect()
-            mine.append(ours(rabbit, many))
-            trio.run(rabbit.check, many)
-            trio.run(rabbit.purge)
-            gc.collect()
-            wide.append(ours(rabbit, many, MANY_TASKS))
-            trio.run(rabbit.check, many)
-            trio.run(rabbit.purge)
-            gc.collect()
-            theirs.append(publish(rabbit, few))
-            trio.run(rabbit.check, few)
-            trio.run(rabbit.purge)
-    return [
-        result("amqp-publish", mine, theirs, "proton's BlockingConnection, one message at a time"),
-        result("amqp-publish-1000", wide, mine, "the same publisher, shared by 64 tasks"),
-    ]
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    count = 10_000 if quick else 40_000
+    with rabbitmq() as (rabbit, versions):
+        default = partial(once, ours, rabbit, count)
+        peers = [
+            Peer("amqp-publish", "proton BlockingConnection", partial(once, publish, rabbit, count // 20)),
+            Peer(
+                "amqp-publish-container",
+                "proton Container",
+                partial(once, publish_pipelined, rabbit, count // 4, TASKS),
+            ),
+        ]
+        yield Comparison(default, peers, ROUNDS, CPU, versions=versions)
+        peers = [Peer("amqp-publish-1000", f"ours with {TASKS} tasks", default)]
+        yield Comparison(partial(once, ours, rabbit, count, MANY_TASKS), peers, ROUNDS, CPU, versions=versions)
+
+
+def once(side: Callable[..., Timing], rabbit: Rabbit, count: int, *arguments: int) -> Timing:
+    """Measure one round, check that every message arrived and empty the queue."""
+    try:
+        timing = side(rabbit, count, *arguments)
+        trio.run(rabbit.check, count)
+    finally:
+        trio.run(rabbit.purge)
+    return timing

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Generator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 from uuid import uuid4
 
@@ -20,7 +20,6 @@ from links.amqp.management import management
 from links.amqp.urls import login, parse
 from links.amqp.wire.messages import encode
 from settlement import OutgoingMessage
-from tests.servers.packages import Unavailable
 from tests.servers.rabbitmq import a_server
 
 __all__ = ["BODY", "HEADERS", "Rabbit", "bare_connection", "rabbitmq"]
@@ -47,9 +46,9 @@ class Rabbit:
         async with bare_connection(self.url) as connection, management(connection) as manage:
             await manage.declare(self.queue, arguments={"x-delivery-limit": -1})
 
-    async def delete(self) -> None:
-        async with bare_connection(self.url) as connection, management(connection) as manage:
-            await manage.delete(self.queue)
+    async def version(self) -> str:
+        async with bare_connection(self.url) as connection:
+            return str((await connection.opened()).properties["version"])
 
     async def fill(self, count: int) -> None:
         """Publish `count` messages and wait for their confirmations."""
@@ -77,17 +76,12 @@ class Rabbit:
 
 
 @contextmanager
-def rabbitmq() -> Generator[Rabbit | None, None, None]:
-    """Run a node with an empty queue. If it cannot be installed, print why and yield None."""
-    with ExitStack() as stack:
-        try:
-            rabbit = Rabbit(stack.enter_context(a_server(VERSION)).url)
-        except Unavailable as error:
-            print(f"amqp: left out: {error}", flush=True)
-            rabbit = None
-        else:
-            trio.run(rabbit.declare)
-        yield rabbit
+def rabbitmq() -> Generator[tuple[Rabbit, dict[str, str]], None, None]:
+    """Run a node, and yield an empty queue and the node's version. Raises `Unavailable`."""
+    with a_server(VERSION) as server:
+        rabbit = Rabbit(server.url)
+        trio.run(rabbit.declare)
+        yield rabbit, {"RabbitMQ": trio.run(rabbit.version)}
 
 
 @asynccontextmanager

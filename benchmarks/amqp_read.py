@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from benchmarks.amqp_consume import measure
-from benchmarks.result import Result
+from collections.abc import Iterator
+
+from benchmarks.amqp_consume import consumers
+from benchmarks.rounds import Comparison
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Both credits, each peer."""
-    return measure("amqp-read", quick=quick, reads=True)
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    return consumers("amqp-read", quick=quick, reads=True)

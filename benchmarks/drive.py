@@ -10,7 +10,10 @@ import trio
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from benchmarks.rounds import ROUND_TIMEOUT
 from links.abc import Received, Source
-from settlement import Ack, Delivery, FinalStatus, Outcome
+from settlement import Ack, Delivery, Drop, FinalStatus, Outcome, Policy
+
+POLICY = Policy(on_undecodable=Drop())
+"""The default behavior, chosen explicitly to avoid a start-up warning in every round."""
 
 
 def never_lost(received: Received[Any], status: FinalStatus) -> None:
@@ -52,7 +55,7 @@ async def drive(
 
     Progress is read from the ledger, so that the handler does no counting.
     """
-    async with open_runtime(Subscription(queue, handle, concurrency=concurrency)) as runtime:
+    async with open_runtime(Subscription(queue, handle, concurrency=concurrency, policy=POLICY)) as runtime:
         start = clock()
         await until_acked(runtime, queue.name, count)
         runtime.drain()
@@ -70,7 +73,7 @@ async def handle_batch(_batch: Sequence[Delivery[bytes]]) -> Outcome:
 
 async def drive_batches(queue: Source[bytes], count: int, size: int, clock: Callable[[], float]) -> float:
     """Like `drive`, with batches of `size`. The clock stops at the last acknowledgement, before the drain."""
-    async with open_runtime(BatchSubscription(queue, handle_batch, size=size, wait=0.01)) as runtime:
+    async with open_runtime(BatchSubscription(queue, handle_batch, size=size, wait=0.01, policy=POLICY)) as runtime:
         start = clock()
         await until_acked(runtime, queue.name, count)
         return clock() - start

@@ -1,41 +1,35 @@
-"""firm-queue as its own documentation writes it: Solid Queue in Python, on any database that SQLAlchemy knows.
-
-A `ThreadSupervisor` of 8 threads with its own defaults (https://h11t-labs.github.io/firm).
-"""
+"""firm-queue on PostgreSQL, MariaDB or MySQL. docs/performance.md explains the settings."""
 
 from __future__ import annotations
 
 import importlib
 import threading
-from typing import Any
 
 from benchmarks.rounds import ROUND_TIMEOUT, TEXT, WORKERS
-from benchmarks.stopwatch import Stopwatch, Timing
-
-__all__ = ["firm_queue"]
+from benchmarks.stopwatch import JobTimer, Timing
 
 
-def firm_queue(url: str, count: int) -> Timing:
-    """Jobs that do nothing, in an empty database; `url` as SQLAlchemy has it."""
-    firm: Any = importlib.import_module("firm.queue")
-    supervisor: Any = importlib.import_module("firm.queue.supervisor")
-    runtime = firm.configure(database_url=url)
+def firm_queue(url: str, count: int, *, default_interval: bool = False) -> Timing:
+    """Run `count` empty jobs in the empty database at the SQLAlchemy URL `url`."""
+    firm = importlib.import_module("firm.queue")
+    supervisor = importlib.import_module("firm.queue.supervisor")
+    runtime = firm.configure(database_url=url, preserve_finished_jobs=False)
     importlib.import_module("firm.queue.schema").create_all(runtime.engine)
-    done, numbers = threading.Event(), iter(range(1, count + 1))
+    done, timer = threading.Event(), JobTimer(count)
 
+    @firm.job()
     def job(_body: str) -> None:
-        """Nothing, but for the last one."""
-        if next(numbers) == count:  # one bytecode of a C iterator: no two threads get the same
+        if timer.tick():
             done.set()
 
-    queued = firm.job()(job)
     for _ in range(count):
-        queued.enqueue(TEXT)
-    stopwatch = Stopwatch()
-    config = supervisor.SupervisorConfig(workers=[supervisor.WorkerConfig(threads=WORKERS)])
-    with supervisor.ThreadSupervisor(runtime, config):
-        stopwatch()
+        job.enqueue(TEXT)
+    with runtime.engine.begin() as connection:
+        analyze = "ANALYZE" if url.startswith("postgresql") else "ANALYZE TABLE"
+        connection.exec_driver_sql(f"{analyze} firm_queue_jobs, firm_queue_ready_executions")
+    # The worker sleeps for `poll_interval` after every claim, even if more jobs are waiting.
+    worker = supervisor.WorkerConfig(threads=WORKERS, **({} if default_interval else {"poll_interval": 0}))
+    with supervisor.ThreadSupervisor(runtime, supervisor.SupervisorConfig(workers=[worker])):
         assert done.wait(ROUND_TIMEOUT)
-        stopwatch()
     runtime.engine.dispose()
-    return stopwatch.timing(count)
+    return timer.timing()

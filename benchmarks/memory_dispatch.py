@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import gc
-import statistics
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 import trio
 
 from benchmarks.drive import drive, handle, never_lost
-from benchmarks.result import Result
+from benchmarks.result import CPU
+from benchmarks.rounds import UNLIMITED, Comparison, Peer
 from links.abc import Received, Settlement
 from links.memory import MemoryBroker, MemoryQueue
 from settlement import FinalStatus, OutgoingMessage, Plan
 from settlement.memory import Accept
 
 CONCURRENCY = 32
-PEER = "a nursery, a semaphore of 32 and a cancel scope per message"
 
 
 def broker(count: int, lease: float | None) -> tuple[MemoryBroker, MemoryQueue]:
@@ -87,23 +86,11 @@ def once(side: Callable[[int, float | None], Awaitable[float]], count: int, leas
     return trio.run(partial(side, count, lease)) / count * 1e6
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Both variants, interleaved rounds, medians."""
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
     count, rounds = (20_000, 5) if quick else (50_000, 9)
-    results: list[Result] = []
     for case, lease in (("memory-dispatch", None), ("memory-dispatch-lease", 30.0)):
-        pairs = [(once(ours, count, lease), once(peer, count, lease)) for _ in range(rounds)]
-        alone = statistics.median(once(bare, count, lease) for _ in range(rounds))
-        results.append(
-            Result(
-                case=case,
-                ours=statistics.median(mine for mine, _ in pairs),
-                peer=statistics.median(theirs for _, theirs in pairs),
-                peer_name=PEER,
-                ratio=statistics.median(theirs / mine for mine, theirs in pairs),
-                unit="µs of CPU per message",
-                aside=f"link and handler alone: {alone:.1f}; so the runtime costs "
-                f"{statistics.median(mine for mine, _ in pairs) - alone:.1f} µs beyond them",
-            )
-        )
-    return results
+        peers = [
+            Peer(case, "one trio task per message", partial(once, peer, count, lease)),
+            Peer(f"{case}-bare", "link and handler alone", partial(once, bare, count, lease)),
+        ]
+        yield Comparison(partial(once, ours, count, lease), peers, rounds, CPU, UNLIMITED)

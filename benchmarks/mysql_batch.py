@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import trio
 
 from benchmarks.drive import drive_batches
 from benchmarks.mysql_lease import STRATEGY
-from benchmarks.mysql_rounds import LOOP, TARGET, check, servers
-from benchmarks.result import Result
-from benchmarks.rounds import compared
+from benchmarks.mysql_rounds import LOOP, check, servers
+from benchmarks.rounds import Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 
 SIZE = 100
@@ -25,13 +25,8 @@ def batches(url: str, count: int) -> Timing:
     return stopwatch.timing(count)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """On each server, interleaved rounds, medians."""
-    results: list[Result] = []
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
     count = 5_000 if quick else 20_000
-    with servers() as urls:
-        for kind, url in urls.items():
-            mine, theirs = partial(batches, url, count), partial(STRATEGY.bare, url, count, 1, limit=SIZE)
-            case = f"mysql-batch-{SIZE}-{kind}"
-            results.append(compared(case, LOOP, mine, theirs, 3 if quick else 7, target=TARGET))
-    return results
+    for kind, url, versions in servers():
+        peer = Peer(f"mysql-batch-{SIZE}-{kind}", LOOP, partial(STRATEGY.bare, url, count, 1, limit=SIZE))
+        yield Comparison(partial(batches, url, count), [peer], 3 if quick else 7, versions=versions)

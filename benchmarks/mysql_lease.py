@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import importlib.util
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
 from pymysql.cursors import Cursor
 
 from benchmarks.firm_peer import firm_queue
-from benchmarks.mysql_rounds import Rows, Strategy, execute, servers
-from benchmarks.result import Result
-from benchmarks.rounds import LEASE, compared
+from benchmarks.mysql_rounds import Rows, Strategy, execute
+from benchmarks.rounds import LEASE, Comparison
 from benchmarks.stopwatch import Timing
 from links.sql import Lease
-
-FIRM: Final = 5.0
-"""Its target."""
 
 
 def claim(cursor: Cursor, limit: int) -> Rows:
@@ -54,16 +50,5 @@ def firm(url: str, count: int) -> Timing:
     return firm_queue(f"mysql+pymysql:{server.partition(':')[2]}/firm", count)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each size and the peer on each server, interleaved rounds, medians."""
-    results: list[Result] = []
-    with servers() as urls:
-        for kind, url in urls.items():
-            results += STRATEGY.sizes(kind, url, quick=quick)
-            case = f"mysql-lease-8-{kind}-firm-queue"
-            if importlib.util.find_spec("firm") is None:
-                print(f"{case}: left out: firm-queue is not installed", flush=True)
-                continue
-            mine, theirs = partial(STRATEGY.ours, url, 2_000, 8), partial(firm, url, 200 if quick else 500)
-            results.append(compared(case, "firm-queue", mine, theirs, 3 if quick else 5, target=FIRM))
-    return results
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    return STRATEGY.comparisons(quick=quick, firm=partial(firm, count=200 if quick else 500))

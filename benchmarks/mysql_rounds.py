@@ -6,8 +6,7 @@ the loop forces its index. Otherwise both servers sort the table for a large cla
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote, urlsplit
@@ -18,8 +17,7 @@ import trio
 from pymysql.cursors import Cursor
 
 from benchmarks.drive import drive
-from benchmarks.result import Result
-from benchmarks.rounds import BODY, compared
+from benchmarks.rounds import BODY, WORKERS, Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import Lease, SqlBroker, Table
 from links.sql.queue import SqlQueue
@@ -29,11 +27,8 @@ from tests.servers.packages import Unavailable
 
 DURABLE: Final = {"innodb_flush_log_at_trx_commit": "1", "innodb_doublewrite": "1"}
 """Restores the servers' default durability, which the test servers turn off."""
-SHOWN: Final = ("innodb_flush_log_at_trx_commit", "innodb_doublewrite", "log_bin")
 READ_COMMITTED: Final = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
-LOOP: Final = "trio tasks, PyMySQL in threads"
-TARGET: Final = 0.6
-"""Of the bare loop, for every form."""
+LOOP: Final = "minimal loop"
 
 Rows: TypeAlias = tuple[tuple[Any, ...], ...]
 Claim: TypeAlias = Callable[[Cursor, int], Rows]
@@ -63,23 +58,16 @@ def execute(url: str, *statements: str) -> Rows:
         return cursor.fetchall()
 
 
-@contextmanager
-def servers() -> Generator[dict[str, str], None, None]:
-    """The URL of a database on each kind of server; where one cannot be had a line says why."""
-    urls: dict[str, str] = {}
-    with ExitStack() as stack:
-        for kind in KINDS:
-            try:
-                server = stack.enter_context(a_server(kind, **DURABLE))
-            except Unavailable as why:
-                print(f"mysql: {kind} is left out: {why}", flush=True)
-                continue
-            execute(server.url, "CREATE DATABASE bench")
-            ((version, *values),) = execute(server.url, f"SELECT VERSION(), {', '.join(f'@@{name}' for name in SHOWN)}")
-            shown = ", ".join(f"{name}={value}" for name, value in zip(SHOWN, values, strict=True))
-            print(f"{kind} {version}: {shown}", flush=True)
-            urls[kind] = f"{server.url}bench"
-        yield urls
+def servers() -> Iterator[tuple[str, str, dict[str, str]]]:
+    """Run each available server in turn, and yield its kind, the URL of an empty database and its version."""
+    for kind in KINDS:
+        try:
+            with a_server(kind, **DURABLE) as server:
+                ((version,),) = execute(server.url, "CREATE DATABASE bench", "SELECT VERSION()")
+                product = "MariaDB" if kind == "mariadb" else "MySQL"
+                yield kind, f"{server.url}bench", {product: version.partition("-")[0]}
+        except Unavailable as error:
+            print(f"cases on {kind}: skipped: {error}", flush=True)
 
 
 @attrs.frozen
@@ -149,18 +137,18 @@ class Strategy:
             await trio.lowlevel.checkpoint()
             await trio.to_thread.run_sync(self.settle, cursor, rows, limiter=limiter)
 
-    def sizes(self, kind: str, url: str, *, quick: bool) -> Iterator[Result]:
-        """Ours against the loop, for one handler and for eight."""
-        for concurrency, count in ((1, 2_000), (8, 4_000)):
-            many = count // 4 if quick else count
-            yield compared(
-                f"mysql-{self.name}-{concurrency}-{kind}",
-                LOOP,
-                partial(self.ours, url, many, concurrency),
-                partial(self.bare, url, many, concurrency),
-                3 if quick else 7,
-                target=TARGET,
-            )
+    def comparisons(self, *, quick: bool, firm: Callable[[str], Timing] | None = None) -> Iterator[Comparison]:
+        """Compare with the minimal loop on each server, at concurrency 1 and 8, and with `firm` at 8."""
+        for kind, url, versions in servers():
+            for concurrency, full_count in ((1, 1_000), (8, 3_000)):
+                count = full_count // 4 if quick else full_count
+                case = f"mysql-{self.name}-{concurrency}-{kind}"
+                peers = [Peer(case, LOOP, partial(self.bare, url, count, concurrency))]
+                if firm is not None and concurrency == WORKERS:
+                    peers.append(Peer(f"{case}-firm-queue", "firm-queue", partial(firm, url)))
+                yield Comparison(
+                    partial(self.ours, url, count, concurrency), peers, 3 if quick else 7, versions=versions
+                )
 
 
 def check(url: str) -> None:

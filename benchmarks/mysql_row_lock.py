@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from pymysql.cursors import Cursor
 
-from benchmarks.mysql_rounds import Rows, Strategy, servers
-from benchmarks.result import Result
+from benchmarks.mysql_rounds import Rows, Strategy
+from benchmarks.rounds import Comparison
 from links.sql import RowLock
 
 
@@ -34,7 +35,5 @@ def settle(cursor: Cursor, rows: Rows) -> None:
 STRATEGY: Final = Strategy("row-lock", RowLock(), claim, settle)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each size on each server, interleaved rounds, medians."""
-    with servers() as urls:
-        return [result for kind, url in urls.items() for result in STRATEGY.sizes(kind, url, quick=quick)]
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    return STRATEGY.comparisons(quick=quick)

@@ -5,17 +5,19 @@ Target ratios against pgqueuer: 2 for batches, 1.2 for single deliveries.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import trio
 
 from benchmarks.drive import drive_batches
-from benchmarks.postgres_peers import workers
-from benchmarks.postgres_rounds import TABLE, check, consume_table, fill, leased
-from benchmarks.result import Result
-from benchmarks.rounds import compared
+from benchmarks.postgres_peers import (
+    faststream_outbox,
+    pgqueuer,
+)
+from benchmarks.postgres_rounds import TABLE, check, consume_table, fill, leased, postgresql
+from benchmarks.rounds import Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
-from tests.servers.postgres import server
 
 SIZE = 100
 
@@ -34,13 +36,13 @@ def singles(url: str, count: int) -> Timing:
     return consume_table(url, leased(url, limit=SIZE), count, 8)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Interleaved rounds, medians."""
-    results: list[Result] = []
-    count, rounds = 10_000, 3 if quick else 7
-    with server() as url:
-        for name, side in workers("postgres-batch-100", ("pgqueuer",)).items():
-            for case, own in (("batch", batches), ("single", singles)):
-                mine, theirs = partial(own, url, count), partial(side, url, count)
-                results.append(compared(f"postgres-{case}-100-{name}", name, mine, theirs, rounds))
-    return results
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    count, rounds = (4_000, 3) if quick else (10_000, 7)
+    with postgresql() as (url, versions):
+        peers = [Peer("postgres-batch-100-pgqueuer", "pgqueuer", partial(pgqueuer, url, count, SIZE))]
+        yield Comparison(partial(batches, url, count), peers, rounds, versions=versions)
+        peers = [
+            Peer(f"postgres-single-100-{name}", name, partial(side, url, count, SIZE))
+            for name, side in (("pgqueuer", pgqueuer), ("faststream-outbox", faststream_outbox))
+        ]
+        yield Comparison(partial(singles, url, count), peers, rounds, versions=versions)

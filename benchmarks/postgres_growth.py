@@ -5,8 +5,9 @@ Only one table exists at a time, of at most 300 MB. Target ratio: 0.5.
 
 from __future__ import annotations
 
-import statistics
 import time
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -14,13 +15,11 @@ import psycopg
 import trio
 
 from benchmarks.drive import never_lost
-from benchmarks.postgres_rounds import TABLE
-from benchmarks.result import Result
-from benchmarks.rounds import BODY, LEASE
+from benchmarks.postgres_rounds import TABLE, postgresql
+from benchmarks.rounds import BODY, LEASE, Comparison, Peer
 from links.abc import Settlement
 from links.sql import Lease, SqlBroker, Table
 from settlement import Ack, Policy
-from tests.servers.postgres import server
 
 SMALLEST: Final = 1_000
 MESSAGES: Final = 500
@@ -70,7 +69,7 @@ class Scenario:
             connection.execute(b"CHECKPOINT")
 
     def measure(self, url: str) -> float:
-        """Microseconds per message, on a new table."""
+        """Recreate the table and return the microseconds per message."""
         self.create(url)
         return trio.run(_measure, url, self.table)
 
@@ -91,26 +90,19 @@ async def _measure(url: str, table: Table[Any]) -> float:
         return (time.perf_counter() - start) / done * 1e6
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each against the smallest of its table, interleaved rounds, medians."""
-    few, many = (100_000, 100_000) if quick else (100_000, 1_000_000)
-    situations = {str(size): Scenario(TABLE, due=size) for size in (10_000, 100_000, 1_000_000) if size <= many}
-    situations["finished"] = Scenario(WITH_PROCESSED_AT, others=many, before=_FINISHED)
-    situations["delayed"] = Scenario(TABLE, others=few, before=_DELAYED)
-    situations["deleted"] = Scenario(TABLE, others=few, before=_DUE, after=_DELETED)
-    results: list[Result] = []
-    with server() as url:
-        for name, situation in situations.items():
-            smallest = Scenario(situation.table)
-            pairs = [(situation.measure(url), smallest.measure(url)) for _ in range(3 if quick else 5)]
-            results.append(
-                Result(
-                    case=f"postgres-growth-{name}",
-                    ours=statistics.median(mine for mine, _ in pairs),
-                    peer=statistics.median(theirs for _, theirs in pairs),
-                    peer_name=f"the same with {SMALLEST} rows that are due, and no others",
-                    ratio=statistics.median(theirs / mine for mine, theirs in pairs),
-                    unit="µs per message",
-                )
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    few, many = 100_000, 100_000 if quick else 1_000_000
+    scenarios = {str(size): Scenario(TABLE, due=size) for size in (10_000, 100_000, 1_000_000) if size <= many}
+    scenarios["finished"] = Scenario(WITH_PROCESSED_AT, others=many, before=_FINISHED)
+    scenarios["delayed"] = Scenario(TABLE, others=few, before=_DELAYED)
+    scenarios["deleted"] = Scenario(TABLE, others=few, before=_DUE, after=_DELETED)
+    with postgresql() as (url, versions):
+        for name, scenario in scenarios.items():
+            peer = Peer(
+                f"postgres-growth-{name}",
+                f"ours with {SMALLEST:,} rows",
+                partial(Scenario(scenario.table).measure, url),
             )
-    return results
+            yield Comparison(
+                partial(scenario.measure, url), [peer], 3 if quick else 5, "µs per message", versions=versions
+            )

@@ -5,20 +5,20 @@ Target ratios: loop 0.6, procrastinate 5, firm-queue 5, faststream-outbox 3.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import trio
 
-from benchmarks.postgres_peers import workers
-from benchmarks.postgres_rounds import TABLE, check, consume_table, fill, leased
-from benchmarks.result import Result
-from benchmarks.rounds import compared
+from benchmarks.postgres_peers import (
+    faststream_outbox,
+    firm,
+    procrastinate,
+)
+from benchmarks.postgres_rounds import TABLE, check, consume_table, fill, leased, postgresql
+from benchmarks.rounds import WORKERS, Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql.postgres.trio_connection import TrioConnection
-from tests.servers.postgres import server
-
-PEERS = {"procrastinate": 2_000, "firm-queue": 500, "faststream-outbox": 3_000}
-"""Each with its messages for one round of a second or so."""
 
 CLAIM = b"""WITH due AS MATERIALIZED (
     SELECT id FROM jobs WHERE due <= (SELECT clock_timestamp())
@@ -56,32 +56,28 @@ async def _bare(url: str, concurrency: int, stopwatch: Stopwatch) -> None:
     connection.finish()
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each size, the peers, interleaved rounds, medians."""
-    results: list[Result] = []
-    with server() as url:
-        for concurrency, count in ((1, 2_000), (8, 10_000), (32, 20_000)):
-            results.append(
-                compared(
-                    f"postgres-lease-{concurrency}",
-                    "a trio loop of two statements",
-                    partial(ours, url, count, concurrency),
-                    partial(bare, url, count, concurrency),
-                    3 if quick else 7,
-                )
-            )
-        relaxed = f"{url}?options=-c%20synchronous_commit%3Doff"
-        results.append(
-            compared(
-                "postgres-lease-8-async-commit",
-                "the same with synchronous_commit on",
-                partial(ours, relaxed, 10_000, 8),
-                partial(ours, url, 10_000, 8),
-                3 if quick else 5,
-            )
-        )
-        for name, side in workers("postgres-lease-8", [*PEERS]).items():
-            mine = partial(ours, url, 10_000, 8)
-            case = f"postgres-lease-8-{name}"
-            results.append(compared(case, name, mine, partial(side, url, PEERS[name]), 3 if quick else 5))
-    return results
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    divisor, rounds = (4, 3) if quick else (1, 7)
+    with postgresql() as (url, versions):
+        for concurrency, count in ((1, 2_000 // divisor), (8, 10_000 // divisor), (32, 20_000 // divisor)):
+            case = f"postgres-lease-{concurrency}"
+            peers = [Peer(case, "minimal loop", partial(bare, url, count, concurrency))]
+            if concurrency == WORKERS:
+                peers += [
+                    Peer(f"{case}-procrastinate", "procrastinate", partial(procrastinate, url, 2_000 // divisor)),
+                    Peer(
+                        f"{case}-faststream-outbox",
+                        "faststream-outbox",
+                        partial(faststream_outbox, url, 3_000 // divisor, 10),
+                    ),
+                    Peer(f"{case}-firm-queue", "firm-queue", partial(firm, url, 500 // divisor)),
+                    Peer(
+                        f"{case}-firm-queue-default",
+                        "firm-queue, default poll interval",
+                        partial(firm, url, 160, default_interval=True),
+                    ),
+                ]
+            yield Comparison(partial(ours, url, count, concurrency), peers, rounds, versions=versions)
+        async_url, count = f"{url}?options=-c%20synchronous_commit%3Doff", 10_000 // divisor
+        peers = [Peer("postgres-lease-8-async-commit", "ours with synchronous commit", partial(ours, url, count, 8))]
+        yield Comparison(partial(ours, async_url, count, 8), peers, rounds, versions=versions)

@@ -1,198 +1,163 @@
-"""Queues of others on PostgreSQL, written as their own documentation writes them: what jobs that do nothing take.
-
-procrastinate (https://procrastinate.readthedocs.io, a worker of concurrency 8, jobs deleted when they are done),
-pgqueuer (https://pgqueuer.readthedocs.io on asyncpg, batches of 100, a worker that drains the queue), firm-queue (Solid
-Queue in Python, https://h11t-labs.github.io/firm, a `ThreadSupervisor` of 8 threads) and faststream-outbox
-(https://faststream-outbox.modern-python.org on asyncpg, 8 workers; its fetch intervals are those of its own benchmarks,
-1 ms, so that it never sleeps). Each in this process, in a new schema, with its own defaults but for these.
-"""
+"""Other queue libraries on PostgreSQL, each in a new schema. docs/performance.md explains their settings."""
 
 from __future__ import annotations
 
 import asyncio
-import importlib
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Protocol
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import wraps
+from importlib import import_module
+from typing import Any
 
 import psycopg
 
 from benchmarks.firm_peer import firm_queue
 from benchmarks.rounds import BODY, ROUND_TIMEOUT, TEXT, WORKERS
-from benchmarks.stopwatch import Stopwatch, Timing
-
-__all__ = ["publishers", "workers"]
+from benchmarks.stopwatch import JobTimer, Stopwatch, Timing
 
 
-def _fresh(url: str) -> None:
-    """A new schema."""
+def _execute(url: str, statement: str) -> int:
     with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(b"DROP SCHEMA public CASCADE")
-        connection.execute(b"CREATE SCHEMA public")
+        return connection.execute(statement.encode()).rowcount
 
 
-def _at_once(main: Callable[[Stopwatch], Awaitable[None]], count: int) -> Timing:
-    async def run() -> Timing:
-        stopwatch = Stopwatch()
-        await main(stopwatch)
-        return stopwatch.timing(count)
-
-    return asyncio.run(run())
+def _reset(url: str) -> None:
+    _execute(url, "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
 
 
-# --- procrastinate
+def _on_uvloop(function: Callable[..., Awaitable[Timing]]) -> Callable[..., Timing]:
+    @wraps(function)
+    def run(url: str, *arguments: int) -> Timing:
+        _reset(url)
+        return import_module("uvloop").run(function(url, *arguments))
+
+    return run
 
 
-def _procrastinate(url: str, count: int, size: int = 0) -> Timing:
-    """A worker; with a size: publishing, so many at once."""
-    library: Any = importlib.import_module("procrastinate")
-    app = library.App(connector=library.PsycopgConnector(conninfo=url))
+@asynccontextmanager
+async def _procrastinate(url: str, timer: JobTimer) -> AsyncGenerator[tuple[Any, Any], None]:
+    library = import_module("procrastinate")
+    app = library.App(connector=library.PsycopgConnector(conninfo=url, min_size=WORKERS + 1))
 
-    async def job(body: str) -> None:
-        """Nothing."""
+    @app.task(name="job")
+    async def job(body: str) -> None:  # noqa: ARG001 -- passed by keyword
+        timer.tick()
 
-    task = app.task(name="job")(job)
-    _fresh(url)
-
-    async def main(stopwatch: Stopwatch) -> None:
-        async with app.open_async():
-            await app.schema_manager.apply_schema_async()
-            if size == 0:
-                await task.batch_defer_async(*({"body": TEXT} for _ in range(count)))
-            stopwatch()
-            if size == 0:
-                await app.run_worker_async(
-                    concurrency=WORKERS,
-                    wait=False,
-                    delete_jobs="always",
-                    install_signal_handlers=False,
-                    listen_notify=False,
-                )
-            elif size == 1:
-                for _ in range(count):
-                    await task.defer_async(body=TEXT)
-            else:
-                for _ in range(count // size):
-                    await task.batch_defer_async(*({"body": TEXT} for _ in range(size)))
-            stopwatch()
-
-    return _at_once(main, count)
+    async with app.open_async():
+        await app.schema_manager.apply_schema_async()
+        yield app, job
 
 
-# --- pgqueuer
+@_on_uvloop
+async def procrastinate(url: str, count: int) -> Timing:
+    """Run `count` empty jobs."""
+    timer = JobTimer(count)
+    async with _procrastinate(url, timer) as (app, job):
+        await job.batch_defer_async(*({"body": TEXT} for _ in range(count)))
+        _execute(url, "ANALYZE procrastinate_jobs, procrastinate_events")
+        await app.run_worker_async(
+            concurrency=WORKERS, wait=False, delete_jobs="always", install_signal_handlers=False, listen_notify=False
+        )
+    assert _execute(url, "SELECT 1 FROM procrastinate_jobs") == 0
+    return timer.timing()
 
 
-def _pgqueuer(url: str, count: int, size: int = 0) -> Timing:
-    """A worker; with a size: publishing, so many at once."""
-    library: Any = importlib.import_module("pgqueuer")
-    asyncpg = importlib.import_module("asyncpg")
-    types = importlib.import_module("pgqueuer.types")
-    _fresh(url)
-
-    async def main(stopwatch: Stopwatch) -> None:
-        connection = await asyncpg.connect(url)
-        driver = importlib.import_module("pgqueuer.db").AsyncpgDriver(connection)
-        queries = importlib.import_module("pgqueuer.queries").Queries(driver)
-        await queries.install()
-        if size == 0:
-            await queries.enqueue(["job"] * count, [BODY] * count, [0] * count)
-        worker = library.PgQueuer(driver)
-
-        async def job(_job: Any) -> None:
-            """Nothing."""
-
-        worker.entrypoint("job")(job)
+@_on_uvloop
+async def procrastinate_publish(url: str, count: int, size: int) -> Timing:
+    """Enqueue `count` jobs, `size` per call."""
+    stopwatch = Stopwatch()
+    async with _procrastinate(url, JobTimer(count)) as (_, job):
         stopwatch()
-        if size == 0:
-            await worker.run(batch_size=100, mode=types.QueueExecutionMode.drain)
-        elif size == 1:
-            for _ in range(count):
+        for _ in range(count // size):
+            if size == 1:
+                await job.defer_async(body=TEXT)
+            else:
+                await job.batch_defer_async(*({"body": TEXT} for _ in range(size)))
+        stopwatch()
+    return stopwatch.timing(count)
+
+
+@asynccontextmanager
+async def _pgqueuer(url: str) -> AsyncGenerator[Any, None]:
+    library = import_module("pgqueuer")
+    connection = await import_module("asyncpg").connect(url)
+    try:
+        queries = library.Queries(library.AsyncpgDriver(connection))
+        await queries.install()
+        await queries.optimize_autovacuum()
+        yield queries
+    finally:
+        connection.terminate()
+
+
+@_on_uvloop
+async def pgqueuer(url: str, count: int, claim_size: int) -> Timing:
+    """Run `count` empty jobs."""
+    timer = JobTimer(count)
+    async with _pgqueuer(url) as queries:
+        await queries.enqueue(["job"] * count, [BODY] * count, [0] * count)
+        _execute(url, "ANALYZE pgqueuer")
+        worker = import_module("pgqueuer").PgQueuer(queries.driver)
+
+        @worker.entrypoint("job")
+        async def job(_job: Any) -> None:
+            timer.tick()
+
+        await worker.run(batch_size=claim_size, mode=import_module("pgqueuer.types").QueueExecutionMode.drain)
+    assert _execute(url, "SELECT 1 FROM pgqueuer") == 0
+    return timer.timing()
+
+
+@_on_uvloop
+async def pgqueuer_publish(url: str, count: int, size: int) -> Timing:
+    """Enqueue `count` jobs, `size` per call."""
+    stopwatch = Stopwatch()
+    async with _pgqueuer(url) as queries:
+        stopwatch()
+        for _ in range(count // size):
+            if size == 1:
                 await queries.enqueue("job", BODY, 0)
-        else:
-            for _ in range(count // size):
+            else:
                 await queries.enqueue(["job"] * size, [BODY] * size, [0] * size)
         stopwatch()
-        await connection.close()
-
-    return _at_once(main, count)
+    return stopwatch.timing(count)
 
 
-# --- firm-queue
+def firm(url: str, count: int, *, default_interval: bool = False) -> Timing:
+    """Run `count` empty jobs."""
+    _reset(url)
+    return firm_queue(url.replace("postgresql:", "postgresql+psycopg:"), count, default_interval=default_interval)
 
 
-def _firm(url: str, count: int) -> Timing:
-    _fresh(url)
-    return firm_queue(url.replace("postgresql:", "postgresql+psycopg:"), count)
+@_on_uvloop
+async def faststream_outbox(url: str, count: int, claim_size: int) -> Timing:
+    """Consume `count` messages with an empty handler."""
+    library, aio = import_module("faststream_outbox"), import_module("sqlalchemy.ext.asyncio")
+    metadata = import_module("sqlalchemy").MetaData()
+    table = library.make_outbox_table(metadata, table_name="outbox")
+    engine = aio.create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"), pool_size=WORKERS + 2)
+    async with engine.begin() as connection:
+        await connection.run_sync(metadata.create_all)
+    broker = library.OutboxBroker(engine, outbox_table=table, logger=None)
+    done, timer = asyncio.Event(), JobTimer(count)
 
+    @broker.subscriber(
+        "jobs",
+        max_workers=WORKERS,
+        fetch_batch_size=claim_size,
+        terminal_flush_batch_size=100,
+        min_fetch_interval=0.001,
+        max_fetch_interval=0.001,
+    )
+    async def job(_body: str) -> None:
+        if timer.tick():
+            done.set()
 
-# --- faststream-outbox
-
-
-def _outbox(url: str, count: int) -> Timing:
-    library: Any = importlib.import_module("faststream_outbox")
-    sqlalchemy: Any = importlib.import_module("sqlalchemy")
-    aio: Any = importlib.import_module("sqlalchemy.ext.asyncio")
-    _fresh(url)
-
-    async def main(stopwatch: Stopwatch) -> None:
-        metadata = sqlalchemy.MetaData()
-        table = library.make_outbox_table(metadata, table_name="outbox")
-        engine = aio.create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"), pool_size=WORKERS + 2)
-        async with engine.begin() as connection:
-            await connection.run_sync(metadata.create_all)
-        broker = library.OutboxBroker(engine, outbox_table=table, logger=None)
-        done, numbers = asyncio.Event(), iter(range(1, count + 1))
-
-        async def job(_body: str) -> None:
-            """Nothing, but for the last one."""
-            if next(numbers) == count:
-                done.set()
-
-        broker.subscriber("jobs", max_workers=WORKERS, min_fetch_interval=0.001, max_fetch_interval=0.001)(job)
-        async with aio.async_sessionmaker(engine)() as session, session.begin():
-            await broker.publish_batch(*([TEXT] * count), queue="jobs", session=session)
-        stopwatch()
-        await broker.start()
-        await asyncio.wait_for(done.wait(), ROUND_TIMEOUT)
-        await broker.stop()
-        stopwatch()
-        await engine.dispose()
-
-    return _at_once(main, count)
-
-
-_MODULES: dict[str, str] = {
-    "procrastinate": "procrastinate",
-    "pgqueuer": "pgqueuer",
-    "firm-queue": "firm.queue",
-    "faststream-outbox": "faststream_outbox",
-}
-
-
-class _Publishing(Protocol):
-    def __call__(self, url: str, count: int, size: int) -> Timing: ...
-
-
-def workers(case: str, names: Sequence[str]) -> dict[str, Callable[[str, int], Timing]]:
-    """Those that are installed, by their names; of the others a line says so."""
-    sides: dict[str, Callable[[str, int], Timing]] = {
-        "procrastinate": _procrastinate,
-        "pgqueuer": _pgqueuer,
-        "firm-queue": _firm,
-        "faststream-outbox": _outbox,
-    }
-    return {name: sides[name] for name in names if _is_there(case, name)}
-
-
-def publishers(case: str, names: Sequence[str]) -> dict[str, _Publishing]:
-    """As `workers`, of those that publish: `size` messages at once."""
-    sides: dict[str, _Publishing] = {"procrastinate": _procrastinate, "pgqueuer": _pgqueuer}
-    return {name: sides[name] for name in names if _is_there(case, name)}
-
-
-def _is_there(case: str, name: str) -> bool:
-    try:
-        importlib.import_module(_MODULES[name])
-    except ModuleNotFoundError:
-        print(f"{case}-{name}: left out: {name} is not installed", flush=True)
-        return False
-    return True
+    async with aio.async_sessionmaker(engine)() as session, session.begin():
+        await broker.publish_batch(*([TEXT] * count), queue="jobs", session=session)
+    _execute(url, "ANALYZE outbox")
+    await broker.start()
+    await asyncio.wait_for(done.wait(), ROUND_TIMEOUT)
+    await broker.stop()
+    await engine.dispose()
+    return timer.timing()

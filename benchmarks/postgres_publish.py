@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import trio
 
-from benchmarks.postgres_peers import publishers
-from benchmarks.postgres_rounds import TABLE, check, fill
-from benchmarks.result import Result
-from benchmarks.rounds import BODY, compared
+from benchmarks.postgres_peers import (
+    pgqueuer_publish,
+    procrastinate_publish,
+)
+from benchmarks.postgres_rounds import TABLE, check, fill, postgresql
+from benchmarks.rounds import BODY, Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import SqlBroker
-from tests.servers.postgres import server
 
-PEERS = ("procrastinate", "pgqueuer")
+PEERS = {"procrastinate": procrastinate_publish, "pgqueuer": pgqueuer_publish}
 
 
 def ours(url: str, count: int, size: int) -> Timing:
@@ -40,12 +42,11 @@ async def _ours(url: str, count: int, size: int, stopwatch: Stopwatch) -> None:
         stopwatch()
 
 
-def run(*, quick: bool) -> list[Result]:
-    """One by one and in bulk, interleaved rounds, medians."""
-    results: list[Result] = []
-    with server() as url:
-        for case, count, size in (("1", 2_000, 1), ("many", 10_000, 1_000)):
-            for name, side in publishers(f"postgres-publish-{case}", PEERS).items():
-                mine, theirs = partial(ours, url, count, size), partial(side, url, count, size)
-                results.append(compared(f"postgres-publish-{case}-{name}", name, mine, theirs, 3 if quick else 7))
-    return results
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    with postgresql() as (url, versions):
+        for case, count, size in (("1", 500 if quick else 2_000, 1), ("many", 10_000, 1_000)):
+            peers = [
+                Peer(f"postgres-publish-{case}-{name}", name, partial(side, url, count, size))
+                for name, side in PEERS.items()
+            ]
+            yield Comparison(partial(ours, url, count, size), peers, 3 if quick else 7, versions=versions)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Any, Final
 
 import psycopg
@@ -12,6 +14,7 @@ from benchmarks.rounds import BODY, LEASE
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import Lease, SqlBroker, Table
 from links.sql.queue import SqlQueue
+from tests.servers.postgres import server
 
 TABLE: Final = Table(
     "jobs",
@@ -22,6 +25,15 @@ TABLE: Final = Table(
     locked_until="locked_until",
     generated=("id",),
 )
+
+
+@contextmanager
+def postgresql() -> Generator[tuple[str, dict[str, str]], None, None]:
+    """Run a server with default settings, and yield its URL and version."""
+    with server() as url:
+        with psycopg.connect(url) as connection:
+            version = connection.info.parameter_status("server_version")
+        yield url, {"PostgreSQL": str(version)}
 
 
 def fill(url: str, table: Table[Any], count: int) -> None:

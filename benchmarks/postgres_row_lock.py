@@ -5,19 +5,20 @@ Target ratios: loop with two round trips 0.6, procrastinate 5.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import trio
 from psycopg import AsyncClientCursor
 
-from benchmarks.postgres_peers import workers
-from benchmarks.postgres_rounds import check, consume_table, fill
-from benchmarks.result import Result
-from benchmarks.rounds import compared
-from benchmarks.stopwatch import Stopwatch, Timing, median
+from benchmarks.postgres_peers import (
+    procrastinate,
+)
+from benchmarks.postgres_rounds import check, consume_table, fill, postgresql
+from benchmarks.rounds import WORKERS, Comparison, Peer
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import RowLock, SqlBroker, Table
 from links.sql.postgres.trio_connection import TrioConnection
-from tests.servers.postgres import server
 
 LOCKED = Table("jobs", id="id", payload="body", retry_after="due", attempt="attempt", generated=("id",))
 CLAIM = b"""BEGIN; SELECT id, attempt, body FROM jobs WHERE due <= (SELECT clock_timestamp())
@@ -73,25 +74,17 @@ async def _one_round_trip(connection: TrioConnection) -> None:
             pass
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each size, the peer, interleaved rounds, medians."""
-    results: list[Result] = []
-    rounds = 3 if quick else 7
-    with server() as url:
-        for concurrency, count in ((1, 2_000), (8, 10_000), (32, 10_000)):
-            own, loop = partial(ours, url, count, concurrency), partial(bare, url, count, concurrency)
-            chained = median([loop(chained=True) for _ in range(rounds)])
-            results.append(
-                compared(
-                    f"postgres-row-lock-{concurrency}",
-                    "trio tasks of two strings each",
-                    own,
-                    loop,
-                    rounds,
-                    aside=f"of one string each: {chained.rate:.0f} messages per second",
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    divisor, rounds = (8, 3) if quick else (1, 7)
+    with postgresql() as (url, versions):
+        for concurrency, count in ((1, 2_000 // divisor), (8, 5_000 // divisor), (32, 5_000 // divisor)):
+            case, loop = f"postgres-row-lock-{concurrency}", partial(bare, url, count, concurrency)
+            peers = [
+                Peer(case, "minimal loop", loop),
+                Peer(f"{case}-chained", "minimal loop, one round trip", partial(loop, chained=True)),
+            ]
+            if concurrency == WORKERS:
+                peers.append(
+                    Peer(f"{case}-procrastinate", "procrastinate", partial(procrastinate, url, 2_000 // divisor))
                 )
-            )
-        for name, side in workers("postgres-row-lock-8", ("procrastinate",)).items():
-            mine, theirs = partial(ours, url, 10_000, 8), partial(side, url, 2_000)
-            results.append(compared(f"postgres-row-lock-8-{name}", name, mine, theirs, rounds))
-    return results
+            yield Comparison(partial(ours, url, count, concurrency), peers, rounds, versions=versions)

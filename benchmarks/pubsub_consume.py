@@ -8,8 +8,7 @@ from __future__ import annotations
 import gc
 import os
 import threading
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count as counter
 from typing import Any, Final, TypeAlias
@@ -18,14 +17,17 @@ import trio
 from google.cloud import pubsub_v1  # pyright: ignore[reportMissingTypeStubs]
 
 from benchmarks.drive import drive, drive_batches, nothing
-from benchmarks.pubsub_service import PROJECT, Service, embedded, emulator
-from benchmarks.result import Result
-from benchmarks.stopwatch import Stopwatch, Timing, median
+from benchmarks.pubsub_service import PROJECT, Service, embedded
+from benchmarks.result import CPU
+from benchmarks.rounds import ROUND_TIMEOUT, Comparison, Peer
+from benchmarks.stopwatch import JobTimer, Stopwatch, Timing
 from links.pubsub import PubSubBroker
+from tests.servers.pubsub import an_emulator
 
 CONCURRENCY: Final = 32
 BATCH: Final = 100
 ROUNDS: Final = 3
+GOOGLE: Final = "google-cloud-pubsub"
 COUNTS: Final = {100: 40_000, 10: 20_000, 1: 10_000}
 """Messages per round, by messages per response."""
 
@@ -49,11 +51,11 @@ def batches(service: Service, name: str, count: int) -> Timing:
     return stopwatch.timing(count)
 
 
-def google_client(kind: str, service: Service) -> Any:
-    """`SubscriberClient` or `PublisherClient`, of this service; they take the address from the environment alone."""
+def google_client(kind: str, service: Service, **options: Any) -> Any:
+    """Create a `SubscriberClient` or `PublisherClient`. Both read the address from the environment."""
     os.environ["PUBSUB_EMULATOR_HOST"] = service.address
     try:
-        return getattr(pubsub_v1, kind)()
+        return getattr(pubsub_v1, kind)(**options)
     finally:
         del os.environ["PUBSUB_EMULATOR_HOST"]
 
@@ -61,23 +63,19 @@ def google_client(kind: str, service: Service) -> Any:
 def google(service: Service, name: str, count: int) -> Timing:
     """Consume with the streaming pull of Google's client."""
     subscriber = google_client("SubscriberClient", service)
-    done, seen, stopwatch = threading.Event(), counter(1), Stopwatch()
+    done, timer = threading.Event(), JobTimer(count)
 
     def callback(message: Any) -> None:
-        number = next(seen)
-        if number == 1:
-            stopwatch()  # connecting does not count on either side
         message.ack()
-        if number == count:
+        if timer.tick():
             done.set()
 
     future = subscriber.subscribe(f"projects/{PROJECT}/subscriptions/{name}", callback=callback)
-    assert done.wait(300)
-    stopwatch()
+    assert done.wait(ROUND_TIMEOUT)
     future.cancel()
     future.result(30)
     subscriber.close()
-    return stopwatch.timing(count)
+    return timer.timing()
 
 
 def once(side: Side, service: Service, count: int) -> Timing:
@@ -89,40 +87,16 @@ def once(side: Side, service: Service, count: int) -> Timing:
     return side(service, name, count)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each number in a response, interleaved rounds, medians."""
-    results: list[Result] = []
-    for size, most in COUNTS.items():
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    for size, full_count in COUNTS.items():
         with embedded(size) as service:
-            sides: dict[str, Side] = {"": ours, "-google": google}
+            run = partial(once, service=service, count=full_count // 4 if quick else full_count)
+            case = f"pubsub-consume-{size}"
+            yield Comparison(partial(run, ours), [Peer(case, GOOGLE, partial(run, google))], ROUNDS)
             if size == BATCH:
-                sides["-batch"] = batches
-            elapsed = _rounds(sides, service, most // 4 if quick else most)
-        theirs = median(elapsed.pop("-google"))
-        for suffix, each in elapsed.items():
-            mine = median(each)
-            results.append(result(f"pubsub-consume-{size}{suffix}", mine, theirs, by_cpu=False))
-    with ExitStack() as stack:
-        if (service_or_none := stack.enter_context(emulator())) is not None:
-            elapsed = _rounds({"": ours, "-google": google}, service_or_none, 2_000 if quick else 10_000)
-            results.append(
-                result("pubsub-consume-emulator", median(elapsed[""]), median(elapsed["-google"]), by_cpu=True)
-            )
-    return results
-
-
-def _rounds(sides: Mapping[str, Side], service: Service, count: int) -> dict[str, list[Timing]]:
-    elapsed: dict[str, list[Timing]] = {suffix: [] for suffix in sides}
-    for _ in range(ROUNDS):
-        for suffix, side in sides.items():
-            elapsed[suffix].append(once(side, service, count))
-    return elapsed
-
-
-def result(case: str, mine: Timing, theirs: Timing, *, by_cpu: bool) -> Result:
-    """By the rate on the wall, or by the CPU of the client."""
-    aside = f"CPU {mine.cpu:.1f} and {theirs.cpu:.1f} µs, {mine.rate:.0f} and {theirs.rate:.0f} messages/s"
-    create = partial(Result, case, peer_name="Google's client", aside=aside)
-    if by_cpu:
-        return create(ours=mine.cpu, peer=theirs.cpu, ratio=theirs.cpu / mine.cpu, unit="µs of CPU")
-    return create(ours=mine.rate, peer=theirs.rate, ratio=mine.rate / theirs.rate, unit="messages/s")
+                yield Comparison(partial(run, batches), [Peer(f"{case}-batch", GOOGLE, partial(run, google))], ROUNDS)
+    with an_emulator() as address:
+        run = partial(once, service=Service(address), count=2_000 if quick else 10_000)
+        yield Comparison(
+            partial(run, ours), [Peer("pubsub-consume-emulator", GOOGLE, partial(run, google))], ROUNDS, CPU
+        )

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-import gc
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 import trio
+from google.cloud.pubsub_v1.types import BatchSettings
 
-from benchmarks.pubsub_consume import ROUNDS, google_client, result
+from benchmarks.pubsub_consume import GOOGLE, ROUNDS, google_client
 from benchmarks.pubsub_service import BODY, PROJECT, Service, embedded
-from benchmarks.result import Result
-from benchmarks.stopwatch import Stopwatch, Timing, median
+from benchmarks.rounds import Comparison, Peer
+from benchmarks.stopwatch import Stopwatch, Timing
 
 TOPIC: Final = "published"
+BATCHES: Final = BatchSettings(max_messages=1_000, max_bytes=10_000_000)
+"""The limits of the service, which this library uses too."""
 
 
 def ours(service: Service, count: int) -> Timing:
@@ -24,7 +28,7 @@ def ours(service: Service, count: int) -> Timing:
 
 def google(service: Service, count: int) -> Timing:
     """Pass all messages to Google's client, then wait for the futures."""
-    publisher: Any = google_client("PublisherClient", service)
+    publisher: Any = google_client("PublisherClient", service, batch_settings=BATCHES)
     topic = publisher.topic_path(PROJECT, TOPIC)
     publisher.publish(topic, BODY).result(30)  # connecting does not count on either side
     stopwatch = Stopwatch()
@@ -37,16 +41,10 @@ def google(service: Service, count: int) -> Timing:
     return stopwatch.timing(count)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Interleaved rounds, medians."""
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
     count = 5_000 if quick else 30_000
-    mine: list[Timing] = []
-    theirs: list[Timing] = []
     with embedded(100) as service:
-        service.create(TOPIC, subscribed=False)  # so that the service keeps nothing
-        for _ in range(ROUNDS):
-            gc.collect()
-            mine.append(ours(service, count))
-            gc.collect()
-            theirs.append(google(service, count))
-    return [result("pubsub-publish", median(mine), median(theirs), by_cpu=False)]
+        service.create(TOPIC, subscribed=False)  # without a subscription, the service stores no messages
+        yield Comparison(
+            partial(ours, service, count), [Peer("pubsub-publish", GOOGLE, partial(google, service, count))], ROUNDS
+        )

@@ -1,4 +1,4 @@
-"""Run the embedded Pub/Sub service or Google's emulator in a separate process."""
+"""Run the embedded Pub/Sub service in a separate process, and prepare topics on it or on the emulator."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ import trio
 from benchmarks.stopwatch import Stopwatch
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.wire import CREATE_SUBSCRIPTION, CREATE_TOPIC
-from tests.servers.packages import Unavailable
-from tests.servers.pubsub import an_emulator
 
 PROJECT: Final = "bench"
 BODY: Final = b"x" * 1024
@@ -79,17 +77,6 @@ def embedded(per_response: int) -> Generator[Service, None, None]:
     finally:
         process.kill()
         process.communicate(timeout=10)
-
-
-@contextmanager
-def emulator() -> Generator[Service | None, None, None]:
-    """Google's; None: there is none."""
-    try:
-        with an_emulator() as address:
-            yield Service(address)
-    except Unavailable as why:
-        print(f"left out: {why}")
-        yield None
 
 
 async def _serve(per_response: int) -> None:

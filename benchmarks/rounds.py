@@ -1,51 +1,87 @@
-"""Interleaved rounds of two sides, on messages of 100 bytes."""
+"""Measure this library and its peers in alternating rounds."""
 
 from __future__ import annotations
 
 import gc
-import statistics
+import math
+import signal
+import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeAlias
 
-from benchmarks.result import Result
-from benchmarks.stopwatch import Timing, median
+import attrs
+
+from benchmarks.result import RATE, Result
+from benchmarks.stopwatch import Timing
 
 BODY: Final = b"x" * 100
 TEXT: Final = BODY.decode()
-"""The same, for those who send texts."""
+"""The body for peers whose job arguments are JSON."""
 WORKERS: Final = 8
-"""Handlers of a peer that runs several at once."""
-ROUND_TIMEOUT: Final = 600.0
-"""Seconds for one round: a queue that holds fewer messages than were asked for ends it, too."""
+"""The concurrency of a peer's worker."""
 LEASE: Final = 30.0
+ROUND_TIMEOUT: Final = 180
+"""Seconds after which a round fails, for example because a message never arrives."""
+MIN_ROUNDS: Final = 3
+UNLIMITED: Final = math.inf
+
+Round: TypeAlias = Callable[[], Timing | float]
+"""Prepares and measures one round of one side. A float is already in the comparison's unit."""
 
 
-def compared(
-    case: str,
-    peer: str,
-    ours: Callable[[], Timing],
-    theirs: Callable[[], Timing],
-    rounds: int,
-    *,
-    aside: str = "",
-    target: float | None = None,
-) -> Result:
-    """Rounds of the two, one after the other; the medians of their rates, and beside them their CPU, and the target."""
-    pairs: list[tuple[Timing, Timing]] = []
-    for _ in range(rounds):
-        gc.collect()
-        mine = ours()
-        gc.collect()
-        pairs.append((mine, theirs()))
-    middle, other = median([mine for mine, _ in pairs]), median([their for _, their in pairs])
-    cpu = f"CPU of the client: ours {middle.cpu:.0f}, peer {other.cpu:.0f} µs per message"
-    beside = [f"target {target:g}"] if target is not None else []
-    return Result(
-        case=case,
-        ours=middle.rate,
-        peer=other.rate,
-        peer_name=peer,
-        ratio=statistics.median(mine.rate / their.rate for mine, their in pairs),
-        unit="messages per second",
-        aside="; ".join(filter(None, [*beside, cpu, aside])),
-    )
+@attrs.frozen
+class Peer:
+    """The other side of a case."""
+
+    case: str
+    name: str
+    run: Round
+
+
+@attrs.frozen
+class Comparison:
+    """One configuration of this library, and the peers to compare it with."""
+
+    ours: Round
+    peers: list[Peer]
+    rounds: int
+    unit: str = RATE
+    budget: float = 12.0
+    """Seconds per peer after which no further round starts, once `MIN_ROUNDS` are complete."""
+    versions: dict[str, str] = attrs.field(factory=dict)
+    """Versions of the servers and other programs involved."""
+
+    def measure(self, prefix: str, on_error: Callable[[str, Exception], None]) -> list[Result]:
+        """Measure the cases whose name starts with `prefix`. Failed cases go to `on_error` and have no result."""
+        ours: list[Timing | float] = []
+        peers: dict[Peer, list[Timing | float]] = {peer: [] for peer in self.peers if peer.case.startswith(prefix)}
+        deadline = time.monotonic() + self.budget * len(peers)
+        while peers and len(ours) < self.rounds and (len(ours) < MIN_ROUNDS or time.monotonic() < deadline):
+            try:
+                ours.append(_run(self.ours))
+            except Exception as error:  # noqa: BLE001 -- reported, and the other comparisons still run
+                on_error(", ".join(peer.case for peer in peers), error)
+                return []
+            for peer in list(peers):
+                try:
+                    peers[peer].append(_run(peer.run))
+                except Exception as error:  # noqa: BLE001 -- reported, and the other peers still run
+                    on_error(peer.case, error)
+                    del peers[peer]
+        return [Result.of(peer.case, peer.name, self.unit, ours, rounds) for peer, rounds in peers.items()]
+
+
+def _run(side: Round) -> Timing | float:
+    gc.collect()
+    # The peers block in threads and in several event loops. Only a signal interrupts all of them.
+    previous = signal.signal(signal.SIGALRM, _time_out)
+    signal.alarm(ROUND_TIMEOUT)
+    try:
+        return side()
+    finally:
+        signal.alarm(0)
+        signal.signal(signal.SIGALRM, previous)
+
+
+def _time_out(*_: object) -> None:
+    raise RuntimeError(f"the round did not finish within {ROUND_TIMEOUT} s")

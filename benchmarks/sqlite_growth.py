@@ -9,14 +9,16 @@ import sqlite3
 import statistics
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import trio
 
 from benchmarks.drive import never_lost
-from benchmarks.result import Result
+from benchmarks.rounds import Comparison, Peer
 from links.abc import Received
 from links.sql import Lease, SqlBroker, Table
 
@@ -65,22 +67,11 @@ async def claims(path: Path) -> float:
     return statistics.median(elapsed) * 1e6
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each size against the smallest, interleaved rounds, medians."""
-    rounds = 1 if quick else 3
-    results: list[Result] = []
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    versions = {"SQLite": sqlite3.sqlite_version}
     with tempfile.TemporaryDirectory() as name:
-        paths = [create_database(Path(name), size) for size in SIZES]
-        for size, path in zip(SIZES[1:], paths[1:], strict=True):
-            pairs = [(trio.run(claims, path), trio.run(claims, paths[0])) for _ in range(rounds)]
-            results.append(
-                Result(
-                    case=f"sqlite-growth-{size}",
-                    ours=statistics.median(mine for mine, _ in pairs),
-                    peer=statistics.median(theirs for _, theirs in pairs),
-                    peer_name=f"the same with {SIZES[0]} rows",
-                    ratio=statistics.median(theirs / mine for mine, theirs in pairs),
-                    unit="µs per claim of 10",
-                )
-            )
-    return results
+        smallest = partial(trio.run, claims, create_database(Path(name), SIZES[0]))
+        for size in SIZES[1:]:
+            ours = partial(trio.run, claims, create_database(Path(name), size))
+            peer = Peer(f"sqlite-growth-{size}", f"ours with {SIZES[0]:,} rows", smallest)
+            yield Comparison(ours, [peer], 3 if quick else 7, "µs per claim of 10", versions=versions)

@@ -6,10 +6,9 @@ Target ratios: trio loop 0.8 at concurrency 10 and 0.7 at 32, huey 2, firm-queue
 from __future__ import annotations
 
 import sqlite3
-import statistics
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -17,12 +16,15 @@ from pathlib import Path
 import trio
 
 from benchmarks.drive import drive
-from benchmarks.result import Result
-from benchmarks.sqlite_peers import peers
+from benchmarks.rounds import Comparison, Peer
+from benchmarks.sqlite_peers import firm, huey
+from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import Lease, SqlBroker, Table
 
 TABLE = Table("jobs", id="id", payload="body", attempt="attempt", locked_until="locked_until", generated=("id",))
 LEASE = 30.0
+WITH_LIBRARIES = 10
+"""The concurrency at which other libraries are compared."""
 
 CLAIM = """UPDATE jobs SET locked_until = :expiry, attempt = coalesce(attempt, 1) + 1 WHERE id IN (
     SELECT id FROM jobs WHERE locked_until IS NULL OR locked_until <= :now ORDER BY id LIMIT :limit)
@@ -32,7 +34,7 @@ SETTLE = "DELETE FROM jobs WHERE id = :id AND locked_until = :token AND attempt 
 
 def create_database(folder: Path, count: int) -> Path:
     """Create a database with `count` rows of 100 bytes."""
-    path = Path(tempfile.mkdtemp(dir=folder)) / "jobs.db"
+    path = folder / "jobs.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(
@@ -68,40 +70,48 @@ def settle(connection: sqlite3.Connection, rows: list[tuple[int, float, int, byt
     connection.execute("COMMIT")
 
 
-async def peer(path: Path, limit: int) -> float:
-    """Seconds for the loop of two thread calls."""
+def trio_loop(folder: Path, count: int, limit: int) -> Timing:
+    """Consume with one thread call to claim `limit` rows and one to delete them."""
+    path, stopwatch = create_database(folder, count), Stopwatch()
 
-    async def handler(_body: bytes) -> None:
-        await trio.lowlevel.checkpoint()
-
-    with closing(connect(path)) as connection:
-        start = time.perf_counter()
+    async def consume(connection: sqlite3.Connection) -> None:
+        stopwatch()
         while rows := await trio.to_thread.run_sync(claim, connection, limit):
-            for row in rows:
-                await handler(row[3])
+            for _ in rows:
+                await trio.lowlevel.checkpoint()
             await trio.to_thread.run_sync(settle, connection, rows)
-        elapsed = time.perf_counter() - start
-    _check(path)
-    return elapsed
+        stopwatch()
 
-
-def one_thread(path: Path, limit: int) -> float:
-    """Seconds for the same loop without trio."""
     with closing(connect(path)) as connection:
-        start = time.perf_counter()
+        trio.run(consume, connection)
+    _check(path)
+    return stopwatch.timing(count)
+
+
+def sync_loop(folder: Path, count: int, limit: int) -> Timing:
+    """Run the same statements in one thread, without trio."""
+    path, stopwatch = create_database(folder, count), Stopwatch()
+    with closing(connect(path)) as connection:
+        stopwatch()
         while rows := claim(connection, limit):
             settle(connection, rows)
-        elapsed = time.perf_counter() - start
+        stopwatch()
     _check(path)
-    return elapsed
+    return stopwatch.timing(count)
 
 
-async def ours(path: Path, count: int, limit: int) -> float:
-    """Seconds for the runtime."""
-    queue = SqlBroker(f"sqlite:///{path}").queue(TABLE, claim=Lease(LEASE))
-    elapsed = await drive(queue, count, limit, time.perf_counter)
+def ours(folder: Path, count: int, concurrency: int) -> Timing:
+    """Consume through the runtime."""
+    path, stopwatch = create_database(folder, count), Stopwatch()
+    trio.run(drive, SqlBroker(f"sqlite:///{path}").queue(TABLE, claim=Lease(LEASE)), count, concurrency, stopwatch)
     _check(path)
-    return elapsed
+    return stopwatch.timing(count)
+
+
+def once(side: Callable[..., Timing], *arguments: int) -> Timing:
+    """Measure one round in a new temporary folder."""
+    with tempfile.TemporaryDirectory() as name:
+        return side(Path(name), *arguments)
 
 
 def _check(path: Path) -> None:
@@ -109,57 +119,16 @@ def _check(path: Path) -> None:
         assert connection.execute("SELECT count(*) FROM jobs").fetchone() == (0,)
 
 
-def run(*, quick: bool) -> list[Result]:
-    """Each size, the peers, interleaved rounds, medians."""
-    results: list[Result] = []
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        for limit, count in ((1, 3_000), (10, 20_000), (32, 20_000)):
-            rounds = 5 if quick else 11
-            rate: Callable[[float], float] = partial(_rate, count)
-            trios: list[tuple[float, float]] = []
-            alone: list[float] = []
-            for _ in range(rounds):
-                mine = rate(trio.run(ours, create_database(folder, count), count, limit))
-                theirs = rate(trio.run(peer, create_database(folder, count), limit))
-                trios.append((mine, theirs))
-                alone.append(rate(one_thread(create_database(folder, count), limit)))
-            results.append(
-                Result(
-                    case=f"sqlite-lease-{limit}",
-                    ours=statistics.median(mine for mine, _ in trios),
-                    peer=statistics.median(theirs for _, theirs in trios),
-                    peer_name=f"a trio loop of two thread calls: claim {limit}, settle {limit}",
-                    ratio=statistics.median(mine / theirs for mine, theirs in trios),
-                    unit="messages per second",
-                    aside=f"the loop inside one thread: {statistics.median(alone):.1f} messages per second",
-                )
-            )
-        results += _against_peers(folder, 5 if quick else 11)
-    return results
-
-
-def _against_peers(folder: Path, rounds: int) -> list[Result]:
-    count = 300
-    results: list[Result] = []
-    for name, side in peers().items():
-        pairs: list[tuple[float, float]] = []
-        for _ in range(rounds):
-            mine = _rate(count, trio.run(ours, create_database(folder, count), count, 10))
-            with tempfile.TemporaryDirectory(dir=folder) as own:
-                pairs.append((mine, _rate(count, side(Path(own), count))))
-        results.append(
-            Result(
-                case=f"sqlite-lease-10-{name}",
-                ours=statistics.median(mine for mine, _ in pairs),
-                peer=statistics.median(theirs for _, theirs in pairs),
-                peer_name=name,
-                ratio=statistics.median(mine / theirs for mine, theirs in pairs),
-                unit="messages per second",
-            )
-        )
-    return results
-
-
-def _rate(count: int, seconds: float) -> float:
-    return count / seconds
+def comparisons(*, quick: bool) -> Iterator[Comparison]:
+    divisor, rounds = (4, 3) if quick else (1, 7)
+    versions = {"SQLite": sqlite3.sqlite_version}
+    for concurrency, count in ((1, 3_000 // divisor), (10, 20_000 // divisor), (32, 20_000 // divisor)):
+        case = f"sqlite-lease-{concurrency}"
+        peers = [
+            Peer(case, "minimal loop", partial(once, trio_loop, count, concurrency)),
+            Peer(f"{case}-sync", "minimal loop without trio", partial(once, sync_loop, count, concurrency)),
+        ]
+        if concurrency == WITH_LIBRARIES:
+            peers.append(Peer(f"{case}-huey", "huey", partial(once, huey, 5_000 // divisor)))
+            peers.append(Peer(f"{case}-firm-queue", "firm-queue", partial(once, firm, 1_000 // divisor)))
+        yield Comparison(partial(once, ours, count, concurrency), peers, rounds, versions=versions)

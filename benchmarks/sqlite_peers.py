@@ -1,72 +1,56 @@
-"""Queues of others on SQLite, written as their own documentation writes them: seconds for jobs that do nothing.
-
-huey's `SqliteHuey` (https://huey.readthedocs.io, one at a time, deleted when it is taken) and firm-queue (Solid Queue
-in Python, `run_ready(limit=10)`), each in this thread, each with its own defaults.
-"""
+"""Other queue libraries on SQLite, run in the calling thread. docs/performance.md explains their settings."""
 
 from __future__ import annotations
 
-import importlib
-import time
-from collections.abc import Callable
-from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Any
 
-__all__ = ["peers"]
-
-BODY = "x" * 100
+from benchmarks.rounds import TEXT
+from benchmarks.stopwatch import Stopwatch, Timing
 
 
-def _huey(huey: Any, folder: Path, count: int) -> float:
-    queue = huey.SqliteHuey(filename=str(folder / "huey.db"))
+def huey(folder: Path, count: int) -> Timing:
+    """Run `count` empty jobs, one at a time."""
+    queue = import_module("huey").SqliteHuey(filename=str(folder / "huey.db"))
+    queue.storage.sql(
+        "PRAGMA synchronous = NORMAL"
+    )  # like the other sides; its `fsync` option offers only FULL and OFF
 
+    @queue.task()
     def job(_body: str) -> None:
-        """Nothing."""
+        pass
 
-    enqueue = queue.task()(job)
     for _ in range(count):
-        enqueue(BODY)
-    start = time.perf_counter()
-    done = 0
+        job(TEXT)
+    stopwatch, done = Stopwatch(), 0
+    stopwatch()
     while (task := queue.dequeue()) is not None:
         queue.execute(task)
         done += 1
-    elapsed = time.perf_counter() - start
+    stopwatch()
     assert done == count
     queue.storage.close()
-    return elapsed
+    return stopwatch.timing(count)
 
 
-def _firm(firm: Any, folder: Path, count: int) -> float:
-    runtime = firm.configure(database_url=f"sqlite:///{folder / 'firm.db'}")
-    importlib.import_module("firm.queue.schema").create_all(runtime.engine)
-    run_ready = importlib.import_module("firm.queue.worker").run_ready
+def firm(folder: Path, count: int) -> Timing:
+    """Run `count` empty jobs, claiming 10 at a time."""
+    library = import_module("firm.queue")
+    runtime = library.configure(database_url=f"sqlite:///{folder / 'firm.db'}", preserve_finished_jobs=False)
+    import_module("firm.queue.schema").create_all(runtime.engine)
+    run_ready = import_module("firm.queue.worker").run_ready
 
+    @library.job()
     def job(_body: str) -> None:
-        """Nothing."""
+        pass
 
-    queued = firm.job()(job)
     for _ in range(count):
-        queued.enqueue(BODY)
-    start = time.perf_counter()
-    done = 0
-    while some := run_ready(runtime, limit=10):
-        done += some
-    elapsed = time.perf_counter() - start
+        job.enqueue(TEXT)
+    stopwatch, done = Stopwatch(), 0
+    stopwatch()
+    while processed := run_ready(runtime, limit=10):
+        done += processed
+    stopwatch()
     assert done == count
     runtime.engine.dispose()
-    return elapsed
-
-
-def peers() -> dict[str, Callable[[Path, int], float]]:
-    """Those that are installed, by their names; of the others a line says so."""
-    found: dict[str, Callable[[Path, int], float]] = {}
-    for name, module, side in (("huey", "huey", _huey), ("firm-queue", "firm.queue", _firm)):
-        try:
-            library = importlib.import_module(module)
-        except ModuleNotFoundError:
-            print(f"sqlite-lease-10-{name}: left out: {name} is not installed", flush=True)
-            continue
-        found[name] = partial(side, library)
-    return found
+    return stopwatch.timing(count)

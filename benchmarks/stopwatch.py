@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import statistics
+import itertools
 import time
-from collections.abc import Sequence
 
 import attrs
 
@@ -43,6 +42,21 @@ class Timing:
         return cls(cpu / count * 1e6, count / wall)
 
 
-def median(rounds: Sequence[Timing]) -> Timing:
-    """Of each figure."""
-    return Timing(statistics.median(each.cpu for each in rounds), statistics.median(each.rate for each in rounds))
+class JobTimer:
+    """Times a peer from its first handler call to its last, which excludes its start-up and shutdown."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._numbers = itertools.count(1)
+        self._stopwatch = Stopwatch()
+
+    def tick(self) -> bool:
+        """Count a handler call, from any thread, and return whether it is the last one."""
+        number = next(self._numbers)
+        if number in (1, self._count):
+            self._stopwatch()
+        return number == self._count
+
+    def timing(self) -> Timing:
+        """Return the timing after the last call."""
+        return self._stopwatch.timing(self._count)

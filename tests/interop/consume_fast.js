@@ -1,28 +1,28 @@
 'use strict';
-// How much CPU rhea needs for a message: takes and accepts them with the least that rhea allows.
+// Measures the CPU time that rhea needs to receive and accept messages.
 //
-//     node consume_fast.js URL ADDRESS [--count 20000] [--credit 1000] [--read HEADER]
+//     node consume_fast.js URL ADDRESS [--count 20000] [--warm-up 0] [--credit 1000] [--read HEADER]
 //
-// --read: look at body, message id and this header of each.
+// --warm-up: consume this many additional messages before the clock starts, to warm up the JIT compiler.
+// --read: read the body, the message id and this header of each message.
 //
-// Tells {count, wall_seconds, cpu_seconds}, both from the first message until the broker has answered the goodbye that
-// follows the last one's answer.
+// Prints {count, wall_seconds, cpu_seconds}. The clock stops when the broker confirms that the connection is closed.
 
 const { read, connect, report } = require('./kit.js');
 
-const options = read({ count: '20000', credit: '1000', read: '' });
+const options = read({ count: '20000', 'warm-up': '0', credit: '1000', read: '' });
 const count = Number(options.count);
-let taken = 0;
+let received = -Number(options['warm-up']);
 let wall, cpu;
 
 const connection = connect(options);
 connection.open_receiver({ source: { address: options.address }, credit_window: Number(options.credit) });
-connection.on('message', ({ message }) => { // rhea accepts it by itself, and tops the credit up
-    if (taken++ === 0) [wall, cpu] = [process.hrtime.bigint(), process.cpuUsage()];
+connection.on('message', ({ message }) => { // rhea accepts the message and replenishes the credit
+    if (received++ === 0) [wall, cpu] = [process.hrtime.bigint(), process.cpuUsage()];
     if (options.read && !(message.body.content.length && message.message_id && message.application_properties[options.read])) {
-        throw new Error('nothing to read');
+        throw new Error('the message lacks a body, an id or the header');
     }
-    if (taken === count) connection.close();
+    if (received === count) connection.close();
 });
 connection.on('connection_close', () => {
     const { user, system } = process.cpuUsage(cpu);
