@@ -35,12 +35,12 @@ class Service:
         broker = PubSubBroker(PROJECT, emulator=self.address)
         topic, subscription = f"projects/{PROJECT}/topics/{name}", f"projects/{PROJECT}/subscriptions/{name}"
         async with broker.connect():
-            await broker.life.call(CREATE_TOPIC, CREATE_TOPIC.request(name=topic))
+            await broker.connection.call(CREATE_TOPIC, CREATE_TOPIC.request(name=topic))
             if subscribed:
                 subscription_request = CREATE_SUBSCRIPTION.request(
                     name=subscription, topic=topic, ack_deadline_seconds=60
                 )
-                await broker.life.call(CREATE_SUBSCRIPTION, subscription_request)
+                await broker.connection.call(CREATE_SUBSCRIPTION, subscription_request)
 
     def fill(self, name: str, count: int) -> None:
         """Publish a backlog of `count` messages."""
