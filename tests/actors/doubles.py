@@ -1,10 +1,10 @@
-"""What the tests of actors stand on: small handlers, short words for books, and a transport that hangs where told.
+"""Handlers, ledger helpers and a scripted transport for the actor tests.
 
-The scenarios run on `links.memory`. `StageBroker` and `StageQueue` do what that one cannot: settle at most once, take
+The scenarios run on `links.memory`. `ScriptedBroker` and `ScriptedQueue` can also settle at most once, take
 plans from a test, and hang in each call that a link or a publisher has.
 """
 
-# ruff: noqa: ARG002 -- a stage does not need every argument
+# ruff: noqa: ARG002 -- a test double does not need every argument
 
 from __future__ import annotations
 
@@ -30,13 +30,15 @@ __all__ = [
     "HANGS",
     "Clock",
     "Handler",
-    "StageBroker",
-    "StageLink",
-    "StageQueue",
+    "RecordingLink",
+    "RevokingQueue",
+    "ScriptedBroker",
+    "ScriptedLink",
+    "ScriptedQueue",
     "acked",
     "answers",
     "bodies",
-    "lines",
+    "ledger_counts",
     "numbered",
     "rejected",
     "stored",
@@ -57,7 +59,7 @@ def bodies(letters: Iterable[OutgoingMessage | Delivery[Any]]) -> list[bytes]:
     return [letter.body for letter in letters]
 
 
-def lines(books: Ledger) -> dict[str, int]:
+def ledger_counts(books: Ledger) -> dict[str, int]:
     """What a ledger counts, without its zeros."""
     return {field.alias: count for field in attrs.fields(type(books)) if (count := getattr(books, field.name))}
 
@@ -118,7 +120,7 @@ def settled_on_arrival(outcome: Ending, delivery: Delivery[Any], _: Policy) -> P
 # --- a transport that does as it is told
 
 
-class StageBroker(Broker):
+class ScriptedBroker(Broker):
     """A connection that can hang while it closes, and whose publishers can hang or fail."""
 
     def __init__(self, name: str = "stage", *, closing: float = 0.0, publishing: float = 0.0) -> None:
@@ -140,12 +142,12 @@ class StageBroker(Broker):
             with trio.move_on_after(close_timeout, shield=True):
                 await trio.sleep(self.closing)
 
-    def publisher(self, to: str) -> StagePublisher:
-        return StagePublisher(self, to)
+    def publisher(self, to: str) -> ScriptedPublisher:
+        return ScriptedPublisher(self, to)
 
 
-class StagePublisher(Publisher):
-    def __init__(self, broker: StageBroker, name: str) -> None:
+class ScriptedPublisher(Publisher):
+    def __init__(self, broker: ScriptedBroker, name: str) -> None:
         self.broker = self._broker = broker
         self.name = name
 
@@ -157,12 +159,12 @@ class StagePublisher(Publisher):
         self._broker.published.append((trio.current_time(), self.name, letter))
 
 
-class StageQueue(Source[bytes]):
+class ScriptedQueue(Source[bytes]):
     """A source with a script: what it hands out, what it decides, and how long each call takes (`math.inf`: hangs)."""
 
     def __init__(
         self,
-        broker: StageBroker,
+        broker: ScriptedBroker,
         messages: Iterable[bytes] = (),
         *,
         name: str = "q",
@@ -177,7 +179,7 @@ class StageQueue(Source[bytes]):
         giving_back: float = 0.0,
         detaching: float = 0.0,
         verdicts: Iterable[Verdict] = (),
-        link: Callable[[StageQueue], Link[bytes]] | None = None,
+        link: Callable[[ScriptedQueue], Link[bytes]] | None = None,
     ) -> None:
         self.broker = broker
         self.name = name
@@ -196,7 +198,7 @@ class StageQueue(Source[bytes]):
         self.overlaps = 0
         """How often an extension began while a settlement of the same delivery was on the wire."""
         self._limit = limit
-        self._link = link or StageLink
+        self._link = link or ScriptedLink
 
     def limit(self, concurrency: int, size: int = 1) -> int:
         return self._limit
@@ -224,8 +226,8 @@ class StageQueue(Source[bytes]):
                 await trio.sleep(self.detaching)
 
 
-class StageLink(Link[bytes]):
-    def __init__(self, queue: StageQueue) -> None:
+class ScriptedLink(Link[bytes]):
+    def __init__(self, queue: ScriptedQueue) -> None:
         self._queue = queue
         self._settling: set[Received[Any]] = set()
         self._held = 0
@@ -287,3 +289,43 @@ class StageLink(Link[bytes]):
 
 
 HANGS = math.inf
+
+
+class RecordingLink(ScriptedLink):
+    """A link that records its deliveries and its `forget` calls."""
+
+    def __init__(self, queue: ScriptedQueue) -> None:
+        super().__init__(queue)
+        self.handed: list[Received[bytes]] = []
+        self.forgotten: list[bytes] = []
+
+    async def receive(self, room: int) -> Sequence[Received[bytes]]:
+        received = await super().receive(room)
+        self.handed += received
+        return received
+
+    def forget(self, received: Received[bytes]) -> None:
+        self.forgotten.append(received.delivery.body)
+
+
+class RevokingQueue(ScriptedQueue):
+    """A queue that can revoke deliveries in flight."""
+
+    told: RecordingLink
+    lost: Lost
+
+    def __init__(self, broker: ScriptedBroker, messages: Any, **options: Any) -> None:
+        super().__init__(broker, messages, link=RecordingLink, **options)
+
+    @asynccontextmanager
+    async def attach(
+        self, subscription: str, lost: Lost, *arguments: Any, **options: Any
+    ) -> AsyncGenerator[Link[bytes]]:
+        self.lost = lost
+        async with super().attach(subscription, lost, *arguments, **options) as link:
+            assert isinstance(link, RecordingLink)
+            self.told = link
+            yield link
+
+    def take_back(self, number: int, line: FinalStatus = FinalStatus.SUPERSEDED) -> None:
+        self.lost(self.told.handed[number], line)

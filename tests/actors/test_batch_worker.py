@@ -10,7 +10,7 @@ from actors import BatchSubscription, HandlerFailed, open_runtime
 from links.abc import SettlementMode
 from links.memory import MemoryBroker, Returned
 from settlement import Ack, Copies, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, bodies, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, bodies, ledger_counts, numbered, stored
 
 
 class Oops(Exception):
@@ -38,7 +38,7 @@ async def test_batches_have_1_to_size_elements(size: int, settles: SettlementMod
     assert {len(batch) for batch in batches[:-1]} <= {size}
     assert 1 <= len(batches[-1]) <= size
     assert [body for batch in batches for body in batch] == numbered(20)
-    assert lines(runtime.ledger("q")) == {"received": 20, "acked": 20}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 20, "acked": 20}
 
 
 async def test_a_batch_closes_on_size_or_wait(autojump_clock: Clock) -> None:
@@ -96,7 +96,7 @@ async def test_mixed_outcomes(concurrency: int, autojump_clock: Clock) -> None:
         BatchSubscription(queue, handler, size=4, policy=policy, concurrency=concurrency)
     ) as runtime:
         await trio.sleep(30.0)
-    assert lines(runtime.ledger("q")) == {
+    assert ledger_counts(runtime.ledger("q")) == {
         "received": 6,
         "acked": 1,
         "dropped": 1,
@@ -126,7 +126,7 @@ async def test_a_list_of_the_wrong_length(
 
     async with open_runtime(BatchSubscription(broker.queue("q"), handler, size=3)) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {
+    assert ledger_counts(runtime.ledger("q")) == {
         key: count for key, count in {"received": 3 + retried, "acked": 3, "retried": retried}.items() if count
     }
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
@@ -149,10 +149,10 @@ async def test_undecodable_elements_are_settled_alone(bodies_: list[bytes], auto
         await broker.until_empty("q")
     if b"1" in bodies_:
         assert seen == [[1, 2], [1, 2]]
-        assert lines(runtime.ledger("q")) == {"received": 5, "dropped": 1, "retried": 2, "acked": 2}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 5, "dropped": 1, "retried": 2, "acked": 2}
     else:
         assert seen == []
-        assert lines(runtime.ledger("q")) == {"received": 2, "dropped": 2}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
 async def test_a_failure_is_answered_for_each_element(autojump_clock: Clock) -> None:
@@ -173,7 +173,7 @@ async def test_a_failure_is_answered_for_each_element(autojump_clock: Clock) -> 
     ) as runtime:
         await broker.until_empty("q")
     assert asked == numbered(3)
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "dropped": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "dropped": 1}
 
 
 async def test_fail_fast_leaves_the_whole_batch_unsettled(autojump_clock: Clock) -> None:
@@ -190,7 +190,7 @@ async def test_fail_fast_leaves_the_whole_batch_unsettled(autojump_clock: Clock)
     (error,) = caught.value.exceptions
     assert isinstance(error, HandlerFailed)
     assert isinstance(error.__cause__, Oops)
-    assert lines(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
 
 
 @pytest.mark.parametrize("answer", ["ack", 5, Ack, {Ack()}, (outcome for outcome in [Ack()])])
@@ -206,7 +206,7 @@ async def test_what_is_no_outcome_is_a_failure_of_each(answer: object, autojump_
     policy = Policy(failures={TypeError: Drop()})
     async with open_runtime(BatchSubscription(broker.queue("q"), handler, size=2, policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 2, "dropped": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
 async def test_within_bounds_a_batch(autojump_clock: Clock) -> None:
@@ -259,12 +259,12 @@ async def test_a_cancelled_batch_is_unsettled(end: str, autojump_clock: Clock) -
             await trio.sleep(1.0)
             if end == "cancel":
                 scope.cancel()
-    assert lines(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
 
 
 async def test_a_batch_whose_lease_is_lost(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'lease lost': leases of a batch are kept while it gathers and runs; lost, it says nothing."""
-    queue = StageQueue(StageBroker(), numbered(2), lease=9.0)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=9.0)
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
         await trio.sleep(30.0)
@@ -273,13 +273,13 @@ async def test_a_batch_whose_lease_is_lost(autojump_clock: Clock) -> None:
         await trio.sleep(40.0)
         queue.extending = HANGS
         await trio.sleep(20.0)
-    assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 2}
     assert queue.said == []
 
 
 async def test_at_concurrency_1_a_batch_is_said_before_the_next_begins(autojump_clock: Clock) -> None:
     """DESIGN 3.1: at concurrency 1 the slot returns when the verbs were said, for a batch too."""
-    queue = StageQueue(StageBroker(), numbered(6), settling=1.0)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(6), settling=1.0)
     said: list[int] = []
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
@@ -294,7 +294,7 @@ async def test_at_concurrency_1_a_batch_is_said_before_the_next_begins(autojump_
 
 async def test_a_batch_is_said_together(autojump_clock: Clock) -> None:
     """DESIGN 3.2: the settler takes all that is ready: the verbs of a batch do not wait for one another."""
-    queue = StageQueue(StageBroker(), numbered(6), settling=1.0)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(6), settling=1.0)
     async with open_runtime(BatchSubscription(queue, nothing, size=6), grace=60.0) as runtime:
         await trio.sleep(0.5)
         runtime.drain()
@@ -316,7 +316,7 @@ def test_what_a_batch_subscription_refuses() -> None:
 @pytest.mark.parametrize("concurrency", [1, 2])
 async def test_a_batch_that_needs_more_room_than_there_is(concurrency: int, autojump_clock: Clock) -> None:
     """DESIGN 3.7: the elements of a batch take room one by one; those that were given room are said meanwhile."""
-    queue = StageQueue(StageBroker(), numbered(5), copies=2)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(5), copies=2)
 
     async def handler(batch: list[Delivery[bytes]]) -> RetryAfter:
         await trio.lowlevel.checkpoint()
@@ -324,12 +324,12 @@ async def test_a_batch_that_needs_more_room_than_there_is(concurrency: int, auto
 
     async with open_runtime(BatchSubscription(queue, handler, size=5, concurrency=concurrency)) as runtime:
         await trio.sleep(60.0)
-    assert lines(runtime.ledger("q")) == {"received": 5, "delayed": 5, "owed": 5, "published": 5}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 5, "delayed": 5, "owed": 5, "published": 5}
 
 
 async def test_grace_ends_while_a_batch_waits_for_room(autojump_clock: Clock) -> None:
     """DESIGN 3.7: grace over leaves those elements unsettled, at once, also those whose turn comes after it."""
-    queue = StageQueue(StageBroker(), numbered(5), copies=2, settling=2.0)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(5), copies=2, settling=2.0)
 
     async def handler(batch: list[Delivery[bytes]]) -> RetryAfter:
         await trio.lowlevel.checkpoint()
@@ -338,7 +338,13 @@ async def test_grace_ends_while_a_batch_waits_for_room(autojump_clock: Clock) ->
     async with open_runtime(BatchSubscription(queue, handler, size=5), grace=10.0) as runtime:
         await trio.sleep(5.0)
     assert trio.current_time() == 15.0
-    assert lines(runtime.ledger("q")) == {"received": 5, "delayed": 2, "unsettled": 3, "owed": 2, "published": 2}
+    assert ledger_counts(runtime.ledger("q")) == {
+        "received": 5,
+        "delayed": 2,
+        "unsettled": 3,
+        "owed": 2,
+        "published": 2,
+    }
 
 
 @pytest.mark.parametrize("lost", ["connection", "lease"])
@@ -378,4 +384,4 @@ async def test_a_batch_that_loses_one_delivery_gives_back_its_mates(lost: str, a
         Returned("q", "3", "given back"),
     ]
     gone = {"unsettled": 3} if alone else {"unsettled": 2, "superseded": 1}
-    assert lines(runtime.ledger("q")) == {"received": 12, "acked": 9, **gone}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 12, "acked": 9, **gone}

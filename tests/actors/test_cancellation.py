@@ -11,7 +11,7 @@ from actors import HandlerFailed, LinkGaveUp, Runtime, Subscription, open_runtim
 from links.abc import SettlementMode
 from links.memory import MemoryBroker, Returned
 from settlement import Ack, Copies, Delivery, FailFast, Policy, Retry, RetryAfter
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, answers, ledger_counts, numbered, stored
 from tests.faults.schedule import sized
 
 
@@ -21,8 +21,8 @@ async def test_an_outside_cancel_ends_within_two_goodbyes(
     hanging: str, settles: SettlementMode, autojump_clock: Clock
 ) -> None:
     """DESIGN 4: lives, copies, connections: 2 × `close_timeout` in all, also when all of them hang."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(6), lease=9.0, settles=settles, limit=6)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(6), lease=9.0, settles=settles, limit=6)
     handler = answers(RetryAfter(100.0), Ack(), taking=2.0)
     with trio.CancelScope() as scope:
         async with open_runtime(Subscription(queue, handler, concurrency=2), close_timeout=4.0) as runtime:
@@ -113,7 +113,7 @@ async def test_ctrl_c(autojump_clock: Clock) -> None:
         async with open_runtime(Subscription(broker.queue("q"), handler, policy=policy)) as runtime:
             await trio.sleep_forever()
     assert [type(error) for error in caught.value.exceptions] == [KeyboardInterrupt]
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
 
 
 def test_the_library_installs_no_signal_handler() -> None:
@@ -162,7 +162,13 @@ async def test_a_failure_gives_copies_a_goodbye(autojump_clock: Clock) -> None:
             Subscription(queue, answers(RetryAfter(60.0), ZeroDivisionError(), taking=1.0))
         ) as runtime:
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 2, "delayed": 1, "unsettled": 1, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {
+        "received": 2,
+        "delayed": 1,
+        "unsettled": 1,
+        "owed": 1,
+        "published": 1,
+    }
 
 
 async def test_a_connection_that_gives_up_takes_the_runtime_with_it(autojump_clock: Clock) -> None:
@@ -182,7 +188,7 @@ async def test_a_connection_that_gives_up_takes_the_runtime_with_it(autojump_clo
     (error,) = caught.value.exceptions
     assert isinstance(error, LinkGaveUp)
     assert error.name == broker.name
-    assert lines(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "lost": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "lost": 1}
     assert trio.current_time() < 660.0
 
 
@@ -231,7 +237,7 @@ async def test_a_cancel_spends_no_attempt_of_what_was_not_started(concurrency: i
         with trio.move_on_after(1.0):
             async with open_runtime(subscription) as runtime:
                 await trio.sleep_forever()
-        assert lines(runtime.ledger("q")) == {"received": 4, "unsettled": 4}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 4}
     healthy = True
     async with open_runtime(subscription) as runtime:
         await broker.until_empty("q")

@@ -10,7 +10,7 @@ from actors.events import Attached, Disconnected, Event
 from links.errors import ConnectionBroken
 from links.memory import MemoryBroker
 from settlement import Delivery
-from tests.actors.doubles import Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, acked, answers, ledger_counts, numbered, stored
 from tests.faults.schedule import sized
 
 
@@ -86,7 +86,7 @@ async def test_the_connection_closes_after_the_links(autojump_clock: Clock) -> N
     """DESIGN 4: the exits run from the inside out: links, copies, connections."""
     order: list[str] = []
 
-    class Told(StageBroker):
+    class Told(ScriptedBroker):
         async def run(  # noqa: ASYNC128 -- super calls started
             self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
         ) -> None:
@@ -95,13 +95,13 @@ async def test_the_connection_closes_after_the_links(autojump_clock: Clock) -> N
             finally:
                 order.append(f"connection {trio.current_time():g}")
 
-    queue = StageQueue(Told(closing=1.0), [b"x"], detaching=1.0)
+    queue = ScriptedQueue(Told(closing=1.0), [b"x"], detaching=1.0)
     async with open_runtime(Subscription(queue, answers(taking=3.0))):
         await trio.sleep(1.0)
     assert order == ["connection 5"]
     with trio.move_on_after(1.0):
         async with open_runtime(
-            Subscription(StageQueue(Told(closing=1.0), [b"x"], detaching=1.0), answers(taking=9.0))
+            Subscription(ScriptedQueue(Told(closing=1.0), [b"x"], detaching=1.0), answers(taking=9.0))
         ):
             await trio.sleep_forever()
     assert order == ["connection 5", "connection 8"]
@@ -118,7 +118,7 @@ async def test_two_brokers_break_one_by_one(autojump_clock: Clock) -> None:
         one.break_connects(5)
         one.sever_connection()
         await two.until_empty("q")
-    assert lines(runtime.ledger("two.q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("two.q")) == {"received": 1, "acked": 1}
 
 
 async def test_a_shared_connection_that_breaks_for_good(autojump_clock: Clock) -> None:
@@ -130,7 +130,7 @@ async def test_a_shared_connection_that_breaks_for_good(autojump_clock: Clock) -
             await trio.sleep(1.0)
             broker.sever_connection()
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
 
 
 async def test_a_shared_connection_that_lives_on(autojump_clock: Clock) -> None:

@@ -12,7 +12,7 @@ from actors.recorder import LedgerRecorder
 from actors.restart_policy import GiveUp, Restart, RestartPolicy
 from links.memory import MemoryBroker
 from settlement import Delivery, Policy
-from tests.actors.doubles import Clock, answers, lines
+from tests.actors.doubles import Clock, answers, ledger_counts
 
 
 def test_a_mark_stays_until_the_last_one_has_no_trouble() -> None:
@@ -64,7 +64,7 @@ async def test_one_that_blocks_costs_the_others_no_lease(autojump_clock: Clock) 
     async with open_runtime(Subscription(source, handler, policy=policy, concurrency=2)) as runtime:
         await broker.until_empty("q")
     assert sorted(calls) == [b"blocks", b"sleeps"]
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 2}
 
 
 @pytest.mark.parametrize(("without", "decision"), [(0.0, GiveUp), (100.0, Restart)])

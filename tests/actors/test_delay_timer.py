@@ -16,30 +16,30 @@ from settlement import Ack, Copies, Delivery, RetryAfter
 from tests.actors.doubles import (
     HANGS,
     Clock,
-    StageBroker,
-    StageLink,
-    StageQueue,
+    ScriptedBroker,
+    ScriptedLink,
+    ScriptedQueue,
     acked,
     answers,
-    lines,
+    ledger_counts,
     numbered,
     stored,
 )
 
 
-def times(broker: StageBroker) -> list[float]:
+def times(broker: ScriptedBroker) -> list[float]:
     return sorted(time for time, _, _ in broker.published)
 
 
 async def test_a_copy_goes_out_when_it_is_due(autojump_clock: Clock) -> None:
     """DESIGN 3.7: each copy is published at its own time, whatever the order in which they were owed."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(4))
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(4))
     outcomes = [RetryAfter(delay) for delay in (50.0, 1.0, 20.0, 0.0)]
     async with open_runtime(Subscription(queue, answers(*outcomes))) as runtime:
         await trio.sleep(60.0)
     assert times(broker) == [0.0, 1.0, 20.0, 50.0]
-    assert lines(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
 
 
 async def test_copies_outlive_lives_and_connections(autojump_clock: Clock) -> None:
@@ -58,13 +58,13 @@ async def test_copies_outlive_lives_and_connections(autojump_clock: Clock) -> No
         broker.fill("q", [b"3"])
         await trio.sleep(20.0)
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 7, "delayed": 3, "acked": 4, "owed": 3, "published": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 7, "delayed": 3, "acked": 4, "owed": 3, "published": 3}
 
 
 async def test_room_blocks_the_next_verb(autojump_clock: Clock) -> None:
     """DESIGN 3.7: room is taken before the verb is ordered: with none, the delivery waits unsettled."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(5), copies=2)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(5), copies=2)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(10.0)), concurrency=5)) as runtime:
         await trio.sleep(5.0)
         assert len(queue.said) == 2
@@ -80,8 +80,8 @@ async def test_room_blocks_the_next_verb(autojump_clock: Clock) -> None:
 @pytest.mark.parametrize("concurrency", [1, 5])
 async def test_grace_over_while_a_delivery_waits_for_room(concurrency: int, autojump_clock: Clock) -> None:
     """DESIGN 3.7: room is taken inside the delivery's scope: grace over leaves it unsettled."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(5), copies=2)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(5), copies=2)
     async with open_runtime(
         Subscription(queue, answers(then=RetryAfter(100.0)), concurrency=concurrency), grace=10.0
     ) as runtime:
@@ -93,33 +93,45 @@ async def test_grace_over_while_a_delivery_waits_for_room(concurrency: int, auto
 
 async def test_a_lease_is_kept_while_waiting_for_room(autojump_clock: Clock) -> None:
     """DESIGN 3.7 and 3.4: a delivery that waits for room is renewed; one that is lost meanwhile gives no copy."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(2), copies=1, lease=9.0)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(2), copies=1, lease=9.0)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(60.0)), concurrency=2)) as runtime:
         await trio.sleep(40.0)
-        assert lines(runtime.ledger("q")) == {"received": 2, "delayed": 1, "in_flight": 1, "owed": 1, "waiting": 1}
+        assert ledger_counts(runtime.ledger("q")) == {
+            "received": 2,
+            "delayed": 1,
+            "in_flight": 1,
+            "owed": 1,
+            "waiting": 1,
+        }
         queue.extending = HANGS
         await trio.sleep(60.0)
-    assert lines(runtime.ledger("q")) == {"received": 2, "delayed": 1, "superseded": 1, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {
+        "received": 2,
+        "delayed": 1,
+        "superseded": 1,
+        "owed": 1,
+        "published": 1,
+    }
 
 
 async def test_a_drain_waits_for_copies_within_grace(autojump_clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     """DESIGN 4, row 'drain, while a copy waits': due within grace waits, the rest is early at its end, one log line."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(4))
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(4))
     delays = [RetryAfter(delay) for delay in (8.0, 100.0, 200.0, 3.0)]
     async with open_runtime(Subscription(queue, answers(*delays)), grace=10.0) as runtime:
         await trio.sleep(1.0)
     assert times(broker) == [3.0, 8.0, 11.0, 11.0]
     assert trio.current_time() == 11.0
-    assert lines(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
     assert len([record for record in caplog.records if "before they are due" in record.message]) == 1
 
 
 async def test_a_drain_ends_early_when_the_last_copy_is_out(autojump_clock: Clock) -> None:
     """DESIGN 4: grace is a bound: a drain is over as soon as nothing is left."""
-    broker = StageBroker()
-    queue = StageQueue(broker, [b"x"])
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, [b"x"])
     async with open_runtime(Subscription(queue, answers(RetryAfter(4.0))), grace=60.0):
         await trio.sleep(1.0)
     assert trio.current_time() == 4.0
@@ -128,9 +140,9 @@ async def test_a_drain_ends_early_when_the_last_copy_is_out(autojump_clock: Cloc
 @pytest.mark.parametrize("error", [PublishNotAccepted("closed"), LinkBroken("no confirmation")])
 async def test_a_failed_copy_is_published_again(error: LinkBroken, autojump_clock: Clock) -> None:
     """DESIGN 3.7: an owed copy is published again with backoff until it is confirmed, also after a refused publish."""
-    broker = StageBroker()
+    broker = ScriptedBroker()
     broker.errors = [error] * 6
-    queue = StageQueue(broker, [b"x"])
+    queue = ScriptedQueue(broker, [b"x"])
     async with open_runtime(Subscription(queue, answers(RetryAfter(1.0)))) as runtime:
         await trio.sleep(1.2)
         (why,) = runtime.statistics()["q"].degraded
@@ -139,7 +151,7 @@ async def test_a_failed_copy_is_published_again(error: LinkBroken, autojump_cloc
         assert runtime.statistics()["q"].degraded == ()
     assert len(broker.published) == 1
     assert broker.published[0][0] > 4.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
 
 
 async def test_a_copy_without_a_confirmation_is_published_twice(autojump_clock: Clock) -> None:
@@ -149,7 +161,7 @@ async def test_a_copy_without_a_confirmation_is_published_twice(autojump_clock: 
     broker.lose_confirmations("q", 1)
     async with open_runtime(Subscription(broker.queue("q", delays=Copies()), answers(RetryAfter(1.0)))) as runtime:
         await trio.sleep(30.0)
-    assert lines(runtime.ledger("q")) == {"received": 3, "delayed": 1, "acked": 2, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 1, "acked": 2, "owed": 1, "published": 1}
 
 
 @pytest.mark.parametrize("end", ["drain", "cancel"])
@@ -157,8 +169,8 @@ async def test_a_copy_is_lost_when_the_goodbye_ends_first(
     end: str, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """DESIGN 3.7, 3.9: *lost* only if the goodbye ends first: counted, an error in the log, and in bounded time."""
-    broker = StageBroker(publishing=HANGS)
-    queue = StageQueue(broker, numbered(3))
+    broker = ScriptedBroker(publishing=HANGS)
+    queue = ScriptedQueue(broker, numbered(3))
     with trio.CancelScope() as scope:
         async with open_runtime(
             Subscription(queue, answers(then=RetryAfter(100.0))), grace=10.0, close_timeout=4.0
@@ -166,26 +178,26 @@ async def test_a_copy_is_lost_when_the_goodbye_ends_first(
             await trio.sleep(1.0)
             if end == "cancel":
                 scope.cancel()
-    assert lines(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "lost": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "lost": 3}
     assert trio.current_time() == (15.0 if end == "drain" else 5.0)
     assert [record.levelno for record in caplog.records if "lost" in record.message] == [logging.ERROR]
 
 
 async def test_an_outside_cancel_publishes_all_at_once(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'user cancels': waiting copies get one bounded attempt, all of them, early."""
-    broker = StageBroker(publishing=0.5)
-    queue = StageQueue(broker, numbered(40), limit=40)
+    broker = ScriptedBroker(publishing=0.5)
+    queue = ScriptedQueue(broker, numbered(40), limit=40)
     with trio.move_on_after(1.0):
         async with open_runtime(Subscription(queue, answers(then=RetryAfter(100.0)), concurrency=8)) as runtime:
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 40, "delayed": 40, "owed": 40, "published": 40}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 40, "delayed": 40, "owed": 40, "published": 40}
     assert trio.current_time() < 6.0
 
 
 async def test_an_outside_cancel_tries_failed_copies_once_more(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'user cancels': one bounded attempt to publish *them all*, also those that wait for a backoff."""
-    broker = StageBroker()
-    queue = StageQueue(broker, [b"x"])
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, [b"x"])
     broker.errors = [PublishNotAccepted("closed")] * 1000
     with trio.CancelScope() as scope:
         async with open_runtime(Subscription(queue, answers(RetryAfter(1.0)))) as runtime:
@@ -195,7 +207,7 @@ async def test_an_outside_cancel_tries_failed_copies_once_more(autojump_clock: C
                 await trio.sleep(0.1)
             broker.errors = []  # the next attempt would be more than a goodbye away
             scope.cancel()
-    assert lines(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
 
 
 async def test_a_refused_copy_in_a_goodbye_is_lost(autojump_clock: Clock) -> None:
@@ -209,7 +221,7 @@ async def test_a_refused_copy_in_a_goodbye_is_lost(autojump_clock: Clock) -> Non
             await trio.sleep(1.0)
             broker.close("q")
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "lost": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "lost": 1}
     assert trio.current_time() <= 11.0
 
 
@@ -227,14 +239,14 @@ async def test_drain_with_a_broken_connection_and_owed_copies(autojump_clock: Cl
         broker.sever_connection()
         await runtime.finished()
         assert trio.current_time() == pytest.approx(20.0)
-    assert lines(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
 
 
 async def test_a_drain_whose_settlement_hangs_with_a_copy_owed(autojump_clock: Clock) -> None:
     """DESIGN 3.7 × 4: an order that is still on the wire at the very end is unknown; its copy goes out in the exits."""
     for again in range(10):
-        broker = StageBroker()
-        queue = StageQueue(broker, [b"x"], settling=HANGS)
+        broker = ScriptedBroker()
+        queue = ScriptedQueue(broker, [b"x"], settling=HANGS)
         start = trio.current_time()
         async with open_runtime(Subscription(queue, answers(RetryAfter(1.0))), grace=3.0, close_timeout=2.0) as runtime:
             await trio.sleep(1.0)
@@ -289,17 +301,17 @@ async def test_room_that_was_taken_returns_when_a_life_breaks(autojump_clock: Cl
 async def test_a_copy_that_is_owed_after_the_goodbye_is_lost_in_the_books(autojump_clock: Clock) -> None:
     """DESIGN 3.9, trap 'who closes what': a life that ends after its copies meets no closed channel, and is booked."""
 
-    class Rude(StageLink):
+    class Rude(ScriptedLink):
         async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
             with trio.CancelScope(shield=True):
                 await trio.sleep(60.0)
             await trio.lowlevel.checkpoint()
             return [None for _ in settlements]
 
-    queue = StageQueue(StageBroker(), [b"x"], link=Rude)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], link=Rude)
     async with open_runtime(Subscription(queue, answers(RetryAfter(9.0))), grace=1.0, close_timeout=2.0) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 1, "unknown": 1, "owed": 1, "lost": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unknown": 1, "owed": 1, "lost": 1}
 
 
 @pytest.mark.usefixtures("longest_backoff")
@@ -324,7 +336,7 @@ async def test_copies_whose_queue_reopens_in_the_goodbye(closed: float, reopened
         broker.reopen("q")
         await runtime.finished()
     assert trio.current_time() <= closed + 10.0
-    assert lines(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
     assert sorted(stored(broker, "q")) == numbered(3)
 
 
@@ -349,5 +361,5 @@ async def test_copies_whose_broker_is_back_in_the_goodbye(away: float, back: flo
         broker.admit_connection()
         await runtime.finished()
     assert trio.current_time() <= 1.0 + away + 10.0
-    assert lines(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
     assert sorted(stored(broker, "q")) == numbered(3)

@@ -11,7 +11,17 @@ from actors.events import Attached, Event
 from links.abc import SettlementMode
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Policy, Retry, RetryAfter
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import (
+    HANGS,
+    Clock,
+    ScriptedBroker,
+    ScriptedQueue,
+    acked,
+    answers,
+    ledger_counts,
+    numbered,
+    stored,
+)
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
@@ -22,20 +32,20 @@ async def test_finished_within_grace_is_settled_normally(settles: SettlementMode
     queue = broker.queue("q", settles=settles)
     async with open_runtime(Subscription(queue, answers(taking=9.0), concurrency=4), grace=10.0) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 4, "acked": 4}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "acked": 4}
     assert trio.current_time() == 9.0
 
 
 async def test_received_and_not_started_is_given_back_at_once(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'received but not started': workers pass it over; given back at once, not when the handlers end."""
-    queue = StageQueue(StageBroker(), numbered(4), limit=4)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(4), limit=4)
     async with open_runtime(Subscription(queue, answers(taking=10.0))) as runtime:
         await trio.sleep(1.0)
         runtime.drain()
         await trio.testing.wait_all_tasks_blocked()
         assert sorted(queue.given_back) == numbered(4)[1:]
-        assert lines(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "in_flight": 1}
-    assert lines(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "acked": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "in_flight": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "acked": 1}
 
 
 async def test_what_was_given_back_counts_as_no_attempt(autojump_clock: Clock) -> None:
@@ -75,7 +85,7 @@ async def test_grace_over_cancels_handlers(autojump_clock: Clock) -> None:
     async with open_runtime(Subscription(queue, answers(taking=HANGS), concurrency=2), grace=7.0) as runtime:
         await trio.sleep(1.0)
     assert trio.current_time() == 8.0
-    assert lines(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
     assert stored(broker, "q") == numbered(3)
 
 
@@ -88,17 +98,17 @@ async def test_grace_of_zero(autojump_clock: Clock) -> None:
         Subscription(broker.queue("q", limit=2), answers(taking=1.0), concurrency=1), grace=0.0
     ) as runtime:
         await trio.sleep(2.0)
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 1, "unsettled": 1}
 
 
 async def test_grace_over_does_not_cancel_settlements(autojump_clock: Clock) -> None:
     """DESIGN 3.5: grace over cancels handler scopes, not hand-overs: a slow settlement is finished in the goodbye."""
-    queue = StageQueue(StageBroker(), numbered(3), settling=6.0, limit=3)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(3), settling=6.0, limit=3)
     async with open_runtime(
         Subscription(queue, answers(taking=0.5), concurrency=3), grace=2.0, close_timeout=9.0
     ) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
 
 
 @pytest.mark.parametrize(
@@ -111,8 +121,8 @@ async def test_a_drain_is_over_in_time_whatever_hangs(
     """DESIGN 4: `grace` bounds everything up to the copies, then one `close_timeout` for last tries, one for the
     exits.
     """
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(6), lease=30.0, settles=settles, limit=6)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(6), lease=30.0, settles=settles, limit=6)
     handler = answers(RetryAfter(1.0), Ack(), taking=2.0)
     subscription = Subscription(queue, handler, concurrency=2)
     async with open_runtime(subscription, grace=20.0, close_timeout=4.0) as runtime:
@@ -147,7 +157,7 @@ async def test_a_drain_at_start_up(concurrency: int, autojump_clock: Clock) -> N
         assert trio.current_time() == 20.0
         await runtime.finished()
     assert trio.current_time() == 20.0
-    assert lines(runtime.ledger("q")) == {}
+    assert ledger_counts(runtime.ledger("q")) == {}
 
 
 async def test_a_drain_before_the_start(autojump_clock: Clock) -> None:
@@ -190,7 +200,7 @@ async def test_a_break_during_a_drain(what: str, autojump_clock: Clock) -> None:
             broker.sever_connection()
         await runtime.finished()
     assert trio.current_time() < 3.0
-    assert lines(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
     assert stored(broker, "q") == numbered(2)
 
 
@@ -209,7 +219,7 @@ async def test_a_drain_between_two_lives(what: str, autojump_clock: Clock) -> No
             broker.sever("q")
         await trio.sleep(100.0)
     assert trio.current_time() == 100.0
-    assert lines(runtime.ledger("q")) == {}
+    assert ledger_counts(runtime.ledger("q")) == {}
 
 
 async def test_drain_between_two_lives_with_copies(autojump_clock: Clock) -> None:
@@ -266,7 +276,7 @@ async def test_a_handler_may_publish_during_a_drain(autojump_clock: Clock) -> No
 
 async def test_a_batch_that_waits_for_more_is_given_back(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'received but not started': so is a batch that was not handed to its handler yet."""
-    queue = StageQueue(StageBroker(), numbered(3))
+    queue = ScriptedQueue(ScriptedBroker(), numbered(3))
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
         raise AssertionError(batch)
@@ -275,7 +285,7 @@ async def test_a_batch_that_waits_for_more_is_given_back(autojump_clock: Clock) 
         await trio.sleep(1.0)
     assert trio.current_time() == 1.0
     assert sorted(queue.given_back) == numbered(3)
-    assert lines(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
 
 
 async def test_a_drain_from_inside_a_handler(autojump_clock: Clock) -> None:
@@ -290,7 +300,7 @@ async def test_a_drain_from_inside_a_handler(autojump_clock: Clock) -> None:
 
     async with open_runtime(Subscription(broker.queue("q", limit=1), handler)) as runtime:
         await runtime.finished()
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
 
 
 async def test_a_cancel_during_a_drain(autojump_clock: Clock) -> None:
@@ -301,7 +311,7 @@ async def test_a_cancel_during_a_drain(autojump_clock: Clock) -> None:
         async with open_runtime(Subscription(broker.queue("q"), answers(taking=60.0)), grace=600.0) as runtime:
             await trio.sleep(1.0)
     assert trio.current_time() == 5.0
-    assert lines(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
 
 
 @pytest.mark.parametrize("moment", [0.0, 0.5, 1.0, 2.0, 3.7, 10.0])

@@ -11,7 +11,7 @@ from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Drop, Ledger, Policy, Retry, RetryAfter
 from settlement.ledger import CopiesLost, Ended, FinalStatus, Took
 from settlement.plans import CapReached
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered
+from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, answers, ledger_counts, numbered
 
 
 async def a_busy_service(observer: object, *, cancel: bool = False) -> tuple[MemoryBroker, Ledger]:
@@ -184,7 +184,7 @@ async def test_every_line_is_told(autojump_clock: Clock) -> None:
 
     _, books = await a_busy_service(observer)
     for line in FinalStatus:
-        assert heard.count(line) == lines(books).get(line.name.lower(), 0)
+        assert heard.count(line) == ledger_counts(books).get(line.name.lower(), 0)
 
 
 async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) -> None:
@@ -196,7 +196,7 @@ async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) ->
             told.append(event)
             raise KeyError
 
-    queue = StageQueue(StageBroker(publishing=HANGS), [b"x"])
+    queue = ScriptedQueue(ScriptedBroker(publishing=HANGS), [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(
             Subscription(queue, answers(RetryAfter(9.0))), grace=1.0, close_timeout=1.0, observers=[observer]

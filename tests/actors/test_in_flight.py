@@ -19,8 +19,7 @@ from links.abc import Received, Settlement
 from settlement import Delivery, Plan, Policy, Wait
 from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.doubles import Clock, StageBroker, answers, lines, numbered
-from tests.actors.test_taken_back import TakingQueue
+from tests.actors.doubles import Clock, RevokingQueue, ScriptedBroker, answers, ledger_counts, numbered
 
 
 @pytest.mark.parametrize("line", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
@@ -34,7 +33,7 @@ async def test_one_that_is_taken_back_while_it_waits_makes_room_for_the_next(
         decided.append(delivery.body)
         return Plan(FinalStatus.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
 
-    queue = TakingQueue(StageBroker(), numbered(2), table=held)
+    queue = RevokingQueue(ScriptedBroker(), numbered(2), table=held)
     queue.held = 1
     async with open_runtime(Subscription(queue, answers(), concurrency=2)) as runtime:
         await trio.sleep(10.0)
@@ -44,7 +43,7 @@ async def test_one_that_is_taken_back_while_it_waits_makes_room_for_the_next(
         assert queue.said == []
         await trio.sleep(2.0)
         assert queue.said == [(second, "modify")]
-    assert lines(runtime.ledger("q")) == {"received": 2, line.name.lower(): 1, "delayed": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, line.name.lower(): 1, "delayed": 1}
 
 
 @pytest.mark.parametrize(("proves", "ended"), [(False, {}), (True, {"superseded": 1})])
@@ -53,7 +52,7 @@ async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_i
 ) -> None:
     """The verdict decides, and no log line says meanwhile that a lease was lost (DESIGN 3.4)."""
     books, drain = LedgerRecorder("q", EventDispatcher(())), Drain(0.0, 1.0)
-    in_flight = InFlight(1, books, DelayTimer(0, Publishers(StageBroker()), books, drain), FinalStatus.UNSETTLED)
+    in_flight = InFlight(1, books, DelayTimer(0, Publishers(ScriptedBroker()), books, drain), FinalStatus.UNSETTLED)
     in_flight.needs_confirmation = proves
     received = Received(make_delivery(b""))
     in_flight.take([received])
@@ -61,4 +60,4 @@ async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_i
 
     assert in_flight.lose(FinalStatus.SUPERSEDED, received) is proves
     assert (received in in_flight.open) is not proves
-    assert lines(books.ledger) == {"received": 1, **ended}
+    assert ledger_counts(books.ledger) == {"received": 1, **ended}

@@ -19,12 +19,12 @@ from settlement.policy import Ending
 from tests.actors.doubles import (
     HANGS,
     Clock,
-    StageBroker,
-    StageLink,
-    StageQueue,
+    ScriptedBroker,
+    ScriptedLink,
+    ScriptedQueue,
     acked,
     answers,
-    lines,
+    ledger_counts,
     numbered,
     stored,
 )
@@ -50,13 +50,13 @@ async def test_a_lease_is_kept_for_as_long_as_the_handler_runs(again: int, autoj
         Subscription(broker.queue("q", lease=30.0, limit=3), answers(taking=1000.0)), grace=1.0
     ) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
     assert trio.current_time() == 3000.0
 
 
 async def test_a_lease_that_is_lost_supersedes(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'lease lost': that delivery's scope is cancelled, it is superseded; others go on."""
-    queue = StageQueue(StageBroker(), numbered(2), lease=30.0, extending=HANGS, limit=2)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=30.0, extending=HANGS, limit=2)
     cancelled: list[float] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -73,7 +73,7 @@ async def test_a_lease_that_is_lost_supersedes(autojump_clock: Clock) -> None:
         await trio.sleep(20.0)
         assert runtime.statistics()["q"].restarts == 0
     assert cancelled == [27.0]
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "superseded": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "superseded": 1}
     assert queue.said == [(b"1", "accept"), (b"1", "accept")]
 
 
@@ -107,12 +107,12 @@ async def test_a_delivery_that_waits_for_a_handler_keeps_its_lease(autojump_cloc
     broker.fill("q", numbered(4))
     async with open_runtime(Subscription(broker.queue("q", lease=10.0, limit=4), answers(taking=25.0))) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 4, "acked": 4}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "acked": 4}
 
 
 async def test_an_expired_delivery_is_not_run(autojump_clock: Clock) -> None:
     """DESIGN 3.4: `expired` is asked before the handler starts: not run, superseded."""
-    queue = StageQueue(StageBroker(), numbered(2), lease=10.0, extending=HANGS, limit=2)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=10.0, extending=HANGS, limit=2)
     begun: list[bytes] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -123,14 +123,14 @@ async def test_an_expired_delivery_is_not_run(autojump_clock: Clock) -> None:
     async with open_runtime(Subscription(queue, handler)) as runtime:
         await trio.sleep(20.0)
     assert begun == [b"0"]
-    assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 2}
     assert queue.said == []
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
 async def test_the_answer_of_a_handler_that_shields_itself_is_not_said(concurrency: int, autojump_clock: Clock) -> None:
     """DESIGN 3.4: a handler that shields itself cannot be stopped; it was cancelled, so its answer is not said."""
-    queue = StageQueue(StageBroker(), [b"x"], lease=10.0, extending=HANGS)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], lease=10.0, extending=HANGS)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         with trio.CancelScope(shield=True):
@@ -139,7 +139,7 @@ async def test_the_answer_of_a_handler_that_shields_itself_is_not_said(concurren
 
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await trio.sleep(20.0)
-    assert lines(runtime.ledger("q")) == {"received": 1, "superseded": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
 
 
 async def test_no_letter_is_published_for_a_lease_that_is_lost(autojump_clock: Clock) -> None:
@@ -170,7 +170,7 @@ async def test_a_lease_is_kept_while_a_dead_letter_is_closed(autojump_clock: Clo
         await trio.sleep(500.0)
         broker.reopen("dead")
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 async def test_a_failed_extend_is_tried_again(autojump_clock: Clock) -> None:
@@ -184,7 +184,7 @@ async def test_a_failed_extend_is_tried_again(autojump_clock: Clock) -> None:
         broker.break_calls("q")
         await trio.sleep(5.0)
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
 async def test_leases_that_the_broker_took_are_superseded(autojump_clock: Clock) -> None:
@@ -197,7 +197,7 @@ async def test_leases_that_the_broker_took_are_superseded(autojump_clock: Clock)
         await trio.sleep(5.0)
         broker.expire("q")
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
 
 
 async def test_an_outcome_for_a_lease_that_the_broker_took(autojump_clock: Clock) -> None:
@@ -210,12 +210,12 @@ async def test_an_outcome_for_a_lease_that_the_broker_took(autojump_clock: Clock
         await trio.sleep(1.0)
         broker.expire("q")
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
 
 
 async def test_no_extension_begins_beside_a_settlement(autojump_clock: Clock) -> None:
     """DESIGN 3.4: `extend` and `settle` of one delivery never run at the same time: one on the wire is left out."""
-    queue = StageQueue(StageBroker(), numbered(20), lease=9.0, settling=5.0, limit=4)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(20), lease=9.0, settling=5.0, limit=4)
     async with open_runtime(Subscription(queue, answers(), concurrency=4), grace=60.0) as runtime:
         await trio.sleep(60.0)
     assert acked(runtime) == 20
@@ -225,7 +225,7 @@ async def test_no_extension_begins_beside_a_settlement(autojump_clock: Clock) ->
 @pytest.mark.parametrize("concurrency", [1, 2])
 async def test_a_handler_that_blocks_the_loop_beyond_its_lease(concurrency: int, autojump_clock: Clock) -> None:
     """DESIGN 3.4: its verb is said all the same. The other one was superseded before its start, or is renewed first."""
-    queue = StageQueue(StageBroker(), numbered(2), lease=10.0, limit=2)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=10.0, limit=2)
     begun: list[bytes] = []
 
     async def handler(delivery: Delivery[bytes]) -> Ack:
@@ -246,10 +246,10 @@ async def test_a_held_delivery_whose_lease_is_lost_returns_its_place(autojump_cl
     def held(outcome: Ending, _: Delivery[Any], __: Policy) -> Plan[str]:
         return Plan(FinalStatus.DELAYED, "put back", before=(Wait(1000.0),), instead="put back")
 
-    queue = StageQueue(StageBroker(), numbered(2), table=held, lease=10.0, extending=HANGS, limit=1)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), table=held, lease=10.0, extending=HANGS, limit=1)
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(12.0)
-        assert lines(runtime.ledger("q")) == {"received": 2, "superseded": 1, "in_flight": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "in_flight": 1}
 
 
 class Steps(trio.abc.Instrument):
@@ -291,20 +291,20 @@ async def test_the_keeper_sleeps_whatever_the_rounding(lease: float, after: floa
             trio.lowlevel.remove_instrument(steps)
     assert not spinning.cancelled_caught
     assert cancelled[:10] == pytest.approx([after + n * lease - margin(lease) for n in range(1, 11)])
-    assert lines(runtime.ledger("q")) == {"received": 10, "superseded": 10}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 10, "superseded": 10}
 
 
 async def test_a_renewal_of_what_has_lapsed_has_a_deadline_too(autojump_clock: Clock) -> None:
     """DESIGN 3.4: each `extend` has a deadline, also where all that is held has lapsed and waits to be said."""
     calls: list[float] = []
 
-    class Counted(StageLink):
+    class Counted(ScriptedLink):
         async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
             calls.append(trio.current_time())
             return await super().extend(held)
 
     refused = [NotApplied("no")] * 9
-    queue = StageQueue(StageBroker(), [b"x"], lease=9.0, extending=HANGS, verdicts=refused, link=Counted)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], lease=9.0, extending=HANGS, verdicts=refused, link=Counted)
     with trio.move_on_after(40.0):
         async with open_runtime(Subscription(queue, answers())):
             await trio.sleep_forever()
@@ -315,7 +315,7 @@ async def test_a_renewal_of_what_has_lapsed_has_a_deadline_too(autojump_clock: C
 async def test_one_that_cannot_be_renewed_costs_the_others_no_lease(autojump_clock: Clock) -> None:
     """DESIGN 3.4: a renewal goes on until that one is lost; the others hold from its beginning, and are due by that."""
 
-    class Partly(StageLink):
+    class Partly(ScriptedLink):
         async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
             for received in held:
                 if received.delivery.id != "0":
@@ -324,11 +324,11 @@ async def test_one_that_cannot_be_renewed_costs_the_others_no_lease(autojump_clo
                 await trio.sleep_forever()
             return ()
 
-    class Spread(StageQueue):
+    class Spread(ScriptedQueue):
         def renewal(self) -> float:
             return 24.0 if trio.current_time() == 0.0 else 36.0  # as on Pub/Sub
 
-    queue = Spread(StageBroker(), numbered(3), lease=60.0, link=Partly)
+    queue = Spread(ScriptedBroker(), numbered(3), lease=60.0, link=Partly)
     async with open_runtime(Subscription(queue, answers(taking=200.0), concurrency=3), grace=300.0) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "superseded": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "superseded": 1}

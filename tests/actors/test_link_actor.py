@@ -16,7 +16,16 @@ from links.abc import Link, Received
 from links.errors import ConnectionBroken, LinkBroken, OperationFailed
 from links.memory import MemoryBroker, MemoryLink, MemoryQueue
 from settlement import Delivery
-from tests.actors.doubles import Clock, StageBroker, StageLink, StageQueue, acked, answers, lines, numbered
+from tests.actors.doubles import (
+    Clock,
+    ScriptedBroker,
+    ScriptedLink,
+    ScriptedQueue,
+    acked,
+    answers,
+    ledger_counts,
+    numbered,
+)
 from tests.faults.schedule import sized
 
 
@@ -175,11 +184,11 @@ async def test_a_place_is_asked_before_each_receive(autojump_clock: Clock, monke
 async def test_a_bug_of_a_link_ends_the_runtime(autojump_clock: Clock) -> None:
     """DESIGN 4: what a link raises that is no weather is a bug: it propagates, and nothing is restarted."""
 
-    class Broken(StageLink):
+    class Broken(ScriptedLink):
         async def settle(self, settlements: object) -> object:  # type: ignore[override]
             raise ZeroDivisionError
 
-    queue = StageQueue(StageBroker(), numbered(3), link=Broken)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(3), link=Broken)
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(Subscription(queue, answers())) as runtime:
             await trio.sleep_forever()
@@ -192,7 +201,7 @@ async def test_a_bug_of_a_link_ends_the_runtime(autojump_clock: Clock) -> None:
 async def test_what_is_unreadable_is_a_delivery(autojump_clock: Clock) -> None:
     """DESIGN 6 (Runtime): what the transport cannot read is a delivery with a decode failure, never a broken link."""
 
-    class Garbled(StageLink):
+    class Garbled(ScriptedLink):
         async def receive(self, room: int) -> list[Received[bytes]]:
             received = await super().receive(1)
             received[0].unreadable = ValueError("no such section")
@@ -203,12 +212,12 @@ async def test_what_is_unreadable_is_a_delivery(autojump_clock: Clock) -> None:
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append(delivery)
 
-    queue = StageQueue(StageBroker(), numbered(2), link=Garbled)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), link=Garbled)
     async with open_runtime(Subscription(queue, handler)) as runtime:
         await trio.sleep(1.0)
         assert runtime.statistics()["q"].restarts == 0
     assert seen == []
-    assert lines(runtime.ledger("q")) == {"received": 2, "dropped": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
 async def test_a_cancel_between_link_and_channel_loses_nothing(autojump_clock: Clock) -> None:

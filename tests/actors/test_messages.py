@@ -20,7 +20,7 @@ from links.memory import MemoryBroker
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, OutgoingMessage, Plan, Policy, Publish, Retry
 from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.doubles import Clock, StageBroker, StageQueue, answers, bodies, lines, numbered
+from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, answers, bodies, ledger_counts, numbered
 
 
 def dead_lettered(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
@@ -107,7 +107,7 @@ async def test_what_is_awaited_is_a_handler(good: Callable[..., Any], autojump_c
     broker.fill("q", [b"x"])
     async with open_runtime(Subscription(broker.queue("q"), good)) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
 @pytest.mark.parametrize("bad", BAD, ids=range(len(BAD)))
@@ -199,7 +199,7 @@ async def test_what_nobody_could_read_is_kept_where_there_is_a_dead_letter(
     ) as runtime:
         await broker.until_empty("q")
     assert bodies(broker.ready("dead")) == ([] if dead is None else [b"{oops"])
-    assert lines(runtime.ledger("q")) == {"received": 1, "dropped" if dead is None else "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dropped" if dead is None else "dead_lettered": 1}
 
 
 async def test_a_handler_that_takes_too_long_is_named(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
@@ -235,14 +235,14 @@ async def test_a_failed_batch_is_one_traceback(caplog: pytest.LogCaptureFixture,
 
 async def test_recovery_is_as_loud_as_degradation(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
     """Who was woken by the one hears the other: both are warnings, and events."""
-    broker, told = StageBroker(), list[Event]()
+    broker, told = ScriptedBroker(), list[Event]()
     broker.errors = [PublishNotAccepted("full")]
 
     def observe(event: Event) -> None:
         if isinstance(event, Degraded | Recovered):
             told.append(event)
 
-    queue = StageQueue(broker, [b"x"], table=dead_lettered)
+    queue = ScriptedQueue(broker, [b"x"], table=dead_lettered)
     async with open_runtime(Subscription(queue, answers()), observers=[observe]):
         await trio.sleep(10.0)
     assert [type(event) for event in told] == [Degraded, Recovered]
@@ -267,7 +267,7 @@ async def test_a_loop_that_was_blocked_asks_before_it_gives_up_leases(autojump_c
     async with open_runtime(Subscription(broker.queue("q", lease=5.0, limit=1), blocks, policy=policy)) as runtime:
         await broker.until_empty("q")
     assert attempts == [1] * 6
-    assert lines(runtime.ledger("q")) == {"received": 6, "acked": 6}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 6, "acked": 6}
 
 
 async def test_a_batch_that_blocks_for_longer_than_its_lease_is_called_once(autojump_clock: Clock) -> None:
@@ -283,4 +283,4 @@ async def test_a_batch_that_blocks_for_longer_than_its_lease_is_called_once(auto
     async with open_runtime(BatchSubscription(broker.queue("q", lease=5.0, limit=3), blocks, size=3)) as runtime:
         await broker.until_empty("q")
     assert calls == [[1, 1, 1]] * 2
-    assert lines(runtime.ledger("q")) == {"received": 6, "acked": 6}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 6, "acked": 6}

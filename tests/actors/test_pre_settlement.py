@@ -15,7 +15,17 @@ from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, OutgoingMessage, Plan, Policy, Publish, Retry, RetryAfter, Wait
 from settlement.ledger import FinalStatus
 from settlement.policy import Ending
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import (
+    HANGS,
+    Clock,
+    ScriptedBroker,
+    ScriptedQueue,
+    acked,
+    answers,
+    ledger_counts,
+    numbered,
+    stored,
+)
 
 DEAD = Policy(max_attempts=1, dead_letter="dead")
 
@@ -55,7 +65,7 @@ async def test_a_closed_dead_letter_stops_the_line(autojump_clock: Clock) -> Non
         await broker.until_empty("q")
         assert runtime.statistics()["q"].degraded == ()
     assert stored(broker, "dead") == numbered(3)
-    assert lines(runtime.ledger("q")) == {"received": 3, "dead_lettered": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "dead_lettered": 3}
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
@@ -72,7 +82,7 @@ async def test_drain_with_a_closed_dead_letter(
     ) as runtime:
         await trio.sleep(100.0)
     assert 110.0 <= trio.current_time() <= 118.0
-    assert lines(runtime.ledger("q")) == {"received": 2, "retried": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "retried": 2}
     assert stored(broker, "q") == numbered(2)
     warnings = [record for record in caplog.records if "still failing at shutdown" in record.message]
     assert [record.levelno for record in warnings] == [logging.WARNING] * 2
@@ -95,17 +105,17 @@ async def test_a_dead_letter_that_opens_in_time_is_published_in_a_drain(autojump
                 Subscription(broker.queue("q"), answers(then=Retry()), policy=DEAD), grace=10.0
             ) as (runtime):
                 await trio.sleep(1.0)
-        assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
 async def test_a_hanging_publish_in_a_drain(settles: SettlementMode, autojump_clock: Clock) -> None:
     """DESIGN 3.6, 4: a publish that hangs gets one bounded last try, then the retry verb is said within the goodbye."""
-    queue = StageQueue(StageBroker(publishing=HANGS), [b"x"], table=held, settles=settles)
+    queue = ScriptedQueue(ScriptedBroker(publishing=HANGS), [b"x"], table=held, settles=settles)
     async with open_runtime(Subscription(queue, answers(Retry())), grace=10.0, close_timeout=4.0) as runtime:
         await trio.sleep(1.0)
     assert 11.0 <= trio.current_time() <= 15.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "retried": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "retried": 1}
     assert queue.said == [(b"x", "put back")]
 
 
@@ -113,7 +123,7 @@ async def test_held_deliveries_keep_their_place_and_not_their_slot(autojump_cloc
     """DESIGN 3.1: held deliveries keep their place, not their slot; at concurrency 1 the slot returns as `Wait`
     begins.
     """
-    queue = StageQueue(StageBroker(), numbered(10), table=held, limit=4)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(10), table=held, limit=4)
     begun: list[float] = []
 
     async def handler(delivery: Delivery[bytes]) -> RetryAfter:
@@ -127,26 +137,26 @@ async def test_held_deliveries_keep_their_place_and_not_their_slot(autojump_cloc
         await trio.sleep(100.0)
         assert begun == [0.0] * 4 + [100.0] * 4
     assert queue.most == 4
-    assert lines(runtime.ledger("q")) == {"received": 8, "delayed": 8}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 8, "delayed": 8}
 
 
 async def test_a_drain_says_held_verbs_at_once(autojump_clock: Clock) -> None:
     """DESIGN 4, row 'drain, while a delivery is held': its verb is said at once, without waiting."""
-    queue = StageQueue(StageBroker(), numbered(3), table=held)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(3), table=held)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(1000.0)))) as runtime:
         await trio.sleep(5.0)
     assert trio.current_time() == 5.0
-    assert lines(runtime.ledger("q")) == {"received": 3, "delayed": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3}
 
 
 async def test_a_held_delivery_keeps_its_lease(autojump_clock: Clock) -> None:
     """DESIGN 0.3: a task of its own walks the steps before, in a scope that the keeper holds; the lease is renewed."""
-    queue = StageQueue(StageBroker(), [b"x"], table=held, lease=9.0)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], table=held, lease=9.0)
     async with open_runtime(Subscription(queue, answers(RetryAfter(200.0)))) as runtime:
         await trio.sleep(150.0)
         queue.extending = HANGS
         await trio.sleep(20.0)
-        assert lines(runtime.ledger("q")) == {"received": 1, "superseded": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
         await trio.sleep(100.0)
     assert queue.said == []
 
@@ -154,11 +164,11 @@ async def test_a_held_delivery_keeps_its_lease(autojump_clock: Clock) -> None:
 @pytest.mark.parametrize("settles", SettlementMode)
 async def test_cancelled_before_steps_leave_it_unsettled(settles: SettlementMode, autojump_clock: Clock) -> None:
     """DESIGN 4, row 'user cancels': a delivery in its before-steps is unsettled; no verb is said."""
-    queue = StageQueue(StageBroker(), numbered(2), table=held, settles=settles)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), table=held, settles=settles)
     with trio.move_on_after(5.0):
         async with open_runtime(Subscription(queue, answers(then=RetryAfter(100.0)))) as runtime:
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
     assert queue.said == []
 
 
@@ -175,7 +185,7 @@ async def test_a_break_among_before_steps(autojump_clock: Clock) -> None:
         await trio.sleep(5.0)
         broker.reopen("dead")
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 8, "unsettled": 4, "dead_lettered": 4}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 8, "unsettled": 4, "dead_lettered": 4}
     assert sorted(stored(broker, "dead")) == numbered(4)
 
 
@@ -189,7 +199,7 @@ async def test_an_unconfirmed_dead_letter_is_published_again(autojump_clock: Clo
     async with open_runtime(Subscription(broker.queue("q"), answers(Retry()), policy=DEAD)) as runtime:
         await broker.until_empty("q")
     assert stored(broker, "dead") == [b"x", b"x"]
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 async def test_a_dead_letter_waits_for_another_brokers_weather(autojump_clock: Clock) -> None:
@@ -203,7 +213,7 @@ async def test_a_dead_letter_waits_for_another_brokers_weather(autojump_clock: C
         await here.until_empty("q")
         assert runtime.statistics()["q"].restarts == 0
     assert trio.current_time() > 10.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
     assert stored(there, "dead") == [b"x"]
 
 
@@ -221,14 +231,14 @@ async def test_drain_while_the_dead_letters_broker_is_down(autojump_clock: Clock
         there.sever_connection()
         await trio.sleep(20.0)
     assert trio.current_time() <= 38.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "retried": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "retried": 1}
 
 
 async def test_a_letter_that_is_refused_for_ever_holds_one_place(autojump_clock: Clock) -> None:
     """DESIGN 3.6: above concurrency 1 other deliveries go on beside one whose letter is refused."""
-    broker = StageBroker()
+    broker = ScriptedBroker()
     broker.errors = [PublishNotAccepted("no")] * 10**4
-    queue = StageQueue(broker, numbered(20), table=held, limit=4)
+    queue = ScriptedQueue(broker, numbered(20), table=held, limit=4)
     async with open_runtime(Subscription(queue, answers(Retry()), concurrency=2), grace=1.0) as runtime:
         await trio.sleep(60.0)
         assert acked(runtime) == 19
@@ -268,19 +278,19 @@ async def test_the_dead_letters_broker_breaks_in_a_drain(autojump_clock: Clock) 
         there.sever_connection()
         await runtime.finished()
     assert trio.current_time() < 5.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
     assert stored(there, "dead") == [b"x"]
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
 async def test_a_try_that_the_end_of_grace_meets_is_the_last(settles: SettlementMode, autojump_clock: Clock) -> None:
     """DESIGN 3.6: after grace *one* last try within the goodbye: what is in flight is it, and then the verb is said."""
-    broker = StageBroker(publishing=8.0)
+    broker = ScriptedBroker(publishing=8.0)
     broker.errors = [PublishNotAccepted("no")] * 100
-    queue = StageQueue(broker, [b"x"], table=held, settling=2.0, settles=settles)
+    queue = ScriptedQueue(broker, [b"x"], table=held, settling=2.0, settles=settles)
     async with open_runtime(Subscription(queue, answers(Retry())), grace=10.0, close_timeout=12.0) as runtime:
         await trio.sleep(1.0)
     assert len(broker.errors) == 98  # at 0 s and at 8.1 s, which fails at 16.1; another one would last until 22.1
     assert 18.0 < trio.current_time() < 18.2
     assert queue.said == [(b"x", "put back")]
-    assert lines(runtime.ledger("q")) == {"received": 1, "retried": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "retried": 1}

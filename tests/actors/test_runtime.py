@@ -13,7 +13,7 @@ from actors import HandlerFailed, LinkGaveUp, Runtime, Subscription, connected, 
 from links.errors import LinkBroken, NotConnected
 from links.memory import MemoryBroker
 from settlement import Ack, DeadLetter, Delivery, Drop, FailFast, Policy, Retry, RetryAfter
-from tests.actors.doubles import Clock, acked, answers, lines, numbered, stored
+from tests.actors.doubles import Clock, acked, answers, ledger_counts, numbered, stored
 from tests.faults.schedule import sized
 
 
@@ -38,7 +38,7 @@ async def test_none_means_ack(autojump_clock: Clock) -> None:
     broker.fill("q", [b"x", b"y"])
     async with open_runtime(Subscription(broker.queue("q"), answers(None, Ack()))) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 2}
 
 
 @pytest.mark.parametrize("where", ["handler", "decoder", "outcome", "policy"])
@@ -72,7 +72,7 @@ async def test_fail_fast_is_the_default_without_cap_or_dead_letter(where: str, a
         assert isinstance(failed.__cause__, TypeError)
     else:
         assert failed.__cause__ is error
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     assert stored(broker, "q") == [b"x"]
 
 
@@ -91,9 +91,9 @@ async def test_retry_is_the_default_with_a_cap(policy: Policy, autojump_clock: C
         await broker.until_empty("q")
     assert calls == [1, 2]
     if policy.dead_letter is None:
-        assert lines(runtime.ledger("q")) == {"received": 2, "retried": 1, "dropped": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "retried": 1, "dropped": 1}
     else:
-        assert lines(runtime.ledger("q")) == {"received": 2, "retried": 1, "dead_lettered": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "retried": 1, "dead_lettered": 1}
         assert stored(broker, "dead") == [b"x"]
 
 
@@ -105,7 +105,7 @@ async def test_retry_is_the_default_with_a_dead_letter_alone(autojump_clock: Clo
         Subscription(broker.queue("q"), answers(Oops()), policy=Policy(dead_letter="dead"))
     ) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 async def test_failures_are_answered_by_mro(autojump_clock: Clock) -> None:
@@ -116,7 +116,7 @@ async def test_failures_are_answered_by_mro(autojump_clock: Clock) -> None:
     handler = answers(Worse(), KeyError(), ValueError())
     async with open_runtime(Subscription(broker.queue("q"), handler, policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 6, "dropped": 1, "delayed": 1, "retried": 1, "acked": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 6, "dropped": 1, "delayed": 1, "retried": 1, "acked": 3}
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ async def test_dead_letter_is_an_answer_whatever_the_attempt(autojump_clock: Clo
     policy = Policy(max_attempts=99, dead_letter="dead", failures={Oops: DeadLetter()})
     async with open_runtime(Subscription(broker.queue("q"), answers(Oops()), policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
     assert stored(broker, "dead") == [b"x"]
 
 
@@ -203,7 +203,7 @@ async def test_undecodable_is_dropped_by_default(autojump_clock: Clock) -> None:
     async with open_runtime(Subscription(broker.queue("q"), handler, decode=integer)) as runtime:
         await broker.until_empty("q")
     assert seen == [1, 2]
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "dropped": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "dropped": 1}
 
 
 async def test_undecodable_under_retry_meets_the_cap(autojump_clock: Clock) -> None:
@@ -217,7 +217,7 @@ async def test_undecodable_under_retry_meets_the_cap(autojump_clock: Clock) -> N
 
     async with open_runtime(Subscription(broker.queue("q"), handler, decode=integer, policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 3, "retried": 2, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "retried": 2, "dead_lettered": 1}
 
 
 async def test_a_broken_publisher_of_the_handler_is_no_weather(autojump_clock: Clock) -> None:
@@ -252,7 +252,7 @@ async def test_an_exception_of_the_block_alone_leaves_bare(autojump_clock: Clock
             await trio.sleep(1.0)
             raise KeyError
     assert trio.current_time() == 1.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
 
 
 async def test_a_group_of_the_block_leaves_as_it_is(autojump_clock: Clock) -> None:
@@ -402,7 +402,7 @@ async def test_leaving_the_block_drains(autojump_clock: Clock) -> None:
     async with open_runtime(Subscription(broker.queue("q", limit=1), answers(taking=2.0))) as runtime:
         await trio.sleep(3.0)
     assert trio.current_time() == 4.0
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 2}
     assert stored(broker, "q") == numbered(5)[2:]
 
 
@@ -414,7 +414,7 @@ async def test_cancelling_the_block_drops(autojump_clock: Clock) -> None:
         async with open_runtime(Subscription(broker.queue("q"), answers(taking=2.0))) as runtime:
             await trio.sleep_forever()
     assert trio.current_time() == 3.0
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 1, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 1, "unsettled": 2}
     assert stored(broker, "q") == numbered(5)[1:]
 
 

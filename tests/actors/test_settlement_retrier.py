@@ -14,7 +14,17 @@ from links.abc import SettlementMode
 from links.errors import LeaseLost, NotApplied
 from links.memory import MemoryBroker, MemoryLink
 from settlement import Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, bodies, lines, numbered, stored
+from tests.actors.doubles import (
+    HANGS,
+    Clock,
+    ScriptedBroker,
+    ScriptedQueue,
+    answers,
+    bodies,
+    ledger_counts,
+    numbered,
+    stored,
+)
 
 
 class Calls:
@@ -35,14 +45,14 @@ async def test_said_again_after_1_2_4_and_at_most_60_seconds(
     settles: SettlementMode, concurrency: int, autojump_clock: Clock
 ) -> None:
     """The waits double from 1 s to 60 s; the handler is called once; then it is said."""
-    queue = StageQueue(StageBroker(), [b"x"], settles=settles, verdicts=[NotApplied("no")] * 9)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], settles=settles, verdicts=[NotApplied("no")] * 9)
     handler = Calls()
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         waits = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0, 60.0]
         await trio.sleep(sum(waits) - 0.5)
-        assert lines(runtime.ledger("q")) == {"received": 1, "in_flight": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 1, "in_flight": 1}
         await trio.sleep(1.0)
-        assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
     assert handler.seen == [(0.0, b"x")]
     assert queue.said == [(b"x", "accept")]
 
@@ -61,7 +71,7 @@ async def test_others_go_on_until_every_place_is_held(concurrency: int, autojump
         assert runtime.statistics()["q"].in_flight == 3
         await broker.until_empty("q")
     assert [body for _, body in sorted(handler.seen)] == numbered(6)
-    assert lines(runtime.ledger("q")) == {"received": 6, "acked": 6}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 6, "acked": 6}
 
 
 async def test_a_lease_is_kept_meanwhile(autojump_clock: Clock) -> None:
@@ -98,22 +108,22 @@ async def test_one_that_is_lost_while_it_waits_returns_its_place(autojump_clock:
 
 async def test_a_verdict_of_a_later_try_counts(autojump_clock: Clock) -> None:
     """The second try may find that somebody else has the row."""
-    queue = StageQueue(StageBroker(), [b"x"], verdicts=[NotApplied("no"), LeaseLost("gone")])
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no"), LeaseLost("gone")])
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(2.0)
-    assert lines(runtime.ledger("q")) == {"received": 1, "superseded": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
 
 
 async def test_the_copy_goes_out_once_when_the_verb_was_said(autojump_clock: Clock) -> None:
     """Its room is kept while it waits: not applied owes no copy, said owes one."""
-    broker = StageBroker()
-    queue = StageQueue(broker, [b"x"], copies=1, verdicts=[NotApplied("no")] * 2)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, [b"x"], copies=1, verdicts=[NotApplied("no")] * 2)
     async with open_runtime(Subscription(queue, answers(RetryAfter(5.0)))) as runtime:
         await trio.sleep(2.5)
-        assert lines(runtime.ledger("q")) == {"received": 1, "in_flight": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 1, "in_flight": 1}
         await trio.sleep(10.0)
     assert [at for at, _, _ in broker.published] == [3.0 + 5.0]
-    assert lines(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
@@ -122,28 +132,28 @@ async def test_a_drain_tries_soon_and_leaves_it_at_the_end_of_grace(
 ) -> None:
     """A drain does not wait out a minute's backoff; what is never applied is unsettled when the grace is over."""
     verdicts = [NotApplied("no")] * 6
-    queue = StageQueue(StageBroker(), [b"x"], settles=settles, verdicts=verdicts)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], settles=settles, verdicts=verdicts)
     async with open_runtime(Subscription(queue, answers()), grace=10.0) as runtime:
         await trio.sleep(40.0)
-        assert lines(runtime.ledger("q")) == {"received": 1, "in_flight": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 1, "in_flight": 1}
     assert trio.current_time() < 41.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
-    queue = StageQueue(StageBroker(), [b"x"], settles=settles, verdicts=[NotApplied("no")] * 10_000)
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], settles=settles, verdicts=[NotApplied("no")] * 10_000)
     begun = trio.current_time()
     async with open_runtime(Subscription(queue, answers()), grace=10.0) as runtime:
         await trio.sleep(1.0)
     assert trio.current_time() == begun + 11.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     assert 9_000 < len(queue.verdicts) < 9_990
 
 
 async def test_grace_ends_while_it_is_being_said_again(autojump_clock: Clock) -> None:
     """A verb that is on the wire when the grace ends is waited for: its verdict decides."""
-    queue = StageQueue(StageBroker(), [b"x"], verdicts=[NotApplied("no")])
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no")])
     async with open_runtime(Subscription(queue, answers()), grace=1.0) as runtime:
         await trio.sleep(0.8)
         queue.settling = 1.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
 @pytest.mark.parametrize("what", ["sever", "cancel"])
@@ -196,8 +206,8 @@ async def test_many_are_said_together(autojump_clock: Clock) -> None:
 
 async def test_a_batch_is_said_again_row_by_row_as_it_was_refused(autojump_clock: Clock) -> None:
     """Where verbs are said alone a batch is one call; what of it was not applied is said again, the rest is not."""
-    queue = StageQueue(
-        StageBroker(), numbered(4), settles=SettlementMode.ALONE, verdicts=[None, NotApplied("no"), None]
+    queue = ScriptedQueue(
+        ScriptedBroker(), numbered(4), settles=SettlementMode.ALONE, verdicts=[None, NotApplied("no"), None]
     )
     calls: list[int] = []
 
@@ -209,7 +219,7 @@ async def test_a_batch_is_said_again_row_by_row_as_it_was_refused(autojump_clock
         await trio.sleep(2.0)
     assert calls == [4]
     assert queue.said == [(b"0", "accept"), (b"2", "accept"), (b"3", "accept"), (b"1", "accept")]
-    assert lines(runtime.ledger("q")) == {"received": 4, "acked": 4}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 4, "acked": 4}
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
@@ -226,15 +236,15 @@ async def test_a_finish_that_is_refused_after_a_dead_letter_publishes_no_second_
     async with open_runtime(Subscription(queue, answers(then=Retry()), policy=policy)) as runtime:
         await broker.until_empty("q")
     assert bodies(abroad.ready("dead")) == [b"x"]
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 async def test_a_settlement_that_hangs_while_it_is_said_again_is_bounded(autojump_clock: Clock) -> None:
     """Cancelled on the wire, also of a second try: unknown."""
-    queue = StageQueue(StageBroker(), [b"x"], verdicts=[NotApplied("no")])
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no")])
     with trio.move_on_after(5.0):
         async with open_runtime(Subscription(queue, answers())) as runtime:
             await trio.sleep(0.5)
             queue.settling = HANGS
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 1, "unknown": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unknown": 1}

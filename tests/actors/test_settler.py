@@ -12,7 +12,7 @@ from links.abc import SettlementMode
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Retry, RetryAfter
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, answers, lines, numbered, stored
+from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, answers, ledger_counts, numbered, stored
 
 
 @pytest.mark.parametrize(
@@ -29,14 +29,14 @@ async def test_verdicts_are_booked_and_decide_about_the_copy(
     verdict: LeaseLost | None, line: str, settles: SettlementMode, autojump_clock: Clock
 ) -> None:
     """DESIGN 3.7: said, at last, or unknown: the copy goes out; lost: no copy, and its room returns."""
-    broker = StageBroker()
-    queue = StageQueue(broker, [b"x", b"y"], verdicts=[verdict], settles=settles, copies=1)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, [b"x", b"y"], verdicts=[verdict], settles=settles, copies=1)
     async with open_runtime(Subscription(queue, answers(RetryAfter(5.0), RetryAfter(5.0)))) as runtime:
         await trio.sleep(30.0)
     copies = 2 if line in ("delayed", "unknown") else 1
     expected = {"received": 2, "delayed": 1, "owed": copies, "published": copies}
     expected[line] = expected.get(line, 0) + 1
-    assert lines(runtime.ledger("q")) == expected
+    assert ledger_counts(runtime.ledger("q")) == expected
     assert len(broker.published) == copies
 
 
@@ -47,15 +47,15 @@ async def test_a_settlement_that_fails_does_not_leave_the_loop(autojump_clock: C
     broker.refuse_settlements("q", 1)
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         await trio.sleep(0.5)
-        assert lines(runtime.ledger("q")) == {"received": 3, "acked": 2, "in_flight": 1}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "in_flight": 1}
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 3, "acked": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
     assert stored(broker, "q") == []
 
 
 async def test_a_verb_that_was_not_applied_degrades_until_one_is_said(autojump_clock: Clock) -> None:
     """DESIGN 3.8: a settlement that fails marks the subscription degraded, until it is said."""
-    queue = StageQueue(StageBroker(), [b"x", b"y"], verdicts=[NotApplied("a constraint")])
+    queue = ScriptedQueue(ScriptedBroker(), [b"x", b"y"], verdicts=[NotApplied("a constraint")])
     said: list[tuple[str, ...]] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -153,19 +153,19 @@ async def test_a_late_outcome_of_an_old_life_says_nothing(autojump_clock: Clock)
         await trio.sleep(1.0)
         broker.sever("q")
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 3, "unsettled": 1, "retried": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 1, "retried": 1, "acked": 1}
 
 
 async def test_an_order_whose_lease_runs_out_before_its_turn_is_said(autojump_clock: Clock) -> None:
     """DESIGN 3.4: a lease that has run out here and was taken by nobody is still ours: the token judges."""
-    queue = StageQueue(StageBroker(), numbered(3), lease=10.0, settling=12.0, extending=HANGS, limit=2)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(3), lease=10.0, settling=12.0, extending=HANGS, limit=2)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         await trio.sleep(1.0 + int(delivery.body))
 
     async with open_runtime(Subscription(queue, handler, concurrency=2), grace=60.0) as runtime:
         await trio.sleep(12.5)
-        assert lines(runtime.ledger("q")) == {"received": 2, "in_flight": 2}
+        assert ledger_counts(runtime.ledger("q")) == {"received": 2, "in_flight": 2}
         queue.settling = 0.0
     assert queue.said[:2] == [(b"0", "accept"), (b"1", "accept")]
     books = runtime.ledger("q")

@@ -17,7 +17,7 @@ from links.abc import Link, Lost
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
 from settlement import Delivery, Policy, Retry
-from tests.actors.doubles import Clock, StageBroker, StageQueue, acked, answers, stored
+from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, acked, answers, stored
 
 
 async def test_a_refusal_leaves_bare(autojump_clock: Clock) -> None:
@@ -145,12 +145,12 @@ async def test_two_refused_brokers_of_one_name_are_two_refusals(autojump_clock: 
 async def test_a_bug_at_start_up_propagates(autojump_clock: Clock) -> None:
     """DESIGN 4: anything that is no weather is a bug and propagates, also from an attach."""
 
-    class Broken(StageQueue):
+    class Broken(ScriptedQueue):
         def attach(self, *_: object, **__: object) -> object:  # type: ignore[override]
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        async with open_runtime(Subscription(Broken(StageBroker()), answers())):
+        async with open_runtime(Subscription(Broken(ScriptedBroker()), answers())):
             pytest.fail("entered")
 
 
@@ -226,7 +226,7 @@ async def test_a_refusal_after_start_up_is_weather(autojump_clock: Clock) -> Non
 async def test_a_slow_refusal_is_waited_for(autojump_clock: Clock) -> None:
     """DESIGN 4: a refusal is raised once every other subscription was heard, so that a slow refusal is not hidden."""
 
-    class Slow(StageQueue):
+    class Slow(ScriptedQueue):
         @asynccontextmanager
         async def attach(
             self,
@@ -246,7 +246,7 @@ async def test_a_slow_refusal_is_waited_for(autojump_clock: Clock) -> None:
     broker.refuse("q")
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(
-            Subscription(broker.queue("q"), answers()), Subscription(Slow(StageBroker(), name="slow"), answers())
+            Subscription(broker.queue("q"), answers()), Subscription(Slow(ScriptedBroker(), name="slow"), answers())
         ):
             pytest.fail("entered")
     assert sorted(str(error).split(":")[0] for error in caught.value.exceptions) == ["q", "slow"]

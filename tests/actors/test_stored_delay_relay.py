@@ -16,7 +16,7 @@ from links.memory import MemoryBroker
 from links.memory.source import MemoryQueue
 from settlement import Delivery, OutgoingMessage
 from settlement.plans import Publish
-from tests.actors.doubles import HANGS, Clock, answers, bodies, lines, stored
+from tests.actors.doubles import HANGS, Clock, answers, bodies, ledger_counts, stored
 from tests.faults.schedule import sized
 
 
@@ -41,8 +41,8 @@ async def test_what_is_in_the_store_goes_to_its_queue(autojump_clock: Clock) -> 
     queue = storing(broker, "q", beside.queue("late"))
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("late (stored)")) == {"received": 2, "acked": 2}
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("late (stored)")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 2}
 
 
 def test_one_for_each_store_by_a_name_of_its_own() -> None:
@@ -89,7 +89,7 @@ async def test_a_queue_that_refuses_is_tried_again_without_end(autojump_clock: C
     waits = [later - earlier for earlier, later in pairwise(times)]
     most = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, *[60.0] * (len(waits) - 6)]
     assert [wait for wait, limit in zip(waits, most, strict=True) if not limit / 2 <= wait <= limit + 0.001] == []
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
 async def test_a_row_goes_back_when_its_broker_is_away(autojump_clock: Clock) -> None:
@@ -108,7 +108,7 @@ async def test_a_row_goes_back_when_its_broker_is_away(autojump_clock: Clock) ->
         assert degraded.endswith("is between two connections")
         await trio.sleep(900.0)
         assert runtime.statistics()["late (stored)"].degraded == ()
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
 async def test_what_is_no_stored_copy_is_put_back_and_logged(
@@ -121,7 +121,7 @@ async def test_what_is_no_stored_copy_is_put_back_and_logged(
         await trio.sleep(3_600.0)
     assert stored(beside, "late") == [b"strange"]
     assert "it is no stored copy" in caplog.text
-    books = lines(runtime.ledger("late (stored)"))
+    books = ledger_counts(runtime.ledger("late (stored)"))
     assert books.keys() == {"received", "acked", "delayed"}
     assert books["acked"] == 1
     assert 60 < books["delayed"] < 130
@@ -138,4 +138,4 @@ async def test_a_drain_forwards_no_more_and_gives_back_what_is_in_hand(autojump_
         await trio.sleep(0.1)
         beside.fill("late", [b"2"])
     assert stored(beside, "late") == [b"1", b"2"]
-    assert lines(runtime.ledger("late (stored)")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("late (stored)")) == {"received": 1, "unsettled": 1}

@@ -9,7 +9,7 @@ from trio.testing import wait_all_tasks_blocked
 from actors import Subscription, open_runtime
 from links.memory import MemoryBroker, MemoryQueue
 from settlement import Ack, Copies, FinalStatus, Plan, Policy, Retry, RetryAfter, Wait
-from tests.actors.doubles import StageBroker, StageLink, StageQueue, answers, bodies, lines
+from tests.actors.doubles import ScriptedBroker, ScriptedLink, ScriptedQueue, answers, bodies, ledger_counts
 
 DEAD_LETTER = Policy(max_attempts=1, dead_letter="dead")
 
@@ -48,7 +48,7 @@ async def assert_unsettled_when_cancelled_in(name, subscription):
             await trio.sleep(11)
             assert running(name) == 1
             scope.cancel()
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     assert bodies(subscription.source.broker.ready("q")) == [b"job"]
 
 
@@ -59,7 +59,7 @@ async def test_link_actor_restarts_after_its_link_breaks(broker, concurrency, au
         broker.sever("q")
         await broker.until_empty("q")
     assert runtime.statistics()["q"].restarts == 1
-    assert lines(runtime.ledger("q")) == {"received": 2, "unsettled": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 1, "acked": 1}
 
 
 async def test_cancelled_link_actor_leaves_the_delivery_unsettled(broker, autojump_clock):
@@ -74,7 +74,7 @@ async def test_cancelled_link_actor_does_not_send_the_outcomes_in_its_mailbox(br
             broker.fill("q", [b"second", b"third"])
             await wait_all_tasks_blocked()
             scope.cancel()
-    assert lines(runtime.ledger("q")) == {"received": 3, "unknown": 1, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unknown": 1, "unsettled": 2}
     assert {b"second", b"third"} <= set(bodies(broker.ready("q")))
 
 
@@ -85,7 +85,7 @@ async def test_lease_keeper_recovers_from_a_failed_renewal(broker, caplog, autoj
         await broker.until_empty("q")
     assert caplog.text.count("could not renew") == 1
     assert runtime.statistics()["q"].restarts == 0
-    assert lines(runtime.ledger("q")) == {"received": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
 async def test_lease_keeper_restarts_with_its_link(broker, autojump_clock):
@@ -93,7 +93,7 @@ async def test_lease_keeper_restarts_with_its_link(broker, autojump_clock):
         await trio.sleep(15)
         broker.sever("q")
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 2, "unsettled": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 1, "acked": 1}
 
 
 async def test_lease_keeper_resumes_after_an_idle_period(broker, autojump_clock):
@@ -101,23 +101,23 @@ async def test_lease_keeper_resumes_after_an_idle_period(broker, autojump_clock)
         await trio.sleep(1000)
         broker.fill("q", [b"later"])
         await broker.until_empty("q")
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 2}
 
 
 async def test_lease_keeper_renews_early_for_a_lease_that_arrives_nearly_used_up(autojump_clock):
-    class SlowLink(StageLink):
+    class SlowLink(ScriptedLink):
         async def receive(self, limit):
             batch = await super().receive(limit)
             for received in batch:
                 received.expires -= 25
             return batch
 
-    queue = StageQueue(StageBroker(), [b"while idle"], lease=30, link=SlowLink)
+    queue = ScriptedQueue(ScriptedBroker(), [b"while idle"], lease=30, link=SlowLink)
     async with open_runtime(Subscription(queue, answers(taking=20), concurrency=2), grace=60) as runtime:
         await trio.sleep(3)
         queue.messages.append(b"between renewals")
         await trio.sleep(3)
-    assert lines(runtime.ledger("q")) == {"received": 2, "acked": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 2}
 
 
 async def test_cancelled_lease_keeper_leaves_the_delivery_unsettled(broker, autojump_clock):
@@ -135,7 +135,7 @@ async def test_delay_timer_keeps_a_copy_through_failed_publishes_and_a_link_rest
         broker.reopen("q")
         await trio.sleep(60)
         assert (runtime.statistics()["q"].degraded, runtime.statistics()["q"].restarts) == ((), 1)
-    assert lines(runtime.ledger("q")) == {"received": 2, "delayed": 1, "acked": 1, "owed": 1, "published": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "delayed": 1, "acked": 1, "owed": 1, "published": 1}
 
 
 @pytest.mark.usefixtures("holding")
@@ -147,7 +147,7 @@ async def test_delay_timer_ends_the_holds_of_a_broken_link_and_serves_the_next_o
         broker.sever("q")
         await broker.until_empty("q")
         assert running("DelayTimer._hold") == 0
-    assert lines(runtime.ledger("q")) == {"received": 3, "unsettled": 1, "delayed": 1, "acked": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 1, "delayed": 1, "acked": 1}
 
 
 @pytest.mark.usefixtures("holding")
@@ -166,7 +166,7 @@ async def test_dead_letter_publisher_recovers_from_failed_publishes(broker, auto
         await broker.until_empty("q")
         assert (runtime.statistics()["q"].degraded, runtime.statistics()["q"].restarts) == ((), 0)
     assert bodies(broker.ready("dead")) == [b"job"]
-    assert lines(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
 async def test_cancelled_dead_letter_publisher_leaves_the_delivery_unsettled(broker, autojump_clock):

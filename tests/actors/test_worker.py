@@ -14,7 +14,17 @@ from links.abc import SettlementMode
 from links.memory import MemoryBroker
 from settlement import Ack, Copies, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ended
-from tests.actors.doubles import HANGS, Clock, StageBroker, StageQueue, acked, answers, lines, numbered, stored
+from tests.actors.doubles import (
+    HANGS,
+    Clock,
+    ScriptedBroker,
+    ScriptedQueue,
+    acked,
+    answers,
+    ledger_counts,
+    numbered,
+    stored,
+)
 from tests.faults.schedule import sized
 
 
@@ -128,7 +138,7 @@ async def test_at_concurrency_1_a_slot_returns_when_the_verb_was_said(
     concurrency: int, expected: list[float], autojump_clock: Clock
 ) -> None:
     """DESIGN 3.1: at concurrency 1 the slot returns with the verb, above 1 when the handler ended."""
-    queue = StageQueue(StageBroker(), numbered(4), settling=10.0)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(4), settling=10.0)
     begun: list[float] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -142,7 +152,7 @@ async def test_at_concurrency_1_a_slot_returns_when_the_verb_was_said(
 
 async def test_the_place_returns_with_the_verb(autojump_clock: Clock) -> None:
     """DESIGN 3.1: a place under the limit returns when the verb was said, not when the handler ended."""
-    queue = StageQueue(StageBroker(), numbered(30), settling=10.0, limit=3)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(30), settling=10.0, limit=3)
     async with open_runtime(Subscription(queue, answers(taking=1.0), concurrency=3), grace=100.0) as runtime:
         await trio.sleep(15.0)
         assert runtime.ledger("q").received == 6
@@ -153,7 +163,7 @@ async def test_the_place_returns_with_the_verb(autojump_clock: Clock) -> None:
 
 async def test_the_settler_takes_all_that_is_ready(autojump_clock: Clock) -> None:
     """DESIGN 3.2: the settler takes one, and then all that is ready, so that verbs are said together."""
-    queue = StageQueue(StageBroker(), numbered(60), settling=1.0, limit=20)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(60), settling=1.0, limit=20)
     async with open_runtime(Subscription(queue, answers(), concurrency=20)) as runtime:
         await trio.sleep(10.0)
     assert acked(runtime) == 60
@@ -178,7 +188,7 @@ async def test_a_handler_that_swallows_cancelled_settles_nothing(autojump_clock:
     with trio.move_on_after(1.0):
         async with open_runtime(Subscription(broker.queue("q"), handler)) as runtime:
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
     assert stored(broker, "q") == [b"x", b"y"]
     assert begun == [b"x"]
 
@@ -198,7 +208,7 @@ async def test_grace_over_for_a_handler_that_swallows_cancelled(concurrency: int
     async with open_runtime(Subscription(broker.queue("q"), handler, concurrency=concurrency), grace=3.0) as runtime:
         await trio.sleep(1.0)
     assert trio.current_time() == 4.0
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
 
 
 async def test_a_handler_that_fails_while_it_is_cancelled(
@@ -221,12 +231,12 @@ async def test_a_handler_that_fails_while_it_is_cancelled(
 
     async with open_runtime(Subscription(broker.queue("q"), handler), grace=3.0) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     with trio.move_on_after(2.0) as scope:
         async with open_runtime(Subscription(broker.queue("q"), handler)) as runtime:
             await trio.sleep_forever()
     assert scope.cancelled_caught
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 2
 
 
@@ -245,7 +255,7 @@ async def test_a_plain_failure_while_cancelled_is_logged(
 
     async with open_runtime(Subscription(broker.queue("q"), handler), grace=3.0) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     assert "failed while it was being cancelled" in caplog.text
 
 
@@ -294,7 +304,7 @@ async def test_nothing_is_started_after_a_cancel(autojump_clock: Clock) -> None:
     with scope:
         async with open_runtime(Subscription(broker.queue("q", limit=20), handler)) as runtime:
             await trio.sleep_forever()
-    assert lines(runtime.ledger("q")) == {"received": 20, "unsettled": 20}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 20, "unsettled": 20}
     assert begun == [b"0"]
 
 
@@ -303,7 +313,7 @@ async def test_nothing_is_started_after_a_cancel(autojump_clock: Clock) -> None:
 
 async def test_alone_each_worker_says_its_own_verb(autojump_clock: Clock) -> None:
     """DESIGN 3.8: in ALONE mode a worker says its own verb, so that one slow settlement holds nobody up."""
-    queue = StageQueue(StageBroker(), numbered(8), settles=SettlementMode.ALONE, settling=1.0, limit=4)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(8), settles=SettlementMode.ALONE, settling=1.0, limit=4)
     async with open_runtime(Subscription(queue, answers(), concurrency=4)) as runtime:
         await trio.sleep(2.5)
     assert acked(runtime) == 8
@@ -361,11 +371,11 @@ async def test_alone_a_delivery_whose_own_connection_breaks(when: str, autojump_
 
 async def test_at_most_once_says_nothing(autojump_clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     """DESIGN 6 (Runtime) and 3.9: each outcome that cannot be said is *refused*; one warning per outcome."""
-    queue = StageQueue(StageBroker(), numbered(6), at_most_once=True)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(6), at_most_once=True)
     handler = answers(Ack(), Retry(), Ack(), Retry(), Ack(), Ack())
     async with open_runtime(Subscription(queue, handler)) as runtime:
         await trio.sleep(5.0)
-    assert lines(runtime.ledger("q")) == {"received": 6, "refused": 6}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 6, "refused": 6}
     assert queue.said == []
     assert sorted(record.args[2].split()[0] for record in caplog.records if record.levelno == logging.WARNING) == [  # type: ignore[index,union-attr]
         "Ack()",
@@ -375,25 +385,25 @@ async def test_at_most_once_says_nothing(autojump_clock: Clock, caplog: pytest.L
 
 async def test_at_most_once_a_cancelled_handler_is_refused(autojump_clock: Clock) -> None:
     """DESIGN 3.9: at most once, *no* outcome is booked *refused* too, also for what was never started."""
-    queue = StageQueue(StageBroker(), numbered(3), at_most_once=True, limit=3)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(3), at_most_once=True, limit=3)
     async with open_runtime(Subscription(queue, answers(taking=HANGS)), grace=2.0) as runtime:
         await trio.sleep(1.0)
-    assert lines(runtime.ledger("q")) == {"received": 3, "refused": 3}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "refused": 3}
 
 
 async def test_at_most_once_copies(autojump_clock: Clock) -> None:
     """DESIGN 3.9: at most once a copy can be published after nothing was said; it is owed and published."""
-    broker = StageBroker()
-    queue = StageQueue(broker, numbered(2), at_most_once=True)
+    broker = ScriptedBroker()
+    queue = ScriptedQueue(broker, numbered(2), at_most_once=True)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(4.0)))) as runtime:
         await trio.sleep(10.0)
-    assert lines(runtime.ledger("q")) == {"received": 2, "delayed": 2, "owed": 2, "published": 2}
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, "delayed": 2, "owed": 2, "published": 2}
     assert sorted((time, letter.body) for time, _, letter in broker.published) == [(4.0, b"0"), (4.0, b"1")]
 
 
 async def test_at_most_once_the_place_returns_with_the_handler(autojump_clock: Clock) -> None:
     """DESIGN 3.1: at most once a place returns when the handler ended."""
-    queue = StageQueue(StageBroker(), numbered(10), at_most_once=True, limit=2)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(10), at_most_once=True, limit=2)
     async with open_runtime(Subscription(queue, answers(taking=1.0), concurrency=2)) as runtime:
         await trio.sleep(3.5)
         assert runtime.ledger("q").received == 8
