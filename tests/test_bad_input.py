@@ -155,23 +155,23 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
         (lambda: subscription(name=""), ["name must be a non-empty string"]),
         (lambda: batch(name=""), ["name must be a non-empty string"]),
         (lambda: policy(dead_letter=""), ["dead_letter must not be an empty name"]),
-        (lambda: Table("", id="id"), ["a table must be 'table' or 'schema.table'", "1 character or more"]),
-        (lambda: table(id=""), ["id must be a column name of 1 character or more"]),
-        (lambda: table(locked_until=""), ["locked_until must be a column name of 1 character or more"]),
-        (lambda: sql_queue(table(group="shop"), group=""), ["group must be", "1 character or more"]),
+        (lambda: Table("", id="id"), ["a table name must have the form 'table' or 'schema.table'", "not ''"]),
+        (lambda: table(id=""), ["id must be a non-empty column name"]),
+        (lambda: table(locked_until=""), ["locked_until must be a non-empty column name"]),
+        (lambda: sql_queue(table(group="shop"), group=""), ["group must be", "a non-empty string"]),
         (lambda: AdvisoryLock(""), ["AdvisoryLock(key) must be a non-empty string"]),
         (lambda: Scheduled(""), ["Scheduled(annotation) must not be empty"]),
         (
             lambda: sql_broker().publisher(""),
-            ["to must be a name with one route here", "not ''", "broker.table(table)"],
+            ["'' must match exactly one queue or table", "matches 0", "broker.table(…)"],
         ),
         # a URL
         (lambda: sql_broker(f"oracle://scott:{SECRET}@host/db"), ["url must be", "sqlite:///", "scheme 'oracle'"]),
         (lambda: sql_broker(f"scott:{SECRET}@host/db"), ["url must be", "sqlite:///", "without a scheme"]),
-        (lambda: sql_broker(f"sqlite://scott:{SECRET}@host/db"), ["url must be", "no host"]),
-        (lambda: sql_broker("sqlite:///"), ["url must be", "names no file"]),
+        (lambda: sql_broker(f"sqlite://scott:{SECRET}@host/db"), ["url must be", "cannot have a host"]),
+        (lambda: sql_broker("sqlite:///"), ["url must be", "the file name is missing"]),
         (lambda: sql_broker("sqlite:///:memory:"), ["url must be", "memory"]),
-        (lambda: sql_broker(f"sqlite:///a.db?key={SECRET}"), ["url must be", "without options"]),
+        (lambda: sql_broker(f"sqlite:///a.db?key={SECRET}"), ["url must be", "without a query string"]),
         (lambda: sql_broker(None), ["url must be", "sqlite:///"]),
         # half a cap where both halves are needed
         (lambda: sql_subscription(max_attempts=3), ["dead_letter must be a name", "max_attempts=3", "both or neither"]),
@@ -184,21 +184,21 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
         ),
         (
             lambda: sql_subscription(max_attempts=3, dead_letter="orders"),
-            ["dead_letter must be another queue than 'orders'"],
+            ["dead_letter must not be the subscription's own queue 'orders'"],
         ),
         # a form that the database has not
         (lambda: sql_queue(claim=RowLock()), ["claim must be Lease(seconds) or AdvisoryLock(key), not RowLock("]),
         (lambda: sql_queue(claim=AdvisoryLock("order-{id}")), ["claim must be Lease(seconds)"]),
-        (lambda: sql_queue(table(locked_until=None)), ["locked_until", "'orders' has none"]),
+        (lambda: sql_queue(table(locked_until=None)), ["locked_until", "'orders' has no locked_until column"]),
         (lambda: sql_queue(group="shop"), ["group must be None", "'shop'"]),
         (lambda: sql_queue(table(group="shop")), ["group must be"]),
-        (lambda: table(attempt="body"), ["'body'", "plays two roles", "payload", "attempt"]),
+        (lambda: table(attempt="body"), ["'body'", "is used for both", "payload", "attempt"]),
         (lambda: memory_queue(delays=Hold(1)), ["delays must be Native() or Copies(...)", "Hold"]),
         # a policy
         (lambda: policy(on_error="retry"), ["on_error must be Ack(), Retry(), RetryAfter(delay), Drop()", "'retry'"]),
         (lambda: policy(on_error=Retry), ["on_error must be", "Retry"]),
         (lambda: policy(on_undecodable=Drop), ["on_undecodable must be", "Drop"]),
-        (lambda: policy(on_error=DeadLetter()), ["on_error=DeadLetter() requires", "dead_letter must name one"]),
+        (lambda: policy(on_error=DeadLetter()), ["on_error=DeadLetter() requires", "Policy(dead_letter=...)"]),
         (lambda: policy(failures={ValueError: 1}), ["failures[ValueError] must be", "not 1"]),
         (lambda: policy(failures={"ValueError": Drop()}), ["the keys of failures must be Exception subclasses"]),
         (lambda: policy(failures={KeyboardInterrupt: Drop()}), ["the keys of failures must be Exception subclasses"]),
@@ -242,9 +242,8 @@ async def test_what_is_no_outcome_is_a_type_error_answered_by_the_policy(
         await broker.until_empty("orders")
     assert run.ledger("orders").dropped == 1
     (error,) = errors
-    assert (
-        str(error) == f"orders: a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {result!r}"
-    )
+    shown = "the class Ack; add the parentheses: Ack()" if result is Ack else repr(result)
+    assert str(error) == f"orders: a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {shown}"
 
 
 @pytest.mark.memory
@@ -352,7 +351,7 @@ async def test_a_missing_table_is_refused_at_start_up(tmp_path: Path) -> None:
     [
         ({"lease": "DATETIME"}, ["'lease'", "locked_until", "DATETIME", "REAL", "INTEGER", "TEXT"]),
         ({"due": "BLOB"}, ["'due'", "retry_after", "BLOB"]),
-        ({"lease": "REAL NOT NULL DEFAULT 0"}, ["'lease'", "NOT NULL", "NULL is what a free row holds"]),
+        ({"lease": "REAL NOT NULL DEFAULT 0"}, ["'lease'", "NOT NULL", "must be NULL for a row that is not leased"]),
         ({"id": "INTEGER"}, ["'id'", "PRIMARY KEY or UNIQUE"]),
     ],
 )
@@ -389,7 +388,7 @@ async def test_two_refusals_leave_together(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "fragments"),
     [
-        (b"this is no database, but a text of more than a hundred bytes" * 3, ["no SQLite database", "backup"]),
+        (b"this is no database, but a text of more than a hundred bytes" * 3, ["not a SQLite database", "backup"]),
         (None, ["No such file", "create the database"]),
     ],
     ids=["corrupt", "missing"],
@@ -422,7 +421,9 @@ async def test_a_database_that_is_damaged_in_use_is_a_clear_error(tmp_path: Path
 
     async def publish() -> None:
         async with broker.connect():
-            with pytest.raises(LinkBroken, match=r"'orders': .*shop\.db: .*malformed.*; the row may be there or not"):
+            with pytest.raises(
+                LinkBroken, match=r"'orders': .*shop\.db: .*malformed.*; the insert may or may not have been committed"
+            ):
                 await broker.publisher(table()).publish(b"lost?")
             await trio.sleep_forever()
 
@@ -455,7 +456,7 @@ async def test_a_locked_database_is_waited_for_and_nothing_is_lost(impatient: No
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         async with open_runtime(Subscription(source, handle)) as run:
             other.execute("BEGIN IMMEDIATE")
-            with pytest.raises(PublishNotAccepted, match="held the lock of the file for") as caught:
+            with pytest.raises(PublishNotAccepted, match="kept the database locked for") as caught:
                 await broker.publisher(table()).publish(b"refused")
             assert "shop.db" in str(caught.value)
             other.execute("INSERT INTO orders (body) VALUES (?)", (b"theirs",))
