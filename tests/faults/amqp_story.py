@@ -2,7 +2,7 @@
 
 The broker stamps each message that it hands out with a number, as a delivery annotation, which no copy may carry on. By
 it both sides of one hand-over are known as the same. A verb gets no answer here, so that what was written may be
-unknown, and proved is what is booked (`exact` is false). Beside the invariants of tests/faults/story.py: there are
+unknown, and proved is what is booked (`exact` is false). Beside the invariants of tests/faults/history.py: there are
 never more deliveries with a link than its credit, *released* is what no handler began, and the attempt is the count of
 copies, the broker's count and one.
 """
@@ -37,11 +37,11 @@ from links.errors import LinkBroken
 from settlement import Delivery, OutgoingMessage
 from settlement.amqp import Accepted, Modified, Rejected
 from settlement.ledger import FinalStatus
-from tests.faults.fates import Fate, Rules, Say
-from tests.faults.story import HandOver, Story
+from tests.faults.history import HandOver, History
+from tests.faults.oracle import Expectation, Rules, Say
 from tests.faults.world import DEAD, QUEUE
 
-__all__ = ["GRAVEYARD", "AmqpRules", "AmqpStory", "WatchedBroker", "is_sequence", "virtual_wall", "watched_broker"]
+__all__ = ["GRAVEYARD", "AmqpHistory", "AmqpRules", "WatchedBroker", "is_sequence", "virtual_wall", "watched_broker"]
 
 GRAVEYARD = "graveyard"
 """Where the broker puts what is rejected."""
@@ -60,27 +60,33 @@ class AmqpRules(Rules):
     counts = True
     """The broker's count is asked for."""
 
-    def again(self, counted: bool) -> Fate:
+    def again(self, counted: bool) -> Expectation:
         if self.at_most_once:
-            return Fate(FinalStatus.REFUSED, None) if counted else Fate(FinalStatus.RETRIED, None, after="copy")
+            return (
+                Expectation(FinalStatus.REFUSED, None)
+                if counted
+                else Expectation(FinalStatus.RETRIED, None, after="copy")
+            )
         return (
-            Fate(FinalStatus.RETRIED, Modified()) if counted else Fate(FinalStatus.RETRIED, Accepted(), before="copy")
+            Expectation(FinalStatus.RETRIED, Modified())
+            if counted
+            else Expectation(FinalStatus.RETRIED, Accepted(), before="copy")
         )
 
-    def later(self, delay: float, counted: bool) -> Fate:
+    def later(self, delay: float, counted: bool) -> Expectation:
         if self.at_most_once:
-            return Fate(FinalStatus.DELAYED, None, after="copy", waits=self.delays == "copies")
+            return Expectation(FinalStatus.DELAYED, None, after="copy", waits=self.delays == "copies")
         match self.delays, counted:
             case "copies", _:
-                return Fate(FinalStatus.DELAYED, Rejected(), after="copy", waits=True)
+                return Expectation(FinalStatus.DELAYED, Rejected(), after="copy", waits=True)
             case "hold", True:
-                return Fate(FinalStatus.DELAYED, Modified(), waits=True)
+                return Expectation(FinalStatus.DELAYED, Modified(), waits=True)
             case "native", True:
-                return Fate(FinalStatus.DELAYED, Modified(delay))
+                return Expectation(FinalStatus.DELAYED, Modified(delay))
             case "hold" | "native", False:
-                return Fate(FinalStatus.DELAYED, Accepted(), before="copy", waits=True)
+                return Expectation(FinalStatus.DELAYED, Accepted(), before="copy", waits=True)
             case "scheduled", _:
-                return Fate(FinalStatus.DELAYED, Accepted(), before="copy")
+                return Expectation(FinalStatus.DELAYED, Accepted(), before="copy")
             case _:
                 raise ValueError(self.delays)
 
@@ -96,7 +102,7 @@ def is_sequence(name: bytes) -> bool:
     return name.startswith(b"bad") and name[-1] % 2 == 0
 
 
-class AmqpStory(Story):
+class AmqpHistory(History):
     """Hears a `WatchedBroker`."""
 
     exact = False
@@ -151,7 +157,7 @@ class AmqpStory(Story):
 
 
 class WatchedStore(Store):
-    story: AmqpStory
+    story: AmqpHistory
 
     def publish(self, address: str, raw: bytes, delivery_count: int = 0) -> list[StoredQueue]:
         queues = super().publish(address, raw, delivery_count)
@@ -166,7 +172,7 @@ class WatchedBroker(EmbeddedBroker):
 
     latest: WatchedBroker
 
-    def __init__(self, story: AmqpStory) -> None:
+    def __init__(self, story: AmqpHistory) -> None:
         policies = {QUEUE: QueuePolicy(dead_letter=GRAVEYARD)}
         super().__init__(policies=policies, idle_timeout=20.0)
         self.store = WatchedStore(policies, QueuePolicy())

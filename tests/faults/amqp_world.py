@@ -19,7 +19,7 @@ from links.amqp.wire.values import LIST, compound, string
 from links.errors import ConnectionBroken
 from settlement import Copies, Hold, Native, OutgoingMessage, Scheduled
 from settlement.amqp import AT_LEAST_ONCE, AT_MOST_ONCE, Delays
-from tests.faults.amqp_story import AmqpRules, AmqpStory, UncountedRules, WatchedBroker, is_sequence, watched_broker
+from tests.faults.amqp_story import AmqpHistory, AmqpRules, UncountedRules, WatchedBroker, is_sequence, watched_broker
 from tests.faults.cable import Cable
 from tests.faults.world import DEAD, QUEUE, World
 
@@ -62,10 +62,10 @@ class AmqpWorld(World):
     idle = 0.1
     strangers = True
     options: AmqpOptions
-    story: AmqpStory
+    story: AmqpHistory
 
-    def __init__(self, options: AmqpOptions, dice: Random) -> None:
-        super().__init__(options, dice, AmqpStory(at_most_once=options.at_most_once))
+    def __init__(self, options: AmqpOptions, rng: Random) -> None:
+        super().__init__(options, rng, AmqpHistory(at_most_once=options.at_most_once))
         self.server = WatchedBroker(self.story)
         self.latency = options.latency
         self.cables: list[Cable] = []
@@ -73,9 +73,9 @@ class AmqpWorld(World):
         self.nursery: trio.Nursery
 
     @staticmethod
-    def draw(dice: Random) -> AmqpOptions:
-        choice = dice.choice
-        at_most_once = dice.random() < 0.12
+    def draw(rng: Random) -> AmqpOptions:
+        choice = rng.choice
+        at_most_once = rng.random() < 0.12
         copies: list[Delays] = [Copies(1), Copies(3), Copies(), Scheduled("x-opt-delivery-delay")]
         others: list[Delays] = [Hold(1), Hold(4, max_delay=3.0), Hold(50), Native(), Native()]
         return AmqpOptions(
@@ -195,11 +195,11 @@ class AmqpWorld(World):
                     pass
 
     def fault(self, name: str) -> None:
-        server, dice = self.server, self.dice
+        server, rng = self.server, self.rng
         self.story.stolen = True
         cables = [each for each in self.cables if not each.is_cut]
-        some = cables if dice.random() < 0.5 else cables[:1]
-        peers = server.peers[:] if dice.random() < 0.5 else server.peers[:1]
+        some = cables if rng.random() < 0.5 else cables[:1]
+        peers = server.peers[:] if rng.random() < 0.5 else server.peers[:1]
         match name:
             case "cut":
                 for cable in some:
@@ -210,7 +210,7 @@ class AmqpWorld(World):
             case "freeze" | "freeze_out" | "freeze_back":
                 for cable in some:
                     self.freeze(cable, name)
-                self.later([0.1, 1.0, 100.0], "thaw" if dice.random() < 0.5 else "cut")
+                self.later([0.1, 1.0, 100.0], "thaw" if rng.random() < 0.5 else "cut")
             case "freeze_peer":
                 for peer in peers:
                     peer.freeze()
@@ -231,9 +231,9 @@ class AmqpWorld(World):
                 for peer in peers:
                     peer.close(Condition("amqp:connection:forced", "by an operator"))
             case "take_back" | "finish":
-                state = dice.choice([State.RELEASED, State.MODIFIED]) if name == "take_back" else State.ACCEPTED
+                state = rng.choice([State.RELEASED, State.MODIFIED]) if name == "take_back" else State.ACCEPTED
                 for peer in peers:
-                    server.take_back(peer, state, dice.randint(1, 5))
+                    server.take_back(peer, state, rng.randint(1, 5))
             case "refuse":
                 server.refuse(QUEUE, Condition("amqp:not-found", "there is no such queue"))
                 self.detach(QUEUE)
@@ -256,7 +256,7 @@ class AmqpWorld(World):
             case "up":
                 self.down = False
             case "slow":
-                self.latency = dice.choice([0.0, 0.05, 1.0])
+                self.latency = rng.choice([0.0, 0.05, 1.0])
                 for cable in cables:
                     cable.latency = self.latency
             case _:
@@ -269,7 +269,7 @@ class AmqpWorld(World):
             await trio.sleep(after)
             self.fault(name)
 
-        self.nursery.start_soon(following, self.dice.choice(seconds))
+        self.nursery.start_soon(following, self.rng.choice(seconds))
 
     def calm_down(self) -> None:
         for name in ("thaw", "admit", "admit_dead", "up"):

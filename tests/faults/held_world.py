@@ -43,32 +43,32 @@ class HeldScenario(PinnedScenario):
     form: str
 
 
-def draw(dice: Random, form: str, weather: Mapping[bool, Sequence[str]]) -> HeldScenario:
+def draw(rng: Random, form: str, weather: Mapping[bool, Sequence[str]]) -> HeldScenario:
     """A scenario; `weather`: what may befall it, where it is quiet, and where it is not."""
-    quiet = dice.random() < 0.5
+    quiet = rng.random() < 0.5
     faults = weather[quiet]
-    capped = Policy(max_attempts=dice.choice([1, 1, 2, 3]), dead_letter="dead")
-    size = dice.choice([1, 1, 2, 5])
+    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    size = rng.choice([1, 1, 2, 5])
     return HeldScenario(
         form=form,
         size=size,
-        lanes=dice.choice([1, 3, 100]),
-        writes=size == 1 and dice.random() < 0.7,
+        lanes=rng.choice([1, 3, 100]),
+        writes=size == 1 and rng.random() < 0.7,
         quiet=quiet,
-        messages=dice.randint(10, 60),
-        grouped=dice.random() < 0.4,
-        marks=dice.random() < 0.4,
-        concurrency=dice.choice([1, 2, 5]),
-        limit=dice.choice([None, None, 3, 8]),
-        policy=dice.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=dice.choice([1, 1, 2]),
-        faults=tuple(sorted((dice.uniform(0, 0.6), dice.choice(faults)) for _ in range(dice.randint(0, 10)))),
-        early=dice.random() < 0.2,
-        stubborn=dice.random() < 0.3,
-        end=dice.choice(["drain", "cancel"]),
-        end_at=dice.uniform(0, dice.choice([0.5, 2.0])),
-        grace=dice.choice([0.0, 0.5]),
-        close_timeout=dice.choice([1.0, 2.5]),
+        messages=rng.randint(10, 60),
+        grouped=rng.random() < 0.4,
+        marks=rng.random() < 0.4,
+        concurrency=rng.choice([1, 2, 5]),
+        limit=rng.choice([None, None, 3, 8]),
+        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
+        rivals=rng.choice([1, 1, 2]),
+        faults=tuple(sorted((rng.uniform(0, 0.6), rng.choice(faults)) for _ in range(rng.randint(0, 10)))),
+        early=rng.random() < 0.2,
+        stubborn=rng.random() < 0.3,
+        end=rng.choice(["drain", "cancel"]),
+        end_at=rng.uniform(0, rng.choice([0.5, 2.0])),
+        grace=rng.choice([0.0, 0.5]),
+        close_timeout=rng.choice([1.0, 2.5]),
     )
 
 

@@ -29,8 +29,8 @@ from links.memory.store import MemoryStore
 from settlement import Copies, Delivery, Native, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
-from tests.faults.fates import Fate, Rules
-from tests.faults.story import HandOver, Story
+from tests.faults.history import HandOver, History
+from tests.faults.oracle import Expectation, Rules
 from tests.faults.world import DEAD, ELSEWHERE, QUEUE, World
 
 __all__ = ["MemoryOptions", "MemoryWorld"]
@@ -56,16 +56,16 @@ class MemoryRules(Rules):
 
     accept, reject, back = Accept(), Reject(), PutBack()
 
-    def again(self, counted: bool) -> Fate:  # noqa: ARG002 -- everything counts here
-        return Fate(FinalStatus.RETRIED, PutBack())
+    def again(self, counted: bool) -> Expectation:  # noqa: ARG002 -- everything counts here
+        return Expectation(FinalStatus.RETRIED, PutBack())
 
-    def later(self, delay: float, counted: bool) -> Fate:  # noqa: ARG002
+    def later(self, delay: float, counted: bool) -> Expectation:  # noqa: ARG002
         if self.delays == "copies":
-            return Fate(FinalStatus.DELAYED, Reject(), after="copy", waits=True)
-        return Fate(FinalStatus.DELAYED, PutBack(delay))
+            return Expectation(FinalStatus.DELAYED, Reject(), after="copy", waits=True)
+        return Expectation(FinalStatus.DELAYED, PutBack(delay))
 
 
-class MemoryStory(Story):
+class MemoryHistory(History):
     """Hears the broker's own log."""
 
     main: MemoryBroker
@@ -119,7 +119,7 @@ class MemoryStory(Story):
 class Log(list[Any]):
     """A broker's, which the story hears."""
 
-    def __init__(self, story: MemoryStory) -> None:
+    def __init__(self, story: MemoryHistory) -> None:
         super().__init__()
         self.story = story
 
@@ -134,7 +134,7 @@ class Log(list[Any]):
 
 
 class WatchedStore(MemoryStore):
-    story: MemoryStory
+    story: MemoryHistory
 
     def add(self, letter: OutgoingMessage) -> None:
         super().add(letter)
@@ -157,8 +157,8 @@ class WatchedPublisher(MemoryPublisher):
 class WatchedBroker(MemoryBroker):
     """Tells the story what it stores, and has a log that does the rest."""
 
-    def __init__(self, name: str, story: MemoryStory, dice: Random) -> None:
-        super().__init__(name, dice=dice)
+    def __init__(self, name: str, story: MemoryHistory, rng: Random) -> None:
+        super().__init__(name, rng=rng)
         self.story = story
 
     def store(self, name: str) -> MemoryStore:
@@ -187,24 +187,24 @@ class MemoryWorld(World):
     messages = (30, 80)
     early = 0.1
     options: MemoryOptions
-    story: MemoryStory
+    story: MemoryHistory
 
-    def __init__(self, options: MemoryOptions, dice: Random) -> None:
-        super().__init__(options, dice, MemoryStory())
-        self.main = self.story.main = WatchedBroker("main", self.story, dice)
+    def __init__(self, options: MemoryOptions, rng: Random) -> None:
+        super().__init__(options, rng, MemoryHistory())
+        self.main = self.story.main = WatchedBroker("main", self.story, rng)
         self.main.log = Log(self.story)
-        self.foreign = WatchedBroker("abroad", self.story, dice)
+        self.foreign = WatchedBroker("abroad", self.story, rng)
         self.dead_store = self.main.store(DEAD)
         self.hanging = False
 
     @staticmethod
-    def draw(dice: Random) -> MemoryOptions:
+    def draw(rng: Random) -> MemoryOptions:
         delays: list[Native | Copies] = [Native(), Native(), Copies(1), Copies(3), Copies(50), Copies()]
         return MemoryOptions(
-            delays=dice.choice(delays),
-            lease=dice.choice([None, None, 1.0, 6.0, 30.0]),
-            settles=dice.choice([SettlementMode.TOGETHER, SettlementMode.TOGETHER, SettlementMode.ALONE]),
-            limit=dice.choice([None, None, 1, 9, 40]),
+            delays=rng.choice(delays),
+            lease=rng.choice([None, None, 1.0, 6.0, 30.0]),
+            settles=rng.choice([SettlementMode.TOGETHER, SettlementMode.TOGETHER, SettlementMode.ALONE]),
+            limit=rng.choice([None, None, 1, 9, 40]),
         )
 
     @asynccontextmanager
@@ -271,7 +271,7 @@ class MemoryWorld(World):
                 getattr(self.main, name)(QUEUE)
 
     def fault(self, name: str) -> None:
-        main, dice, store = self.main, self.dice, self.dead_store
+        main, rng, store = self.main, self.rng, self.dead_store
         steals = ("sever", "sever_connection", "expire", "refuse", "refuse_connection", "sever_delivery", "take_back")
         self.story.stolen |= name in steals
         match name:
@@ -280,49 +280,49 @@ class MemoryWorld(World):
             case "sever_connection":
                 main.sever_connection()
             case "take_back":
-                self.take_back(dice.randint(1, 5))
+                self.take_back(rng.randint(1, 5))
             case "break_calls":
-                main.break_calls(QUEUE, dice.randint(1, 3))
+                main.break_calls(QUEUE, rng.randint(1, 3))
             case "many_broken_calls":
                 main.break_calls(QUEUE, 7)
             case "lose_confirmations":
-                main.lose_confirmations(QUEUE, dice.randint(1, 4))
+                main.lose_confirmations(QUEUE, rng.randint(1, 4))
             case "lose_dead_confirmations":
-                store.weather.lost_confirmations += dice.randint(1, 4)
+                store.weather.lost_confirmations += rng.randint(1, 4)
             case "refuse_settlements":
-                main.refuse_settlements(QUEUE, dice.randint(1, 5))
+                main.refuse_settlements(QUEUE, rng.randint(1, 5))
             case "many_refused_settlements":
                 main.refuse_settlements(QUEUE, 100)
             case "close_dead":
-                store.weather.closed = dice.random() < 0.7
+                store.weather.closed = rng.random() < 0.7
             case "close":
-                (main.close if dice.random() < 0.5 else main.reopen)(QUEUE)
+                (main.close if rng.random() < 0.5 else main.reopen)(QUEUE)
             case "refuse":
-                (main.refuse if dice.random() < 0.5 else main.admit)(QUEUE)
+                (main.refuse if rng.random() < 0.5 else main.admit)(QUEUE)
                 main.sever(QUEUE)
             case "break_attaches":
-                main.break_attaches(QUEUE, dice.randint(1, 3))
+                main.break_attaches(QUEUE, rng.randint(1, 3))
             case "refuse_connection":
-                (main.refuse_connection if dice.random() < 0.5 else main.admit_connection)()
+                (main.refuse_connection if rng.random() < 0.5 else main.admit_connection)()
                 main.sever_connection()
             case "break_connects":
-                main.break_connects(dice.randint(1, 3))
+                main.break_connects(rng.randint(1, 3))
             case "slow_settlements":
-                self.slow_settlements(dice.choice([0.0, 0.1, 2.0, 10.0]))
+                self.slow_settlements(rng.choice([0.0, 0.1, 2.0, 10.0]))
             case "hanging_settlements":
                 self.hanging = True
                 self.slow_settlements(math.inf)
             case "slow_extensions":
-                main.slow_extensions(QUEUE, dice.choice([0.0, 0.1, 1.0]))
+                main.slow_extensions(QUEUE, rng.choice([0.0, 0.1, 1.0]))
             case "hanging_extensions":
                 main.slow_extensions(QUEUE, math.inf)
             case "stuck":  # what waits behind a settlement loses its lease there
                 self.slow_settlements(10.0)
                 main.slow_extensions(QUEUE, math.inf)
             case "slow_publishes":
-                main.slow_publishes(QUEUE, dice.choice([0.0, 0.2, 3.0]))
+                main.slow_publishes(QUEUE, rng.choice([0.0, 0.2, 3.0]))
             case "slow_dead_publishes":
-                store.weather.slow_publishes = dice.choice([0.0, 0.2, 3.0])
+                store.weather.slow_publishes = rng.choice([0.0, 0.2, 3.0])
             case "hanging_dead_publishes":
                 self.hanging = True
                 store.weather.slow_publishes = math.inf

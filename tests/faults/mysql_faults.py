@@ -92,7 +92,7 @@ class Faults:
         with self._lock:
             self._ordered.clear()
 
-    def befalls(self, name: str) -> bool:
+    def should_inject(self, name: str) -> bool:
         """Does it happen now?"""
         with self._lock:
             if name not in self._ordered:
@@ -113,11 +113,11 @@ def _fatal(texts: Sequence[str], number: int, faults: Faults) -> Sequence[str]:
     """The same statements, with the server's end of the connection among them, where that is due."""
     kill = f"KILL {number}"
     if (at := _commit(texts)) is not None:
-        if faults.befalls("kill_before_commit"):
+        if faults.should_inject("kill_before_commit"):
             return [*texts[:at], kill, *texts[at:]]
-        if faults.befalls("kill_behind_commit"):
+        if faults.should_inject("kill_behind_commit"):
             return [*texts[: at + 1], kill, *texts[at + 1 :]]
-    return [*texts, kill] if faults.befalls("kill_amid") else texts
+    return [*texts, kill] if faults.should_inject("kill_amid") else texts
 
 
 @contextmanager
@@ -151,24 +151,24 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         if faults is None or texts[0].startswith("EXPLAIN") or not any(map(_WRITES.search, texts)):
             return say(session, *texts)
         number = session.server.number
-        if faults.befalls("sever"):
+        if faults.should_inject("sever"):
             shut(session, faults, socket.SHUT_RDWR)
-        elif faults.befalls("cut_amid"):  # the server hears it, and may still be at it while others go on
+        elif faults.should_inject("cut_amid"):  # the server hears it, and may still be at it while others go on
             shut(session, faults, socket.SHUT_RD)
-        elif faults.befalls("deadlock"):
+        elif faults.should_inject("deadlock"):
             raise undone(session, faults)
         told = _fatal(texts, number, faults)
         if told is not texts:
             faults.broken.add(number)
         answers = say(session, *told)
         finishes = _commit(texts) is not None and any(map(_FINISHES.search, texts))
-        if faults.befalls("lose_answer") or (finishes and faults.befalls("lose_verdict")):
+        if faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict")):
             raise lost(session, faults)
         return answers
 
     def executing(session: MysqlSession, *arguments: Any) -> Any:
         faults = faults_of(session)
-        if faults is not None and faults.befalls("deadlock"):
+        if faults is not None and faults.should_inject("deadlock"):
             raise undone(session, faults)
         return execute(session, *arguments)
 

@@ -120,7 +120,7 @@ class MysqlWorld(ServerWorld):
         self.locked = True
         with self.stranger(autocommit=False) as cursor, contextlib.suppress(pymysql.OperationalError):
             if name == "lock":
-                cursor.execute(f"SELECT id FROM jobs WHERE id % 2 = {self.dice.randint(0, 1)} FOR UPDATE")  # noqa: S608
+                cursor.execute(f"SELECT id FROM jobs WHERE id % 2 = {self.rng.randint(0, 1)} FOR UPDATE")  # noqa: S608
             else:
                 cursor.execute("LOCK TABLES jobs WRITE")
             time.sleep(seconds)

@@ -19,7 +19,7 @@ from actors.subscription import AnySubscription
 from links.sql import SqlQueue
 from settlement import Ack, Delivery, Outcome
 from settlement.ledger import Ended, FinalStatus
-from tests.faults.fates import Rules, is_cut
+from tests.faults.oracle import Rules, is_cut
 from tests.faults.table_world import Happened, Life, Scenario, TableWorld
 
 __all__ = ["PinnedScenario", "PinnedWorld", "Work"]
@@ -128,7 +128,7 @@ class PinnedWorld(TableWorld):
         """A handler."""
         works = self.begin(life, [delivery])
         try:
-            if self.scenario.writes and not life.patient and self.dice.random() < 0.7:
+            if self.scenario.writes and not life.patient and self.rng.random() < 0.7:
                 await self.write(works[0])
             outcome = Ack() if life.patient else await self.answer()
         finally:

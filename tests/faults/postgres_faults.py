@@ -135,7 +135,7 @@ class Faults:
         """Fair weather."""
         self._ordered.clear()
 
-    def befalls(self, name: str) -> bool:
+    def should_inject(self, name: str) -> bool:
         """Does it happen now?"""
         if name not in self._ordered:
             return False
@@ -164,11 +164,11 @@ _END = b"SELECT pg_terminate_backend(pg_backend_pid())"
 def _fatal(query: bytes, faults: Faults) -> bytes:
     """The same statements, with the server's end of the connection among them, where that is due."""
     if _commits(query):
-        if faults.befalls("end_before_commit"):
+        if faults.should_inject("end_before_commit"):
             return _COMMIT.sub(_END + b"; COMMIT", query)
-        if faults.befalls("end_behind_commit"):
+        if faults.should_inject("end_behind_commit"):
             return _COMMIT.sub(b"COMMIT; " + _END, query)
-    return query + b"; " + _END if faults.befalls("end_amid") else query
+    return query + b"; " + _END if faults.should_inject("end_amid") else query
 
 
 def _finishes(query: bytes) -> bool:
@@ -195,7 +195,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             yield made
         faults = watched.get(connection.info.dbname)
         finishes = finishing.pop(connection, False)
-        if faults and (faults.befalls("lose_answer") or (finishes and faults.befalls("lose_verdict"))):
+        if faults and (faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict"))):
             raise breaks(connection, faults, "the answers were lost")
 
     async def executing(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
@@ -204,15 +204,15 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             return await strings.results(connection, [query.decode()])
         if faults is None or not _writes(query):
             return await execute(connection, query, *arguments, **options)
-        if faults.befalls("sever"):
+        if faults.should_inject("sever"):
             raise breaks(connection, faults, "severed")
-        if faults.befalls("deadlock"):
+        if faults.should_inject("deadlock"):
             raise psycopg.errors.DeadlockDetected("deadlock (by the test)")
         cursor = await execute(connection, query, *arguments, **options)
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:  # nothing is answered before its end
             finishing[connection] = _finishes(query) or finishing.get(connection, False)
             return cursor
-        if faults.befalls("lose_answer") or (_finishes(query) and faults.befalls("lose_verdict")):
+        if faults.should_inject("lose_answer") or (_finishes(query) and faults.should_inject("lose_verdict")):
             raise breaks(connection, faults, "the answer was lost")
         return cursor
 
@@ -224,10 +224,10 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         if faults is None:
             yield from say(connection, text, found, heard)
             return
-        if faults.befalls("sever"):
+        if faults.should_inject("sever"):
             raise breaks(connection, faults, "severed")
         pid = connection.info.backend_pid
-        if faults.befalls("lose_answer") or (_commits(text) and faults.befalls("lose_verdict")):
+        if faults.should_inject("lose_answer") or (_commits(text) and faults.should_inject("lose_verdict")):
             faults.broken.add(pid)
             with suppress(psycopg.Error):  # that is lost, too
                 yield from say(connection, text, found, lambda _: None)

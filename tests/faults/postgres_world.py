@@ -83,7 +83,7 @@ class PostgresWorld(ServerWorld):
         self.locked = True
         with psycopg.connect(self.tables.url) as stranger:
             if name == "lock":
-                stranger.execute("SELECT FROM jobs WHERE mod(id, 2) = %s FOR UPDATE", (self.dice.randint(0, 1),))
+                stranger.execute("SELECT FROM jobs WHERE mod(id, 2) = %s FOR UPDATE", (self.rng.randint(0, 1),))
             else:
                 stranger.execute("LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             time.sleep(seconds)

@@ -22,10 +22,10 @@ from settlement import Ack, DeadLetter, Delivery, Drop, FailFast, Ledger, Outcom
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 from settlement.plans import CapReached
+from tests.faults.history import Consumer, watched_places
+from tests.faults.invariants import Verdict, judge
 from tests.faults.scenario import Scenario, draw
 from tests.faults.schedule import dice_of, same_schedule
-from tests.faults.story import Consumer, watched_places
-from tests.faults.verdict import Verdict, judge
 from tests.faults.world import ELSEWHERE, World
 
 __all__ = ["run_seed", "weather"]
@@ -55,8 +55,8 @@ def decode(body: bytes) -> Order:
 class Play:
     """One scenario, in its world."""
 
-    def __init__(self, scenario: Scenario, world: World, dice: Random) -> None:
-        self.scenario, self.world, self.dice = scenario, world, dice
+    def __init__(self, scenario: Scenario, world: World, rng: Random) -> None:
+        self.scenario, self.world, self.rng = scenario, world, rng
         self.story = world.story
         self.names = [
             b"%s%04d" % (b"bad" if scenario.decoding and number % 5 == 3 else b"m", number)
@@ -87,7 +87,7 @@ class Play:
                 self.fill(1)
                 continue
             self.filled += 1
-            await trio.sleep(self.dice.choice([0.0, 0.0, 0.3, 2.0]))
+            await trio.sleep(self.rng.choice([0.0, 0.0, 0.3, 2.0]))
             published.append(name)
             with suppress(LinkBroken, PublishNotAccepted, NotConnected):
                 await self.world.publish(client, self.story.queue, name)
@@ -139,26 +139,26 @@ class Play:
     async def handle_many(self, consumer: Consumer, client: Any, deliveries: list[Delivery[Any]]) -> Any:
         with self.story.call(consumer, deliveries) as call:
             first = await self.answer(client, deliveries[0])
-            match self.dice.randrange(4):
+            match self.rng.randrange(4):
                 case 0:
                     call.result = first
                 case 1:
-                    call.result = [first] * max(0, len(deliveries) - self.dice.randrange(2))
+                    call.result = [first] * max(0, len(deliveries) - self.rng.randrange(2))
                 case _:
                     call.result = [first, *[self.outcome() for _ in deliveries[1:]]]
         return call.result
 
     def outcome(self) -> Outcome | None:
         """A random one."""
-        if self.patient and self.dice.random() < 0.9:
+        if self.patient and self.rng.random() < 0.9:
             return Ack()
-        delay = self.dice.choice([0.0, 0.5, 5.0, 100.0])
+        delay = self.rng.choice([0.0, 0.5, 5.0, 100.0])
         outcomes: list[Outcome | None] = [Ack(), Ack(), None, Retry(), Retry(), RetryAfter(delay), RetryAfter(delay)]
-        return self.dice.choice([*outcomes, Drop()])
+        return self.rng.choice([*outcomes, Drop()])
 
     async def answer(self, client: Any, delivery: Delivery[Any]) -> Any:
         """What a handler may do."""
-        dice, scenario = self.dice, self.scenario
+        rng, scenario = self.rng, self.scenario
         if self.patient:
             return self.outcome()
         if scenario.decoding:
@@ -170,8 +170,8 @@ class Play:
             "wild": [None, 0.0, 0.3, longest],
             "stubborn": [0.1, 1.0, longest],
         }
-        pause = dice.choice(pauses[scenario.temper])
-        act = dice.random() if scenario.temper == "wild" else 0.0
+        pause = rng.choice(pauses[scenario.temper])
+        act = rng.random() if scenario.temper == "wild" else 0.0
         if act > 0.97 or scenario.temper == "stubborn":
             with suppress(trio.Cancelled):  # the handler that swallows
                 await trio.sleep(pause if scenario.temper == "stubborn" and pause is not None else longest)
@@ -193,7 +193,7 @@ class Play:
                 await trio.sleep(10)
         elif pause is not None:
             await trio.sleep(pause)
-        failing = dice.random()
+        failing = rng.random()
         if failing < 0.05:
             raise Oops("failed")
         if failing < 0.07:
@@ -239,7 +239,7 @@ class Play:
         scenario, world = self.scenario, self.world
         with trio.move_on_after(world.long) as hanging:
             async with world.running():
-                self.fill(self.dice.randint(0, scenario.messages))
+                self.fill(self.rng.randint(0, scenario.messages))
                 async with trio.open_nursery() as around:
                     around.start_soon(self.storm)
                     await self.lives()
@@ -359,8 +359,8 @@ def weather(world: type[World], seed: int, scenario: Scenario) -> tuple[Play, Ve
     """Play one, with a schedule that comes again."""
 
     async def play() -> tuple[Play, Verdict]:
-        dice = dice_of(seed)
-        it = Play(scenario, world(scenario.options, dice), dice)  # type: ignore[call-arg]
+        rng = dice_of(seed)
+        it = Play(scenario, world(scenario.options, rng), rng)  # type: ignore[call-arg]
         return it, await it()
 
     with same_schedule(seed), watched_places(), world.watched():

@@ -47,13 +47,13 @@ class Scenario:
         return not self.faults
 
 
-def draw(dice: Random, world: type[World]) -> Scenario:
+def draw(rng: Random, world: type[World]) -> Scenario:
     """A scenario."""
-    choice = dice.choice
-    calm = dice.random() < 0.2
+    choice = rng.choice
+    calm = rng.random() < 0.2
     span = choice(world.spans)
-    many = dice.randint(1, 12)
-    faults = () if calm else tuple(sorted((dice.uniform(0, span), choice(world.faults)) for _ in range(many)))
+    many = rng.randint(1, 12)
+    faults = () if calm else tuple(sorted((rng.uniform(0, span), choice(world.faults)) for _ in range(many)))
     dead = choice(["none", "none", "here", "here", "abroad"])
     cap = choice([None, 1, 2, 3, 5])
     answers: list[object] = [None, Retry(), RetryAfter(3.0), Drop(), Ack(), FailFast()]
@@ -64,7 +64,7 @@ def draw(dice: Random, world: type[World]) -> Scenario:
         on_error = Retry()
     subscriptions, runtimes = choice([(1, 1), (1, 1), (1, 1), (2, 1), (1, 2)])
     return Scenario(
-        options=world.draw(dice),
+        options=world.draw(rng),
         concurrency=choice([1, 1, 2, 3, 5, 8]),
         size=choice([0, 0, 0, 1, 3, 7]),
         within=choice([None, None, None, 2.0]),
@@ -74,12 +74,12 @@ def draw(dice: Random, world: type[World]) -> Scenario:
         decoding=choice([False, True]),
         subscriptions=subscriptions,
         runtimes=runtimes,
-        messages=dice.randint(*world.messages),
+        messages=rng.randint(*world.messages),
         faults=faults,
-        early=dice.random() < world.early,
+        early=rng.random() < world.early,
         temper=choice(["brisk", "slow", "wild", "stubborn"]),
         end=choice(["natural", "natural", "drain", "drain", "cancel", "crash"]),
-        end_at=dice.uniform(0, span),
+        end_at=rng.uniform(0, span),
         grace=choice([0.0, 1.0, 15.0]),
         close_timeout=choice([1.0, 5.0]),
     )

@@ -74,9 +74,9 @@ def same_schedule(seed: int) -> Generator[list[str], None, None]:
         log.removeHandler(reader)
         log.setLevel(level)
         log.propagate = propagate
-        state, inner._ALLOW_DETERMINISTIC_SCHEDULING, dice = before
+        state, inner._ALLOW_DETERMINISTIC_SCHEDULING, rng = before
         inner._r.setstate(state)
-        random.setstate(dice)
+        random.setstate(rng)
 
 
 class _Reader(logging.Handler):

@@ -71,7 +71,7 @@ class Faults:
         with self._lock:
             self._ordered.clear()
 
-    def befalls(self, name: str) -> bool:
+    def should_inject(self, name: str) -> bool:
         """Does it happen now?"""
         with self._lock:
             if name not in self._ordered:
@@ -97,7 +97,7 @@ class Faulty(SqliteSession):
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
         """As SQLite does, in its weather."""
         if sql == "BEGIN IMMEDIATE":
-            if self._opened and self.faults.befalls("sever"):
+            if self._opened and self.faults.should_inject("sever"):
                 raise self._breaks("severed")
             cursor = super().execute(sql)
             self._before = self.total_changes
@@ -106,7 +106,7 @@ class Faulty(SqliteSession):
             self._opened = True
         elif sql == "COMMIT" and self.total_changes > self._before:
             return self._commit()
-        elif sql.startswith("SELECT") and "LIMIT :room" in sql and self.faults.befalls("refuse_claim"):
+        elif sql.startswith("SELECT") and "LIMIT :room" in sql and self.faults.should_inject("refuse_claim"):
             raise _failure(sqlite3.SQLITE_ERROR, "refused")
         return super().execute(sql, parameters)
 
@@ -116,13 +116,13 @@ class Faulty(SqliteSession):
 
     def _commit(self) -> sqlite3.Cursor:
         faults = self.faults
-        if faults.befalls("full"):
+        if faults.should_inject("full"):
             faults.full.add(self.life)
             raise _failure(sqlite3.SQLITE_FULL, "the disk is full")
-        if faults.befalls("sever_within"):
+        if faults.should_inject("sever_within"):
             super().execute("ROLLBACK")
             raise self._breaks("severed")
-        if faults.befalls("lose_confirmation"):
+        if faults.should_inject("lose_confirmation"):
             super().execute("COMMIT")
             raise self._breaks("severed after COMMIT")
         if faults.told is LEASED:

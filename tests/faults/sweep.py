@@ -1,7 +1,7 @@
 """A small scenario for each way a delivery can go, cut short at every step that trio's scheduler takes in it.
 
 The cut is a cancellation from outside, a drain, or a fault that the world knows. Afterwards the invariants of
-tests/faults/story.py hold, nothing but `Cancelled` has left, it has ended in time, no message is lost, and a second
+tests/faults/history.py hold, nothing but `Cancelled` has left, it has ended in time, no message is lost, and a second
 life finishes what is left. The same for each transport; what differs is the world's (tests/faults/world.py).
 """
 
@@ -22,9 +22,9 @@ from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from actors.subscription import AnySubscription
 from links.errors import LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
 from settlement import Ack, Delivery, Outcome, Policy
+from tests.faults.history import watched_places
+from tests.faults.invariants import judge
 from tests.faults.schedule import chosen, dice_of, same_schedule, steps
-from tests.faults.story import watched_places
-from tests.faults.verdict import judge
 from tests.faults.world import DEAD, ELSEWHERE, World
 
 __all__ = ["ACTION", "CAP", "Answer", "Case", "Sweep", "failing", "returning", "stubborn"]

@@ -25,7 +25,7 @@ from links.sql import SqlQueue
 from settlement import Ack, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.groups import leaves
 from settlement.ledger import Ended, Took
-from tests.faults.fates import Rules, is_cut
+from tests.faults.oracle import Rules, is_cut
 from tests.faults.schedule import dice_of
 
 __all__ = ["LeasedScenario", "LeasedWorld", "Life", "Scenario", "TableWorld", "play"]
@@ -100,7 +100,7 @@ class TableWorld:
         self.faults: Any = faults
         self.said: Sequence[str] = ()
         """The warnings of all worlds."""
-        self.dice = dice_of(seed)
+        self.rng = dice_of(seed)
         self.group = "orders" if scenario.grouped else None
         self.begun = trio.Event()
         """Something was received."""
@@ -243,19 +243,19 @@ class TableWorld:
             life.drops += isinstance(outcome, Drop)
 
     async def answer(self) -> Outcome | None:
-        pause = self.dice.choice([0.0, 0.0, 0.01, 0.05, self.scenario.longest])
+        pause = self.rng.choice([0.0, 0.0, 0.01, 0.05, self.scenario.longest])
         try:
             await trio.sleep(pause)
         except trio.Cancelled:  # noqa: ASYNC103 -- the handler that swallows
             if not self.scenario.stubborn:
                 raise
-        if self.dice.random() < 0.1:
+        if self.rng.random() < 0.1:
             raise ValueError("failed")
         return self.outcome()  # noqa: ASYNC104
 
     def outcome(self) -> Outcome | None:
-        delay = self.dice.choice([0.0, 0.01, 0.1])
-        return self.dice.choice([Ack(), Ack(), None, Retry(), RetryAfter(delay), Drop()])
+        delay = self.rng.choice([0.0, 0.01, 0.1])
+        return self.rng.choice([Ack(), Ack(), None, Retry(), RetryAfter(delay), Drop()])
 
     async def until_begun(self) -> None:
         if not self.scenario.early:
@@ -269,7 +269,7 @@ class TableWorld:
         began = trio.current_time()
         for at, name in self.scenario.faults:
             await trio.sleep_until(began + at)
-            await trio.to_thread.run_sync(self.fault, name, self.dice.uniform(0.01, 0.25))
+            await trio.to_thread.run_sync(self.fault, name, self.rng.uniform(0.01, 0.25))
 
     def calm_down(self) -> None:
         """From now on all is well."""

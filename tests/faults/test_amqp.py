@@ -1,7 +1,7 @@
 """Random weather on `links.amqp`, in virtual time: whatever happens, no message is lost and the books balance.
 
 Each seed draws a scenario, plays it (tests/faults/runner.py) against an `EmbeddedBroker` at the other end of cables
-that fail, and is judged by the invariants of tests/faults/story.py. A failure prints the command that repeats it.
+that fail, and is judged by the invariants of tests/faults/history.py. A failure prints the command that repeats it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from links.amqp.wire.messages import copy
 from links.errors import LinkBroken
 from settlement import Ack, Copies, Delivery, Hold, Native, Outcome, OutgoingMessage, RetryAfter
 from settlement.amqp import Delays
-from tests.faults import mistakes
+from tests.faults import planted_bugs
 from tests.faults.amqp_story import virtual_wall
 from tests.faults.amqp_world import AmqpWorld
 from tests.faults.runner import run_seed
@@ -145,7 +145,7 @@ def too_much_credit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Receiver, "grant", lambda receiver, credit: grant(receiver, credit + 1))
 
 
-OWN = mistakes.named(
+OWN = planted_bugs.named(
     booked_when_written,
     proved_by_writing,
     publish_sent_again,
@@ -154,7 +154,7 @@ OWN = mistakes.named(
     copies_not_counted,
     too_much_credit,
 )
-MISTAKES = {name: each for name, each in (mistakes.MISTAKES | OWN).items() if name != "verb_not_repeated"}
+MISTAKES = {name: each for name, each in (planted_bugs.MISTAKES | OWN).items() if name != "verb_not_repeated"}
 """The peer does not answer a verb: nothing is *not applied* here."""
 FIRST_SEED = {"unknown_called_unsettled": 6, "taken_back_and_acked": 10, "publish_sent_again": 16}
 
@@ -167,4 +167,4 @@ FIRST_SEED = {"unknown_called_unsettled": 6, "taken_back_and_acked": 10, "publis
 def test_a_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests can fail."""
     MISTAKES[mistake](monkeypatch)
-    assert mistakes.noticed(AmqpWorld, FIRST_SEED.get(mistake, 0)), "nobody noticed"
+    assert planted_bugs.noticed(AmqpWorld, FIRST_SEED.get(mistake, 0)), "nobody noticed"

@@ -1,7 +1,7 @@
 """Random weather on `links.memory`, in virtual time: whatever happens, no message is lost and the books balance.
 
 Each seed draws a scenario, plays it (tests/faults/runner.py) and is judged by the invariants of
-tests/faults/story.py. A failure prints the command that repeats it.
+tests/faults/history.py. A failure prints the command that repeats it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from tests.faults.memory_world import MemoryWorld
-from tests.faults.mistakes import MISTAKES, noticed
+from tests.faults.planted_bugs import MISTAKES, noticed
 from tests.faults.runner import run_seed
 from tests.faults.schedule import chosen, sized
 

@@ -90,9 +90,9 @@ class World(MysqlWorld, HeldWorld):
         """As of a world."""
         note = [work.call, int(work.delivery.id)]
         await connection.execute("INSERT INTO notes VALUES (%s, %s, CONNECTION_ID())", note)
-        if self.dice.random() < 0.1:
+        if self.rng.random() < 0.1:
             with contextlib.suppress(pymysql.DataError, pymysql.ProgrammingError, TransactionUsageError):
-                await connection.execute(self.dice.choice(SPOILS))
+                await connection.execute(self.rng.choice(SPOILS))
 
     # --- the server is asked
 

@@ -48,25 +48,25 @@ WEATHER = (
 )
 
 
-def draw(dice: Random, faults: Sequence[str] = WEATHER) -> LeasedScenario:
+def draw(rng: Random, faults: Sequence[str] = WEATHER) -> LeasedScenario:
     """A scenario; `faults`: what may befall it."""
-    capped = Policy(max_attempts=dice.choice([1, 1, 2, 3]), dead_letter="dead")
+    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     return LeasedScenario(
-        messages=dice.randint(10, 60),
-        grouped=dice.random() < 0.4,
-        marks=dice.random() < 0.4,
-        concurrency=dice.choice([1, 2, 5]),
-        limit=dice.choice([None, 8]),
-        lease=dice.choice([0.6, 1.2]),
-        policy=dice.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=dice.choice([1, 1, 2]),
-        faults=tuple(sorted((dice.uniform(0, 0.6), dice.choice(faults)) for _ in range(dice.randint(0, 8)))),
-        early=dice.random() < 0.2,
-        stubborn=dice.random() < 0.3,
-        end=dice.choice(["drain", "cancel"]),
-        end_at=dice.uniform(0, dice.choice([0.5, 3.0])),
-        grace=dice.choice([0.0, 0.5]),
-        close_timeout=dice.choice([1.0, 2.5]),
+        messages=rng.randint(10, 60),
+        grouped=rng.random() < 0.4,
+        marks=rng.random() < 0.4,
+        concurrency=rng.choice([1, 2, 5]),
+        limit=rng.choice([None, 8]),
+        lease=rng.choice([0.6, 1.2]),
+        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
+        rivals=rng.choice([1, 1, 2]),
+        faults=tuple(sorted((rng.uniform(0, 0.6), rng.choice(faults)) for _ in range(rng.randint(0, 8)))),
+        early=rng.random() < 0.2,
+        stubborn=rng.random() < 0.3,
+        end=rng.choice(["drain", "cancel"]),
+        end_at=rng.uniform(0, rng.choice([0.5, 3.0])),
+        grace=rng.choice([0.0, 0.5]),
+        close_timeout=rng.choice([1.0, 2.5]),
     )
 
 

@@ -81,7 +81,7 @@ class World(PostgresWorld, HeldWorld):
     async def note(self, connection: Any, work: Work) -> None:
         """As of a world."""
         await connection.execute("INSERT INTO notes VALUES (%s, %s)", [work.call, int(work.delivery.id)])
-        if self.dice.random() < 0.1:
+        if self.rng.random() < 0.1:
             work.spoiled = True
             with contextlib.suppress(psycopg.errors.DivisionByZero):
                 await connection.execute("SELECT 1 / 0")

@@ -55,27 +55,27 @@ class SqliteScenario(LeasedScenario):
     times: str
 
 
-def draw(dice: Random) -> SqliteScenario:
+def draw(rng: Random) -> SqliteScenario:
     faults = (
         *("lock", "lock", "steal", "steal_and_finish", "steal_all", "sever_link", "close_dead", "close_dead"),
         *FAULTS,
     )
-    capped = Policy(max_attempts=dice.choice([1, 1, 2, 3]), dead_letter="dead")
+    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     return SqliteScenario(
-        messages=dice.randint(10, 40),
-        times=dice.choice(["REAL", "REAL", "INTEGER", "TEXT"]),
-        grouped=dice.random() < 0.4,
-        marks=dice.random() < 0.4,
-        concurrency=dice.choice([1, 2, 5]),
-        limit=dice.choice([None, 8]),
-        lease=dice.choice([0.6, 1.2]),
-        policy=dice.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=dice.choice([1, 1, 2]),
-        faults=tuple(sorted((dice.uniform(0, 0.3), dice.choice(faults)) for _ in range(dice.randint(0, 8)))),
-        stubborn=dice.random() < 0.3,
-        end=dice.choice(["drain", "cancel"]),
-        end_at=dice.uniform(0, 0.5),
-        grace=dice.choice([0.0, 0.5]),
+        messages=rng.randint(10, 40),
+        times=rng.choice(["REAL", "REAL", "INTEGER", "TEXT"]),
+        grouped=rng.random() < 0.4,
+        marks=rng.random() < 0.4,
+        concurrency=rng.choice([1, 2, 5]),
+        limit=rng.choice([None, 8]),
+        lease=rng.choice([0.6, 1.2]),
+        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
+        rivals=rng.choice([1, 1, 2]),
+        faults=tuple(sorted((rng.uniform(0, 0.3), rng.choice(faults)) for _ in range(rng.randint(0, 8)))),
+        stubborn=rng.random() < 0.3,
+        end=rng.choice(["drain", "cancel"]),
+        end_at=rng.uniform(0, 0.5),
+        grace=rng.choice([0.0, 0.5]),
     )
 
 

@@ -53,33 +53,33 @@ class AdvisoryScenario(PinnedScenario):
     times: str
 
 
-def draw(dice: Random) -> AdvisoryScenario:
+def draw(rng: Random) -> AdvisoryScenario:
     faults = (
         *("lock", "lock", "steal", "steal_and_finish", "steal_all", "delete_lock_file", "sever_link"),
         *("close_dead", "close_dead", *FAULTS),
     )
-    capped = Policy(max_attempts=dice.choice([1, 1, 2, 3]), dead_letter="dead")
-    writes = dice.random() < 0.4
+    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    writes = rng.random() < 0.4
     return AdvisoryScenario(
-        times=dice.choice(["REAL", "REAL", "INTEGER", "TEXT"]),
-        size=1 if writes else dice.choice([1, 2, 5]),
-        lanes=dice.choice([1, 3, 100]),
+        times=rng.choice(["REAL", "REAL", "INTEGER", "TEXT"]),
+        size=1 if writes else rng.choice([1, 2, 5]),
+        lanes=rng.choice([1, 3, 100]),
         writes=writes,
-        quiet=dice.random() < 0.5,
-        messages=dice.randint(10, 40),
-        grouped=dice.random() < 0.4,
-        marks=dice.random() < 0.4,
-        concurrency=1 if writes else dice.choice([1, 2, 5]),
-        limit=None if writes else dice.choice([None, None, 3, 8]),
-        policy=dice.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=dice.choice([1, 1, 2]),
-        faults=tuple(sorted((dice.uniform(0, 0.6), dice.choice(faults)) for _ in range(dice.randint(0, 8)))),
-        early=dice.random() < 0.2,
-        stubborn=dice.random() < 0.3,
-        end=dice.choice(["drain", "cancel"]),
-        end_at=dice.uniform(0, 2.0 if writes else dice.choice([0.5, 2.0])),
-        grace=dice.choice([0.0, 0.5]),
-        close_timeout=dice.choice([1.0, 2.5]),
+        quiet=rng.random() < 0.5,
+        messages=rng.randint(10, 40),
+        grouped=rng.random() < 0.4,
+        marks=rng.random() < 0.4,
+        concurrency=1 if writes else rng.choice([1, 2, 5]),
+        limit=None if writes else rng.choice([None, None, 3, 8]),
+        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
+        rivals=rng.choice([1, 1, 2]),
+        faults=tuple(sorted((rng.uniform(0, 0.6), rng.choice(faults)) for _ in range(rng.randint(0, 8)))),
+        early=rng.random() < 0.2,
+        stubborn=rng.random() < 0.3,
+        end=rng.choice(["drain", "cancel"]),
+        end_at=rng.uniform(0, 2.0 if writes else rng.choice([0.5, 2.0])),
+        grace=rng.choice([0.0, 0.5]),
+        close_timeout=rng.choice([1.0, 2.5]),
     )
 
 
@@ -131,11 +131,11 @@ class World(SqliteWorld, PinnedWorld):
         """As of a world."""
         note = [work.call, int(work.delivery.id)]
         await connection.execute("INSERT INTO notes VALUES (?, ?)", note)
-        if self.dice.random() < 0.1:
+        if self.rng.random() < 0.1:
             work.spoiled = True
             with contextlib.suppress(sqlite3.IntegrityError):
                 await connection.execute("INSERT OR ROLLBACK INTO notes VALUES (?, ?)", note)
-        elif self.dice.random() < 0.1:
+        elif self.rng.random() < 0.1:
             with contextlib.suppress(sqlite3.IntegrityError):
                 await connection.execute("INSERT INTO notes VALUES (?, ?)", note)
 

@@ -13,8 +13,8 @@ from typing import Any, ClassVar
 
 from links.abc import Broker, Publisher, Source
 from links.errors import NotConnected, PublishNotAccepted
-from tests.faults.fates import Rules
-from tests.faults.story import Story
+from tests.faults.history import History
+from tests.faults.oracle import Rules
 
 __all__ = ["DEAD", "ELSEWHERE", "QUEUE", "World"]
 
@@ -40,14 +40,14 @@ class World(ABC):
     strangers: ClassVar[bool] = False
     """A peer that ends the stream in the middle of a login is taken for one."""
 
-    def __init__(self, options: Any, dice: Random, story: Story) -> None:
+    def __init__(self, options: Any, rng: Random, story: History) -> None:
         self.options = options
-        self.dice = dice
+        self.rng = rng
         self.story = story
 
     @staticmethod
     @abstractmethod
-    def draw(dice: Random) -> Any:
+    def draw(rng: Random) -> Any:
         """Options."""
 
     @staticmethod

@@ -2,13 +2,13 @@
 
 A world (tests/faults/memory_world.py, tests/faults/amqp_world.py) tells the story what its broker does; observers
 and handlers tell it the rest, each in the tick in which it happens. What is wrong is noted when it is seen, and
-tests/faults/verdict.py looks at the whole. Nothing here believes a runtime's own counts. The invariants, always:
+tests/faults/invariants.py looks at the whole. Nothing here believes a runtime's own counts. The invariants, always:
 
 1. Every hand-over that was taken ends in exactly one line. A line that stands for a verb is booked when the broker has
    heard that verb, not before; what is *unsettled* or *superseded* was never said and came back, or was taken back;
    what is *unknown* was ordered. A plan is made only for what a handler really answered (it returned or raised, and the
    scope around it was not cancelled) or what cannot be decoded, and plan, verb and line are those of rules that were
-   typed by hand (tests/faults/fates.py). Of a single delivery each answer makes a plan.
+   typed by hand (tests/faults/oracle.py). Of a single delivery each answer makes a plan.
 2. A message leaves the queue by one verb. Where its copy or dead letter shall live on, that is there, or is *lost* in
    the books; what there is too much, an unknown verb or an unconfirmed publish accounts for.
 3. What a publisher was told is true: confirmed is there once; refused is not there; broken on the wire is there once at
@@ -47,9 +47,9 @@ from settlement.ledger import Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import Outcome
 from settlement.plans import Plan, Publish, Wait
 from settlement.policy import DeadLetter, Policy
-from tests.faults.fates import Call, Ending, Fate, Rules, Say, is_cut
+from tests.faults.oracle import Call, Ending, Expectation, Rules, Say, is_cut
 
-__all__ = ["SAID", "Consumer", "HandOver", "Story", "watched_places"]
+__all__ = ["SAID", "Consumer", "HandOver", "History", "watched_places"]
 
 SAID = {FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED}
 
@@ -99,7 +99,7 @@ class HandOver:
     counted: bool = False
     ending: Ending | None = None
     """What a handler answered, in the end."""
-    fate: Fate | None = None
+    fate: Expectation | None = None
     """A plan was made, and this is what it must be."""
     notice: object = None
     line: FinalStatus | None = None
@@ -122,7 +122,7 @@ class HandOver:
         return self.fate is not None and self.fate.publishes(what)
 
 
-class Story(ABC):
+class History(ABC):
     """Hears the broker, observers and handlers."""
 
     exact = True

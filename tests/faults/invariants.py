@@ -1,4 +1,4 @@
-"""What must be true of a run at its end, on any transport: the invariants of tests/faults/story.py."""
+"""What must be true of a run at its end, on any transport: the invariants of tests/faults/history.py."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import attrs
 
 from settlement import DeadLetter, Outcome
 from settlement.ledger import FinalStatus
-from tests.faults.fates import Say
-from tests.faults.story import SAID, Consumer, HandOver, Story
+from tests.faults.history import SAID, Consumer, HandOver, History
+from tests.faults.oracle import Say
 
 __all__ = ["Verdict", "judge"]
 
@@ -28,7 +28,7 @@ class Verdict:
     """What the books say of that."""
 
 
-def judge(story: Story) -> Verdict:
+def judge(story: History) -> Verdict:
     """Raise `AssertionError` for what does not hold."""
     assert not story.wrong, "\n".join(story.wrong)
     story.judge_broker()
@@ -45,7 +45,7 @@ def judge(story: Story) -> Verdict:
     return Verdict(Counter(each.name for each in story.handed if each.calls), doubled, vanished, lost)
 
 
-def _judge_ends(story: Story, it: HandOver) -> None:
+def _judge_ends(story: History, it: HandOver) -> None:
     """1 and 8: the two sides of one hand-over."""
     assert (it.said is None) == bool(it.returned), f"neither said nor back, or both: {it}"
     if it.by is None:
@@ -72,7 +72,7 @@ def _judge_ends(story: Story, it: HandOver) -> None:
         assert it.said is None or story.at_most_once or it.taken_back, f"said, and not booked so: {it}"
 
 
-def _judge_counts(story: Story) -> tuple[int, int]:
+def _judge_counts(story: History) -> tuple[int, int]:
     """2 and 3: what was published, and why; how many are too many, and how many are gone."""
     doubled = vanished = 0
     for what, address in (("copy", story.queue), ("dead", story.dead)):
@@ -118,7 +118,7 @@ def _judge_counts(story: Story) -> tuple[int, int]:
     return doubled, vanished
 
 
-def _judge_books(story: Story, consumer: Consumer) -> None:
+def _judge_books(story: History, consumer: Consumer) -> None:
     """4: they balance, and say what happened."""
     ledger = story.ledgers[consumer.name]
     assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"

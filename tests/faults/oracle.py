@@ -17,7 +17,7 @@ import trio
 from settlement import Ack, DeadLetter, Drop, FailFast, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 
-__all__ = ["CUT", "Call", "Cut", "Ending", "Fate", "Rules", "Say", "is_cut"]
+__all__ = ["CUT", "Call", "Cut", "Ending", "Expectation", "Rules", "Say", "is_cut"]
 
 
 class Cut:
@@ -40,7 +40,7 @@ class Say(Enum):
 
 
 @attrs.frozen
-class Fate:
+class Expectation:
     """What must become of one delivery. `before`, `after`: what is published, `copy` or `dead`; and is there a wait?"""
 
     line: FinalStatus
@@ -120,28 +120,30 @@ class Rules:
         ending: Ending = found
         return ending
 
-    def becomes(self, ending: Ending, attempt: int, *, counted: bool) -> Fate:
+    def becomes(self, ending: Ending, attempt: int, *, counted: bool) -> Expectation:
         """What the ending of a delivery of this attempt must become. `counted`: by the broker."""
         last = self.cap is not None and attempt >= self.cap
         retried = isinstance(ending, Retry | RetryAfter)
         if isinstance(ending, DeadLetter) or (retried and self.dead and (last or self.cap is None)):
             if self.at_most_once:
-                return Fate(FinalStatus.DEAD_LETTERED, None, after="dead")
-            return Fate(FinalStatus.DEAD_LETTERED, self.accept, before="dead")
+                return Expectation(FinalStatus.DEAD_LETTERED, None, after="dead")
+            return Expectation(FinalStatus.DEAD_LETTERED, self.accept, before="dead")
         if retried and not last:
             counted = counted or self.cap is None
             return self.later(ending.delay, counted) if isinstance(ending, RetryAfter) else self.again(counted)
         if self.at_most_once:
-            return Fate(FinalStatus.REFUSED, None)
+            return Expectation(FinalStatus.REFUSED, None)
         return (
-            Fate(FinalStatus.ACKED, self.accept) if isinstance(ending, Ack) else Fate(FinalStatus.DROPPED, self.reject)
+            Expectation(FinalStatus.ACKED, self.accept)
+            if isinstance(ending, Ack)
+            else Expectation(FinalStatus.DROPPED, self.reject)
         )
 
-    def again(self, counted: bool) -> Fate:
+    def again(self, counted: bool) -> Expectation:
         """A retry below the cap."""
         raise NotImplementedError
 
-    def later(self, delay: float, counted: bool) -> Fate:
+    def later(self, delay: float, counted: bool) -> Expectation:
         """One with a delay."""
         raise NotImplementedError
 
