@@ -10,13 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from tests.servers import mysql, pgbouncer, postgres, pubsub, rabbitmq, shared
+from tests.servers import activemq, java, mysql, pgbouncer, postgres, pubsub, rabbitmq, shared
 from tests.servers.packages import Unavailable
 
 RABBITMQ = {f"rabbitmq-{version}": version for version in rabbitmq.VERSIONS}
 INSTALLERS = {
     **{name: partial(rabbitmq.install, version) for name, version in RABBITMQ.items()},
     **{kind: partial(mysql.install, kind) for kind in mysql.KINDS},
+    **{kind: partial(activemq.install, kind) for kind in activemq.KINDS},
     "postgres": postgres.install,
     "pgbouncer": pgbouncer.install,
 }
@@ -28,14 +29,17 @@ def serve(name):
     if name in RABBITMQ:
         with rabbitmq.a_server(RABBITMQ[name]) as server:
             yield [server.url, server.management_url]
+    elif name in activemq.KINDS:
+        with activemq.a_server(name) as server:
+            yield [server.url, server.counts_url]
     elif name in mysql.KINDS:
         with mysql.a_server(name) as server:
             yield [server.url]
     elif name == "postgres":
         with postgres.server() as url:
             yield [url]
-    else:  # the optimizing compiler costs more than it saves in a test run
-        with pubsub.an_emulator(java_options=["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]) as address:
+    else:
+        with pubsub.an_emulator(java_options=java.QUICK_START) as address:
             yield [address]
 
 
@@ -51,7 +55,9 @@ def main():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("install").add_argument("names", nargs="+", choices=INSTALLERS)
     for command in ("start", "keep"):
-        commands.add_parser(command).add_argument("name", choices=[*RABBITMQ, *mysql.KINDS, "postgres", "pubsub"])
+        commands.add_parser(command).add_argument(
+            "name", choices=[*RABBITMQ, *activemq.KINDS, *mysql.KINDS, "postgres", "pubsub"]
+        )
     arguments = parser.parse_args()
     if arguments.command == "install":
         with ThreadPoolExecutor(3) as pool:

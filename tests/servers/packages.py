@@ -1,6 +1,7 @@
 """Unpack conda-forge and Debian packages into a cache. Nothing needs root or changes the system's packages."""
 
 import fcntl
+import hashlib
 import os
 import shutil
 import subprocess
@@ -44,6 +45,16 @@ def cached(name, build):
             build(folder)
             complete.touch()
     return folder
+
+
+def digest(*texts):
+    """Return a short hash of a build's inputs, for the name of its folder in the cache."""
+    return hashlib.sha256("\0".join(texts).encode()).hexdigest()[:12]
+
+
+def run(command, cwd=None, env=None):
+    """Run a build tool at low priority. Raises `Unavailable` if it fails."""
+    _run(["nice", *command], cwd, env)
 
 
 def conda(package, version):
@@ -104,11 +115,13 @@ def _download(folder, packages, suite):
     return sorted(archives.glob("*.deb"))
 
 
-def _run(command, cwd=None):
+def _run(command, cwd=None, env=None):
     try:
         return subprocess.run(
-            command, cwd=cwd, check=True, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900
+            command, cwd=cwd, env=env, check=True, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900
         ).stdout
     except (subprocess.SubprocessError, OSError) as error:
-        detail = " ".join(str(getattr(error, "stderr", None) or error).split())[-500:]
-        raise Unavailable(f"{Path(command[0]).name} failed on {command[-1]}: {detail}") from None
+        tool = Path(command[1] if command[0] == "nice" else command[0]).name
+        output = " ".join(str(getattr(error, stream, None) or "") for stream in ("stdout", "stderr"))
+        detail = " ".join(output.split())[-1500:] or error
+        raise Unavailable(f"{tool} failed on {command[-1]}: {detail}") from None
