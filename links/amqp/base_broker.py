@@ -7,6 +7,7 @@ is refused, because it ends the session on any *modified* disposition.
 from __future__ import annotations
 
 import inspect
+import secrets
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -37,6 +38,7 @@ __all__ = ["BaseBroker", "Password"]
 
 Password: TypeAlias = str | Callable[[], str | Awaitable[str]]
 
+DEFAULT_CONTAINER_ID: Final = "trio-settlement"
 CONNECT_TIMEOUT: Final = 10.0
 """Seconds allowed for connecting, and again for the peer's open frame."""
 
@@ -52,7 +54,7 @@ class BaseBroker(Broker):
         password: Password | None = None,
         plain_text: bool = False,
         ssl_context: ssl.SSLContext | None = None,
-        container_id: str = "trio-settlement",
+        container_id: str = DEFAULT_CONTAINER_ID,
         heartbeat: Duration = 30.0,
         durable: bool | None = None,
         identity: str | None = None,
@@ -151,7 +153,10 @@ class BaseBroker(Broker):
         credentials = await self._login(index)
         self.user = credentials.user.encode() or None
         stream = await self._open_stream(target)
-        settings = attrs.evolve(self._settings, hostname=target.hostname, login=credentials)
+        container = self._settings.container
+        if container == DEFAULT_CONTAINER_ID:  # ActiveMQ Classic refuses an id in use, even by a half-open connection
+            container += f"-{secrets.token_hex(8)}"
+        settings = attrs.evolve(self._settings, container=container, hostname=target.hostname, login=credentials)
         client = ClientConnection(stream, Engine(settings))
         io_scope = trio.CancelScope(shield=True)
         try:

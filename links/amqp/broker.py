@@ -32,7 +32,7 @@ class AmqpBroker(BaseBroker):
         password: Overrides the password in the URL. A sync or async function is called for each connection attempt.
         plain_text: Whether a password may be sent to another machine without TLS.
         ssl_context: The TLS settings. The default context verifies the certificate and the host name.
-        container_id: The AMQP container id of this client.
+        container_id: The AMQP container id of this client. The default gets a random suffix for each connection.
         heartbeat: How long the broker may be silent before the connection is considered lost, in seconds or as a
             `timedelta`. It must be positive, and at least 2 seconds for RabbitMQ. Detection can take twice as long.
         durable: True marks every message to survive a broker restart, retry copies included. None marks only dead

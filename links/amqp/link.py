@@ -30,8 +30,6 @@ from settlement.ledger import FinalStatus
 
 __all__ = ["AmqpLink"]
 
-ECHO_TIMEOUT: Final = 1.0
-"""Seconds to wait for an unknown broker's first echo reply before assuming that it does not support echo."""
 CONFIRM_TIMEOUT: Final = 60.0
 """Seconds allowed for the broker to confirm dispositions. This normally takes milliseconds."""
 DRAIN_TIMEOUT: Final = 1.0
@@ -202,15 +200,13 @@ class AmqpLink(Link[bytes]):
         await self._receiver.driver.written()
 
     async def proved(self) -> None:
-        """Wait until the broker confirms earlier dispositions by answering an echo request.
-
-        If the broker does not support echo, any frame received after the write counts, which is weaker evidence.
+        """Wait until the broker confirms earlier dispositions, by answering an echo request or a session begin.
 
         Raises:
             LinkBroken: If there is no confirmation within 60 seconds. The result of the settlements is then unknown.
         """
         with trio.move_on_after(CONFIRM_TIMEOUT):
-            await self._receiver.proved(math.inf if self._supports_echo else ECHO_TIMEOUT)
+            await self._receiver.proved(math.inf if self._supports_echo else 0.0)
             return
         raise LinkBroken(
             f"{self._source}: the broker did not confirm settlements within {CONFIRM_TIMEOUT:g} s; "

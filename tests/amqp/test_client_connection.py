@@ -105,7 +105,7 @@ async def test_a_severed_connection_wakes_everybody(autojump_clock: trio.testing
                 lambda: receiver.proved(60.0),
                 sent.answered,
                 at.session.opened if not at.session.handle.opened else receiver.until_broken,
-                lambda: at.connection.next_frames(10**9),
+                lambda: receiver.proved(0.0),
             ]
             for call in calls:
                 nursery.start_soon(wait, call)

@@ -25,6 +25,7 @@ from typing import Any, Final, cast
 
 import trio
 
+from links.amqp.engine.barrier import SessionBarrier
 from links.amqp.engine.driver import LINGER, Driver
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import (
@@ -69,6 +70,8 @@ class ClientConnection(Driver):
         self._sessions: dict[SessionHandle, Session] = {}
         self._ends: dict[LinkHandle, LinkEnd] = {}
         self._session_ended_at = -math.inf
+        self._begin_lock = trio.Lock()
+        self._barrier = SessionBarrier(self, self.begin)
         self._changed = trio.lowlevel.ParkingLot()
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             Opened: self._on_opened,
@@ -117,11 +120,12 @@ class ClientConnection(Driver):
         Cancellation:
             No session is begun. There is no checkpoint after the session is created.
         """
-        self._check()
-        while (until := self._channel_reusable_at()) > trio.current_time():
-            with trio.move_on_at(until):
-                await self._changed.park()
+        async with self._begin_lock:  # fair, so that repeated barriers cannot starve another caller
             self._check()
+            while (until := self._channel_reusable_at()) > trio.current_time():
+                with trio.move_on_at(until):
+                    await self._changed.park()
+                self._check()
         handle = self.engine.begin()
         session = self._sessions[handle] = Session(self, handle)
         self.hurry()
@@ -146,7 +150,7 @@ class ClientConnection(Driver):
         handle = self.engine.attach_receiver(
             session.handle, source, target=target, name=name, properties=properties, presettled=presettled
         )
-        receiver = Receiver(self, session, handle, source.address or "")
+        receiver = Receiver(self, session, handle, source.address or "", self._barrier)
         if handle is not None:
             self._ends[handle] = receiver
         self.hurry()

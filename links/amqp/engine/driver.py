@@ -50,7 +50,6 @@ class Driver:
         self._written = trio.Event()
         self._writing: trio.Event | None = None
         self._timer_reset = trio.Event()
-        self._frames = trio.lowlevel.ParkingLot()
         self._scope = trio.CancelScope()
         self._cause: BaseException | None = None
 
@@ -95,17 +94,6 @@ class Driver:
             await self._writing.wait()
         else:
             await trio.lowlevel.checkpoint()
-        if self.close_reason is not None:
-            raise self.close_reason
-
-    async def next_frames(self, after: int) -> None:
-        """Wait until the peer has sent more than `after` frames. Raise `close_reason` if the connection ends.
-
-        Cancellation:
-            Has no side effects.
-        """
-        while self.engine.frames_received <= after and self.close_reason is None:
-            await self._frames.park()
         if self.close_reason is not None:
             raise self.close_reason
 
@@ -159,8 +147,6 @@ class Driver:
             if not data and self.close_reason is None:
                 self.abort("the peer closed the stream")
                 return
-            if self._frames:
-                self._frames.unpark_all()
 
     async def _write(self) -> None:
         engine, stream = self.engine, self.stream
@@ -228,7 +214,6 @@ class Driver:
             self._written.set()
             if self._writing is not None:
                 self._writing.set()
-            self._frames.unpark_all()
 
     def on_written(self) -> None:
         """Handle the completion of a write. Subclasses may override this hook."""

@@ -54,7 +54,7 @@ class Engine:
         self.settings = settings
         self.accepting = accepting
         self.frames_received = 0
-        """The number of frames received. An increase after a write is weak evidence that the peer read it."""
+        """The number of frames received."""
         self._names = self._numbers = 0
         self._flow_echo = FlowEcho(self._pull)
         self._picker = FramePicker()

@@ -10,12 +10,13 @@ from collections.abc import Callable, Sequence
 
 import trio
 
+from links.amqp.engine.barrier import SessionBarrier
 from links.amqp.engine.driver import Driver
 from links.amqp.engine.events import ACCEPTED, RELEASED, Disposition
 from links.amqp.engine.handles import Arrival, LinkHandle
 from links.amqp.engine.link_end import LinkEnd
 from links.amqp.engine.session import Session
-from links.errors import LinkBroken
+from links.errors import LinkBroken, LinkRefused
 
 __all__ = ["Receiver"]
 
@@ -23,7 +24,9 @@ __all__ = ["Receiver"]
 class Receiver(LinkEnd):
     """Buffers and settles the deliveries from one address."""
 
-    def __init__(self, driver: Driver, session: Session, handle: LinkHandle | None, address: str) -> None:
+    def __init__(
+        self, driver: Driver, session: Session, handle: LinkHandle | None, address: str, barrier: SessionBarrier
+    ) -> None:
         super().__init__(driver, session, handle, address)
         self.arrived: deque[Arrival] = deque()
         """Deliveries that `receive` has not returned yet. The granted credit bounds their number."""
@@ -36,7 +39,7 @@ class Receiver(LinkEnd):
         self._unwritten = 0
         self._pulls = -1
         self._confirmed = 0
-        self._supports_echo: bool | None = None
+        self._barrier = barrier
         self._credit_revoked = False
 
     @property
@@ -108,11 +111,15 @@ class Receiver(LinkEnd):
             await self._changed.park()
 
     async def proved(self, echo_timeout: float = 1.0) -> bool:
-        """Wait for evidence that the peer has read all earlier frames on this link.
+        """Wait for a reply that the peer can only have sent after reading all earlier frames on this link.
+
+        An echo is the cheapest, and RabbitMQ answers it from the queue itself. A `SessionBarrier` is used if there is
+        none within `echo_timeout` seconds (0 requests none). It is also used once credit is revoked, because the link's
+        state then stops changing, and an older flow looks like the echo. At the peer's session limit, only the echo is
+        available.
 
         Returns:
-            True if the peer answered an echo request within `echo_timeout` seconds. False if it only sent some other
-            frame after the write, which is weaker evidence.
+            Whether the peer answered an echo request.
 
         Raises:
             LinkError: If the link ends first. The peer may or may not have read the frames.
@@ -120,18 +127,26 @@ class Receiver(LinkEnd):
         handle = self._handle
         if handle is None:
             raise self.broken or LinkBroken(f"{self.address}: the link is not attached")
-        if self._supports_echo is not False:
-            number = self.driver.engine.echo(handle)
-            self.driver.hurry()
+        echoed = False
+        if echo_timeout:
             with trio.move_on_after(echo_timeout):
-                await self._until(lambda: self._confirmed >= number)
-                self._supports_echo = True
-                return True
-            if self._supports_echo is None:
-                self._supports_echo = False
-        await self.driver.written()
-        await self.driver.next_frames(self.driver.engine.frames_received)
-        return False
+                await self._echo(handle)
+                echoed = True
+        if echoed and not self._credit_revoked:
+            return True
+        try:
+            await self._barrier.wait()
+        except LinkRefused:
+            await self._echo(handle)
+            return True
+        if self.broken is not None:  # the peer may have detached before it read the dispositions
+            raise self.broken
+        return echoed
+
+    async def _echo(self, handle: LinkHandle) -> None:
+        number = self.driver.engine.echo(handle)
+        self.driver.hurry()
+        await self._until(lambda: self._confirmed >= number)
 
     def on_arrived(self, arrivals: Sequence[Arrival]) -> None:
         """Buffer incoming deliveries, or release them if credit has been revoked."""
