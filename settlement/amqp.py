@@ -44,7 +44,7 @@ import attrs
 
 from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
-from settlement.delivery import Delivery, Destination, OutgoingMessage
+from settlement.delivery import Delivery, Destination, OutgoingMessage, publishable
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_optional_seconds
 from settlement.plans import CapReached, DelayIgnored, Notice, Plan, Publish, Step, Unsayable, Wait, dead_letter_notice
@@ -282,7 +282,7 @@ def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
 
 
 def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None) -> OutgoingMessage:
-    headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)
+    headers = copied_headers(publishable(delivery.headers), delivery.attempt, facts.retry_header)
     # A retry copy returns to the same queue, so it needs no more durability than its original had.
     return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 

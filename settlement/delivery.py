@@ -130,6 +130,11 @@ class Destination(Protocol):
         ...
 
 
+def publishable(headers: Mapping[str, bytes]) -> Mapping[str, bytes]:
+    """Return `headers` without the read-only entries that a transport added to a delivery, such as a routing key."""
+    return getattr(headers, "publishable", headers)
+
+
 @attrs.frozen(eq=False)
 class OutgoingMessage:
     """A message to publish: a new message, a retry copy or a dead letter.
@@ -148,7 +153,7 @@ class OutgoingMessage:
     """
 
     body: bytes
-    headers: Mapping[str, bytes] = NO_HEADERS
+    headers: Mapping[str, bytes] = attrs.field(default=NO_HEADERS, converter=publishable)
     key: str | None = None
     deliver_after: float | None = attrs.field(default=None, converter=as_optional_seconds)
     original: Any = None

@@ -1,6 +1,6 @@
 """The AMQP 1.0 transport.
 
-It is tested against RabbitMQ 4 and uses standard AMQP 1.0 with other brokers. It requires python-qpid-proton, which the
+It is tested against RabbitMQ 4, ActiveMQ Artemis and ActiveMQ Classic. It requires python-qpid-proton, which the
 `amqp` extra installs. Start with `AmqpBroker`. `EmbeddedBroker` is an in-process broker for tests and examples.
 """
 
@@ -17,6 +17,7 @@ from links.amqp.addresses import Topic as Topic
 from links.amqp.broker import AmqpBroker as AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker as EmbeddedBroker
 from links.amqp.embedded.broker import QueuePolicy as QueuePolicy
+from links.amqp.metadata import Metadata as Metadata
 from links.amqp.publisher import AmqpPublisher as AmqpPublisher
 from links.amqp.source import AmqpSource as AmqpSource
 from settlement.amqp import AT_LEAST_ONCE as AT_LEAST_ONCE

@@ -12,9 +12,11 @@ import attrs
 
 from links.amqp.engine.events import Terminus
 from links.amqp.rabbitmq import Peer
+from links.errors import LinkRefused
 
-__all__ = ["Address", "Queue", "Raw", "Topic", "is_text"]
+__all__ = ["Address", "Queue", "Raw", "RoutedExchange", "Topic", "is_text"]
 
+_MAX_KEY = 255
 _QUEUES = "/queues/"
 _DEFAULT_EXCHANGE = "/exchanges/amq.default/"
 
@@ -124,18 +126,48 @@ class Queue(Address):
 class Topic(Address):
     """The address of a topic, which delivers every message to every subscriber.
 
-    RabbitMQ 4 does not support consuming from a topic. Bind a queue to an exchange instead.
+    On RabbitMQ, a topic is an exchange. You can publish to it, but must bind a queue to it to consume.
 
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.
 
     Attributes:
-        name: The topic's address, which is sent to the broker unchanged.
+        name: The topic's name, or its full address in the broker's syntax.
     """
 
-    def on(self, peer: Peer) -> Terminus:  # noqa: ARG002
-        """Return a terminus with the `topic` capability, which is the same for every `peer`."""
-        return Terminus(self.name, ("topic",))
+    def on(self, peer: Peer) -> Terminus:
+        """Return a terminus with the `topic` capability, and a prefix if `peer` would take the name for a queue."""
+        address = self.name
+        if peer.is_rabbitmq and not address.startswith("/"):
+            address = _exchange(address)
+        elif peer.is_activemq_classic and "://" not in address:
+            address = f"topic://{address}"
+        return Terminus(address, ("topic",))
+
+
+def _exchange(name: str) -> str:
+    return "/exchanges/" + quote(name, safe="")
+
+
+@attrs.frozen
+class RoutedExchange(Address):
+    """A RabbitMQ exchange whose link has no target, so that each message can name its routing key in `to`.
+
+    Attributes:
+        name: The exchange name, without percent-encoding.
+    """
+
+    def on(self, peer: Peer) -> Terminus:
+        """Return the exchange's terminus, for checking access to it. Raise `LinkRefused` unless `peer` is RabbitMQ."""
+        if not peer.is_rabbitmq:
+            raise LinkRefused(f"routing_key requires RabbitMQ, not {peer.name}")
+        return Terminus(_exchange(self.name))
+
+    def to(self, routing_key: object) -> str:
+        """Return the address of a message with this routing key, or raise `ValueError`."""
+        if not isinstance(routing_key, str) or not is_text(routing_key) or len(routing_key.encode()) > _MAX_KEY:
+            raise ValueError(f"routing_key must be a str of at most {_MAX_KEY} bytes, without NUL")
+        return f"{_exchange(self.name)}/{quote(routing_key, safe='')}".removesuffix("/")
 
 
 @attrs.frozen

@@ -9,13 +9,10 @@ from links.amqp.addresses import Address, Queue, Raw, Topic
 from links.amqp.base_broker import BaseBroker
 from links.amqp.management import Management, management
 from links.amqp.publisher import AmqpPublisher
-from links.amqp.source import AmqpSource
+from links.amqp.source import DEFAULT_DELAYS, AmqpSource
 from settlement.amqp import AT_LEAST_ONCE, Delays, Settle
-from settlement.delays import Copies
 
 __all__ = ["AmqpBroker"]
-
-_COPIES = Copies()
 
 
 class AmqpBroker(BaseBroker):
@@ -52,7 +49,7 @@ class AmqpBroker(BaseBroker):
         self,
         name: str,
         *,
-        delays: Delays = _COPIES,
+        delays: Delays = DEFAULT_DELAYS,
         settle: Settle = AT_LEAST_ONCE,
         credit: int | None = None,
         count: str = "broker",
@@ -82,7 +79,7 @@ class AmqpBroker(BaseBroker):
         self,
         name: str,
         *,
-        delays: Delays = _COPIES,
+        delays: Delays = DEFAULT_DELAYS,
         settle: Settle = AT_LEAST_ONCE,
         credit: int | None = None,
         count: str = "broker",
@@ -111,7 +108,7 @@ class AmqpBroker(BaseBroker):
         self,
         address: str,
         *,
-        delays: Delays = _COPIES,
+        delays: Delays = DEFAULT_DELAYS,
         settle: Settle = AT_LEAST_ONCE,
         credit: int | None = None,
         count: str = "broker",

@@ -19,7 +19,8 @@ from typing import Final
 import attrs
 import trio
 
-from links.amqp.addresses import Address
+from links.abc import log
+from links.amqp.addresses import Address, RoutedExchange
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import Terminus
 from links.amqp.engine.sender import Sender
@@ -69,6 +70,7 @@ class AmqpConnection:
         self._manager: Management | None = None
         self._lookup_error: LinkBroken | None = None
         self._lookup_failed_at = -math.inf
+        self._warned_bare_name = False
         self._token = secrets.token_hex(4)
         self._link_numbers = count(1)
         self._sessions: list[Session] = []
@@ -154,9 +156,22 @@ class AmqpConnection:
         target = address.on(self.peer)
         if self.peer.is_rabbitmq:
             await self._trial_attach(target)
+            self._check_bare_name(target.address or "")
+        if isinstance(address, RoutedExchange):
+            target = Terminus(None)
         async with self._session_lock:
             sender = self.client.attach_sender(await self._available_session(), target, name=self.link_name("sender"))
         return await self._wait_attached(sender)
+
+    def _check_bare_name(self, address: str) -> None:
+        """Warn, once per connection, about an address in the syntax that RabbitMQ accepted before 4.3."""
+        if not address.startswith("/") and not self._warned_bare_name:
+            self._warned_bare_name = True
+            log.warning(
+                "RabbitMQ treats Raw(%r) as a queue, and creates a transient one if it is missing; use Topic(name) for "
+                "an exchange or Queue(name) for a queue",
+                address,
+            )
 
     async def _available_session(self) -> Session:
         """Return a session that can take another link. No checkpoint follows the capacity check."""

@@ -8,7 +8,8 @@ from typing import Any
 from links.abc import Received
 from links.amqp.engine.events import ACCEPTED, DELIVERY_TIME, FAILED, REJECTED, Disposition, State
 from links.amqp.engine.handles import Arrival
-from links.amqp.wire.headers import Headers, copies, identity
+from links.amqp.wire.delivery_headers import DeliveryHeaders
+from links.amqp.wire.headers import copies, identity
 from links.amqp.wire.sections import Sections, quick, split, walk
 from links.amqp.wire.values import LONG_BINARY, Timestamp, Undecodable, skip
 from settlement.amqp import Accepted, Modified, Rejected
@@ -59,7 +60,7 @@ def received(
         delivery = new_delivery(
             body,
             body,
-            Headers(raw, properties, app_properties),
+            DeliveryHeaders(raw, properties, app_properties),
             attempt(retry_count, count),
             count,
             source,

@@ -12,16 +12,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 import trio
 
 from links.abc import Link, Lost, Received, Settlement, Verdict, accepting_line
 from links.amqp.deliveries import disposition, received
-from links.amqp.engine.events import ACCEPTED, RELEASED
+from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
+from links.amqp.locks import LOCK_MARGIN, locked_until
 from links.amqp.queue_type_probe import QueueTypeProbe
 from links.errors import AlreadySettled, LeaseLost, LinkBroken
 from settlement.amqp import Accepted
@@ -54,7 +55,13 @@ class AmqpLink(Link[bytes]):
         supports_echo: bool,
         lost: Lost,
         probe: QueueTypeProbe | None = None,
+        may_lock: bool = False,
     ) -> None:
+        self.on_delayed_copy: Callable[[], None] | None = None
+        """Called when a delivery is settled although its retry copy has not been published yet."""
+        self._may_lock = may_lock
+        self._confirm_by = math.inf
+        """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
         self._receiver = receiver
         self._source = source
         self._retry_header = retry_header
@@ -131,6 +138,7 @@ class AmqpLink(Link[bytes]):
         """
         self._check()
         receiver, held = self._receiver, self._in_flight
+        expired = self._requeue_expired(settlements) if self._may_lock else ()
         arrivals: list[Arrival] = []
         accepted = True
         for settlement in settlements:
@@ -139,6 +147,8 @@ class AmqpLink(Link[bytes]):
             arrivals.append(arrival)
             if type(settlement.plan.verb) is not Accepted:
                 accepted = False
+                if settlement.plan.after and self.on_delayed_copy is not None:
+                    self.on_delayed_copy()
         if accepted:
             skipped = receiver.accept_all(arrivals)
         else:
@@ -154,7 +164,28 @@ class AmqpLink(Link[bytes]):
         for arrival in skipped:
             index = arrivals.index(arrival)
             verdicts[index] = self._skipped_verdict(settlements[index], arrival)
+        for index in expired:
+            verdicts[index] = LeaseLost(
+                f"{self._source}: the lock on delivery {settlements[index].received.delivery.id} expired, so its "
+                "outcome was not applied and the broker will redeliver it; lengthen the queue's lock duration or "
+                "lower credit"
+            )
         return verdicts
+
+    def _requeue_expired(self, settlements: Sequence[Settlement]) -> list[int]:
+        """Requeue deliveries whose locks have expired, and return their indexes.
+
+        Their outcomes are not sent, so the result is the same if the broker's clock still considers a lock valid.
+        """
+        expired: list[int] = []
+        cutoff = time.time() + LOCK_MARGIN
+        for index, settlement in enumerate(settlements):
+            arrival = settlement.received.token
+            if (expiry := locked_until(arrival.raw)) > cutoff:
+                self._confirm_by = min(self._confirm_by, expiry)
+            elif self._receiver.settle(arrival, FAILED):
+                expired.append(index)
+        return expired
 
     def _skipped_verdict(self, settlement: Settlement, arrival: Arrival) -> Verdict:
         prefix = f"{self._source}: delivery {settlement.received.delivery.id}"
@@ -203,10 +234,17 @@ class AmqpLink(Link[bytes]):
         """Wait until the broker confirms earlier dispositions, by answering an echo request or a session begin.
 
         Raises:
-            LinkBroken: If there is no confirmation within 60 seconds. The result of the settlements is then unknown.
+            LinkBroken: If there is no confirmation within 60 seconds, or before a message lock expires. The result of
+                the settlements is then unknown.
         """
+        confirm_by, self._confirm_by = self._confirm_by, math.inf
         with trio.move_on_after(CONFIRM_TIMEOUT):
             await self._receiver.proved(math.inf if self._supports_echo else 0.0)
+            if time.time() >= confirm_by:
+                raise LinkBroken(
+                    f"{self._source}: a message lock expired before the broker confirmed settlements; "
+                    "those messages may be redelivered"
+                )
             return
         raise LinkBroken(
             f"{self._source}: the broker did not confirm settlements within {CONFIRM_TIMEOUT:g} s; "

@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from typing import Final
 
 import attrs
 
-from links.abc import Publisher
-from links.amqp.addresses import Address
+from links.abc import Publisher, require_trio
+from links.amqp.addresses import Address, RoutedExchange, Topic
 from links.amqp.base_broker import BaseBroker
 from links.amqp.deliveries import due_at, raw_of
-from links.amqp.engine.events import State
+from links.amqp.engine.events import DELIVERY_TIME, State
 from links.amqp.engine.sender import Sent
+from links.amqp.metadata import Metadata, with_metadata
+from links.amqp.wire.editing import with_fields
 from links.amqp.wire.messages import copy, encode, with_annotation
+from links.amqp.wire.sections import PROPERTIES
+from links.amqp.wire.values import string
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from settlement.aliases import keyword_aliases
 from settlement.attempts import header_count
-from settlement.delivery import OutgoingMessage, check_message
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, publishable
 from settlement.plans import TooLong
 
 __all__ = ["AmqpPublisher", "Encoded"]
 
+_TO_FIELD: Final = 2
 _COPY_OVERHEAD: Final = 1024
 """An upper bound on the bytes that republishing adds to a message, excluding the retry header's name."""
 
@@ -38,6 +44,19 @@ class Encoded(OutgoingMessage):
         original: Not used for encoding.
         durable: As in `OutgoingMessage`.
     """
+
+
+@attrs.frozen(eq=False, kw_only=True)
+class _AmqpMessage(OutgoingMessage):
+    """An outgoing message with the AMQP options of `AmqpPublisher.publish`.
+
+    Attributes:
+        metadata: The typed fields to set, if any.
+        routing_key: The RabbitMQ routing key, if any.
+    """
+
+    metadata: Metadata | None
+    routing_key: str | None
 
 
 class AmqpPublisher(Publisher):
@@ -71,6 +90,39 @@ class AmqpPublisher(Publisher):
         """
         return self.address.overlaps(source) and self._broker.shares_queues_with(broker)
 
+    async def publish(
+        self,
+        body: bytes,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        *,
+        key: str | None = None,
+        routing_key: str | None = None,
+        metadata: Metadata | None = None,
+    ) -> None:
+        """Publish a message and wait until the broker accepts it. See `send` for details.
+
+        Args:
+            body: The message body.
+            headers: The message headers, with `str` names and `bytes` values.
+            key: The group-id, if any.
+            routing_key: The routing key, for a publisher to `Topic(exchange name)` on RabbitMQ. All keys share one
+                link. Messages without a key use another, so the two kinds can overtake each other.
+            metadata: Typed fields, such as the subject and priority. They override headers for the same field.
+
+        Raises:
+            PublishNotAccepted: If the message or an option is invalid, or the broker does not accept the message.
+            LinkBroken: If the link or connection fails after sending. The message may have been published.
+            NotConnected: If the broker is not open.
+            RuntimeError: If called outside the `trio.run` in which the broker is open.
+
+        Cancellation:
+            A message that is still waiting for a connection or credit is not sent. Otherwise it may be published.
+        """
+        require_trio("publish()")
+        if routing_key is None and metadata is None:
+            return await self.send(OutgoingMessage(body, headers, key))
+        return await self.send(_AmqpMessage(body, headers, key, metadata=metadata, routing_key=routing_key))
+
     async def send(self, message: OutgoingMessage) -> None:
         """Publish a message and wait until the broker accepts it.
 
@@ -95,7 +147,7 @@ class AmqpPublisher(Publisher):
             raw = self.encoded(message)
         except ValueError as error:
             raise PublishNotAccepted(f"{self.name!r}: {error}; the message was not sent") from None
-        sent = await self._transmit(raw)
+        sent = await self._transmit(raw, routed=isinstance(message, _AmqpMessage) and message.routing_key is not None)
         try:
             disposition = await sent.answered()
         except (ConnectionBroken, LinkBroken) as error:
@@ -146,10 +198,11 @@ class AmqpPublisher(Publisher):
             return None  # `send` reports the encoding error
         return TooLong(self.name, length, max_message) if length > max_message else None
 
-    async def _transmit(self, raw: bytes) -> Sent:
+    async def _transmit(self, raw: bytes, *, routed: bool) -> Sent:
         """Send on the current connection or a later one. If this raises, the message was not sent."""
+        queue = self._broker.send_queue(RoutedExchange(self.name)) if routed else self._send_queue
         try:
-            return await self._send_queue.send(raw)
+            return await queue.send(raw)
         except (LinkRefused, LinkBroken) as error:
             text = f"{self.name!r} on {self.broker.name}: {error}; the message was not sent"
             raise PublishNotAccepted(text) from error
@@ -175,7 +228,9 @@ class AmqpPublisher(Publisher):
         raw = raw_of(message.original)
         if raw is None:
             raw = encode(message, durable=durable)
-        elif message.headers is message.original.headers:
+            if isinstance(message, _AmqpMessage):
+                raw = self._with_options(raw, message)
+        elif message.headers is publishable(message.original.headers):
             raw = copy(raw, user=self._broker.user, durable=durable)
         else:
             name = self._broker.retry_header
@@ -188,6 +243,19 @@ class AmqpPublisher(Publisher):
                 "this publisher does not support deliver_after (on AMQP, only retries with "
                 "delays=Scheduled(annotation) can be scheduled)"
             )
-        if self._annotation.endswith("time"):
-            return with_annotation(raw, self._annotation, due_at(time.time(), message.deliver_after))
-        return with_annotation(raw, self._annotation, int(due_at(0.0, message.deliver_after)))
+        if not self._annotation.endswith("time"):
+            return with_annotation(raw, self._annotation, int(due_at(0.0, message.deliver_after)))
+        due: int = due_at(time.time(), message.deliver_after)
+        if self._annotation == DELIVERY_TIME and self._broker.lives and self._broker.connection.peer.is_activemq:
+            due = int(due)  # these brokers read a number, and ignore a timestamp
+        return with_annotation(raw, self._annotation, due)
+
+    def _with_options(self, raw: bytes, message: _AmqpMessage) -> bytes:
+        if message.metadata is not None:
+            raw = with_metadata(raw, message.metadata)
+        if message.routing_key is None:
+            return raw
+        if not isinstance(self.address, Topic) or self.name.startswith("/"):
+            raise ValueError("routing_key requires a publisher to Topic(exchange name)")
+        to = RoutedExchange(self.name).to(message.routing_key)
+        return with_fields(raw, PROPERTIES, {_TO_FIELD: string(to.encode())})

@@ -15,8 +15,7 @@ import trio
 from links.amqp.connection import LOOKUP_RETRY_INTERVAL, AmqpConnection
 from links.amqp.engine.handles import Arrival
 from links.amqp.rabbitmq import STREAM_UNSUPPORTED, QueueInfo
-from links.amqp.wire.sections import MESSAGE_ANNOTATIONS, walk
-from links.amqp.wire.values import Undecodable, items
+from links.amqp.wire.sections import annotation_offsets
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 
 __all__ = ["QueueTypeProbe"]
@@ -65,12 +64,5 @@ class QueueTypeProbe:
     def check_not_stream(self, arrivals: Sequence[Arrival]) -> None:
         """Raise `LinkRefused` if any message has a stream offset annotation."""
         for arrival in arrivals:
-            try:
-                found = any(
-                    code == MESSAGE_ANNOTATIONS and _OFFSET in items(arrival.raw, at)
-                    for code, _, at, _ in walk(arrival.raw)
-                )
-            except Undecodable:
-                continue
-            if found:
+            if _OFFSET in annotation_offsets(arrival.raw):
                 raise self.add_context(LinkRefused(STREAM_UNSUPPORTED))

@@ -78,6 +78,26 @@ class Peer:
         return self.product == _RABBITMQ
 
     @property
+    def is_artemis(self) -> bool:
+        """Whether the broker is ActiveMQ Artemis."""
+        return "artemis" in self.product.lower()
+
+    @property
+    def is_activemq_classic(self) -> bool:
+        """Whether the broker is ActiveMQ Classic."""
+        return self.product == "ActiveMQ"
+
+    @property
+    def is_activemq(self) -> bool:
+        """Whether the broker is Artemis or ActiveMQ Classic."""
+        return self.is_artemis or self.is_activemq_classic
+
+    @property
+    def may_lock(self) -> bool:
+        """Whether `x-opt-locked-until` can be this broker's lock, and not just a value that a producer passed on."""
+        return not (self.is_rabbitmq or self.is_activemq or self.is_embedded)
+
+    @property
     def is_embedded(self) -> bool:
         """Whether the broker is an `EmbeddedBroker`."""
         return self.product == _EMBEDDED

@@ -12,9 +12,10 @@ import trio
 
 from links.abc import Broker, Link, Lost, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic
+from links.amqp.advice import COPIES_IN_MEMORY, startup_warnings
 from links.amqp.base_broker import BaseBroker
 from links.amqp.connection import ATTACH_TIMEOUT, LOOKUP_RETRY_INTERVAL, AmqpConnection
-from links.amqp.deliveries import can_be_counted
+from links.amqp.deliveries import can_be_counted, raw_of
 from links.amqp.engine.receiver import Receiver
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
@@ -26,12 +27,16 @@ from links.errors import LinkBroken, LinkRefused
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, SettlementAction, decide
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination
-from settlement.outcomes import Duration, RetryAfter, as_seconds
+from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong
 from settlement.policy import Ending, Policy, positive
 
-__all__ = ["AmqpSource"]
+__all__ = ["DEFAULT_DELAYS", "AmqpSource"]
 
+DEFAULT_DELAYS: Final = Copies()
+"""Compared by identity, because an explicit `Copies()` turns off the warnings about it."""
+ARTEMIS_LARGE_MESSAGE: Final = 100_000
+"""Just under the default size in bytes from which Artemis can deliver a message with a stale delivery-count."""
 LOOKUP_RETRY_TIMEOUT: Final = 60.0
 """Seconds for which an attach keeps repeating the queue lookup if that failed on the previous attach."""
 
@@ -160,8 +165,9 @@ class AmqpSource(Source[bytes]):
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Turn an outcome into a plan, without I/O.
 
-        This follows the decision table in `settlement.amqp`, with two exceptions:
+        This follows the decision table in `settlement.amqp`, with these exceptions:
 
+        * The attempts of a large message on Artemis are counted with retry copies.
         * A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit
           applies. A copy of it could not carry a retry count and would be retried forever.
         * If a retry copy or dead letter would exceed the broker's size limit, the original is requeued instead.
@@ -175,10 +181,17 @@ class AmqpSource(Source[bytes]):
             The settlement action, and the steps before and after it.
         """
         facts = self._facts
-        if self._uncounted is not None and isinstance(outcome, RetryAfter) and not can_be_counted(delivery):
-            facts = self._uncounted
+        if isinstance(outcome, (Retry, RetryAfter)):
+            if self._uncounted is not None and isinstance(outcome, RetryAfter) and not can_be_counted(delivery):
+                facts = self._uncounted
+            elif self._has_stale_count(delivery):
+                delivery = attrs.evolve(delivery, redelivery_count=None)
         plan = decide(outcome, delivery, facts, policy)
         return apply_size_limit(plan, self._excess) if plan.before or plan.after else plan
+
+    def _has_stale_count(self, delivery: Delivery[Any]) -> bool:
+        large = len(raw_of(delivery) or b"") >= ARTEMIS_LARGE_MESSAGE
+        return large and not self.at_most_once and self._broker.connection.peer.is_artemis and can_be_counted(delivery)
 
     def _excess(self, step: Publish) -> TooLong | None:
         to = self._broker.publisher(step.to) if isinstance(step.to, str) else step.to
@@ -248,6 +261,10 @@ class AmqpSource(Source[bytes]):
             link = await self._attach_link(connection, info, lost, probe)
         except LinkRefused as error:
             raise add_context(error) from error
+        if self._delays is DEFAULT_DELAYS:
+            link.on_delayed_copy = partial(
+                self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"
+            )
         try:
             yield link
         finally:
@@ -313,6 +330,17 @@ class AmqpSource(Source[bytes]):
             warning = delivery_limit_warning(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)
             if warning is not None:  # logged on every attach, because the queue may have been redeclared
                 log.warning("subscription %r: %s", subscription, warning, extra=log_fields(subscription))
+        if not self.at_most_once:
+            counted = self._counted_by_broker and counts(connection.peer, kind)
+            counts_with_copies = policy.max_attempts is not None and not counted
+            for warning in startup_warnings(
+                connection.peer,
+                info,
+                default_delays=self._delays is DEFAULT_DELAYS,
+                republishes=counts_with_copies or not isinstance(self._delays, Hold | Native),
+                broker_attempts=policy.max_attempts if counted else None,
+            ):
+                self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
     def _warn_once(self, subscription: str, warning: str) -> None:
         """Log a warning once per source instead of on every attach."""
@@ -339,6 +367,7 @@ class AmqpSource(Source[bytes]):
                     supports_echo=connection.peer.is_rabbitmq or connection.peer.is_embedded,
                     lost=lost,
                     probe=probe,
+                    may_lock=connection.peer.may_lock,
                 )
         except BaseException:
             session.end()

@@ -125,10 +125,9 @@ async def test_a_settlement_alone_is_written_within_the_linger(autojump_clock: t
         assert trio.current_time() - began < 0.003
 
 
-async def test_a_peer_without_echo_gives_the_weaker_proof(
+async def test_a_peer_without_echo_confirms_with_a_session_begin(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Any frame that comes after the write: at the latest the next heartbeat."""
     monkeypatch.setattr("links.amqp.embedded.server_engine.wants_echo", lambda _frame: False)
     async with scene() as at:
         receiver = await at.receiver()

@@ -17,6 +17,7 @@ from links.amqp.wire.frames import ATTACH
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
+from settlement.delivery import publishable
 from tests.support.amqp_fixtures import PATIENCE, Handler, Hanging, OnRabbitMQ, Place, dropped, never_lost, take, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
@@ -46,7 +47,7 @@ async def test_a_message_comes_as_it_was_published(place: Place, clock: Clock | 
         await broker.publisher(name).publish(b'{"id": 1}\x00', headers)
         await handler.has(b'{"id": 1}\x00')
     (delivery,) = handler.deliveries
-    assert dict(delivery.headers) == headers
+    assert dict(publishable(delivery.headers)) == headers
     assert (delivery.id, delivery.key, delivery.attempt, delivery.source) == ("id-1", "lane 7", 1, name)
     assert delivery.redelivery_count == (0 if place.can.header_at_first and place.can.counts else None)
     assert (runtime.ledger(name).acked, runtime.ledger(name).balanced) == (1, True)

@@ -13,6 +13,7 @@ from actors import Subscription, open_runtime
 from links.errors import LinkRefused
 from settlement import Copies, DeadLetter, Delivery, Drop, Hold, Native, Outcome, Policy, Retry, RetryAfter
 from settlement.amqp import Delays
+from settlement.delivery import publishable
 from tests.support.amqp_fixtures import Handler, Place, places, raw_of, take
 from tests.support.amqp_trace import DISPOSITION, TRANSFER
 
@@ -57,7 +58,7 @@ async def test_a_dropped_message_is_in_the_brokers_own_dead_letter(place: Place,
     assert runtime.ledger(name).dropped == 1
     async with broker.connect():
         (found,) = await take(broker, dead, 1)
-    assert (found.body, dict(found.headers)) == (b"useless", HEADERS)
+    assert (found.body, dict(publishable(found.headers))) == (b"useless", HEADERS)
     await place.until_ready(name, 0)
     await place.until_ready(dead, 1)
 
@@ -99,7 +100,7 @@ async def capped(place: Place, count: str = "broker", delays: Delays = Copies(),
     for body in POISONS:
         assert [delivery.attempt for delivery in handler.of(body)] == [1, 2, 3, 4, 5]
         (last,) = buried.of(body)
-        assert {name: value for name, value in last.headers.items() if name != COUNT} == HEADERS
+        assert {name: value for name, value in publishable(last.headers).items() if name != COUNT} == HEADERS
         assert last.headers.get(COUNT) == handler.of(body)[-1].headers.get(COUNT)
     ledger = runtime.ledger("capped")
     assert (ledger.received, ledger.dead_lettered, ledger.balanced) == (25, 5, True)

@@ -17,6 +17,7 @@ from links.amqp.publisher import AmqpPublisher
 from links.amqp.wire.sections import split
 from links.errors import LinkBroken, PublishNotAccepted
 from settlement import Policy, Retry
+from settlement.delivery import publishable
 from tests.support.amqp_fixtures import Handler, OnRabbitMQ, Place, places, put, rabbits, raw_of, take, until
 from tests.support.amqp_trace import ATTACH, TRANSFER, Seen
 
@@ -111,7 +112,7 @@ async def test_the_properties_of_others_come_as_headers(place: Place, clock: Clo
     async with broker.connect():
         assert await put(broker, name, properties + named + b"\x00\x53\x75\xa0\x01x") == [State.ACCEPTED]
         (found,) = await take(broker, name, 1)
-    assert dict(found.headers) == {
+    assert dict(publishable(found.headers)) == {
         "message-id": b"12345",
         "reply-to": b"back",
         "correlation-id": b"00010203-0405-0607-0809-0a0b0c0d0e0f",

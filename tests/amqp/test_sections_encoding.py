@@ -152,8 +152,8 @@ def test_application_properties_grow_into_the_longer_form() -> None:
         (b"\x45", b""),
         (b"\x40", b""),
         (b"\xc0\x0a\x05\x42\x50\x09\x70\x00\x00\x03\xe8\x41", None),
-        (b"\xc0\x07\x05\x42\x50\x09\x40\x42\x43", b""),
-        (b"\xc0\x07\x05\x40\x50\x09\x40\x42\x43", b""),
+        (b"\xc0\x07\x05\x42\x50\x09\x40\x42\x43", b"\x00\x53\x70\xc0\x04\x02\x42\x50\x09"),
+        (b"\xc0\x07\x05\x40\x50\x09\x40\x42\x43", b"\x00\x53\x70\xc0\x04\x02\x42\x50\x09"),
         (b"\xc0\x02\x01\x41", b"\x00\x53\x70\xc0\x02\x01\x41"),
         (b"\xc0\x03\x02\x56\x01", None),
         (b"\xc0\x03\x01\x56\x01", b"\x00\x53\x70\xc0\x02\x01\x41"),
@@ -164,8 +164,8 @@ def test_application_properties_grow_into_the_longer_form() -> None:
         ),
     ],
 )
-def test_a_copy_has_no_header_section_unless_durable(header: bytes, kept: bytes | None) -> None:
-    """DESIGN 6: only a durable original leaves a header section: durable, priority and, in a copy, ttl; no count."""
+def test_a_copy_has_no_header_section_unless_durable_or_prioritized(header: bytes, kept: bytes | None) -> None:
+    """The header keeps durable and priority, and the ttl of a durable retry copy, but never the count."""
     raw = b"\x00\x53\x70" + header + PROPERTIES + DATA
     if kept is None:  # a list that is not as long as it says: no message, which goes on as it came
         assert copy(raw, retry_header=RETRY_HEADER, attempt=1) == raw

@@ -70,16 +70,21 @@ def test_every_message_can_be_read(raw: bytes) -> None:
 @many
 @given(messages, st.integers(1, 10**18 - 1))
 def test_a_copy_changes_what_it_must(raw: bytes, attempt: int) -> None:
-    """DESIGN 6: a copy counts, is counted by no broker unless durable, and has every other byte of the original."""
+    """A copy has a retry count, no expiry time and no null annotations, and keeps the rest of the original."""
     was = split(raw)
     new = copy(raw, retry_header=RETRY_HEADER, attempt=attempt)
     now = split(new)
     assert now.copies(RETRY_HEADER) == attempt
-    assert now.delivery_count == (0 if was.durable else None)
+    assert now.delivery_count == (0 if was.durable or was.priority is not None else None)
+    assert now.priority == was.priority
     assert (now.durable, now.properties.user_id) == (was.durable, None)
     if was.durable:
         assert (now.priority, now.ttl) == (was.priority, was.ttl)
-    assert outside(new, 0x70, 0x73, 0x74) == outside(raw, 0x70, 0x71, 0x73, 0x74)
+    assert outside(new, 0x70, 0x72, 0x73, 0x74) == outside(raw, 0x70, 0x71, 0x72, 0x73, 0x74)
+    annotations = entries(new, 0x72)
+    expiry = annotations.pop("x-original-absolute-expiry-time", None)
+    assert (expiry is None, now.properties.absolute_expiry_time) == (was.properties.absolute_expiry_time is None, None)
+    assert annotations == {name: value for name, value in entries(raw, 0x72).items() if value != b"\x40"}
     others = {name: raw for name, raw in entries(raw, 0x74).items() if name != RETRY_HEADER}
     assert entries(new, 0x74) == {**others, RETRY_HEADER: sized(0xA1, b"%d" % attempt)}
     assert dict(now.headers) == {**was.headers, RETRY_HEADER: b"%d" % attempt}

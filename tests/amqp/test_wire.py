@@ -188,6 +188,7 @@ async def test_each_subscription_has_a_session_and_all_publishers_share_one(plac
             await broker.publisher(name).publish(name.encode())
             await broker.publisher(name).publish(b"again")
         await handler.has(*[name.encode() for name in names])
+        sessions = len(place.trace(BEGIN, ours=True))  # a drain begins more, to confirm settlements
     attached = [each for each in place.trace(ATTACH, ours=True) if each.address != "/management"]
     takers = {each.address: each.channel for each in attached if each.is_receiver}
     assert sorted(takers, key=str) == sorted(map(place.address, names))
@@ -196,7 +197,7 @@ async def test_each_subscription_has_a_session_and_all_publishers_share_one(plac
     assert len(sent - set(takers.values())) == 1
     senders = sorted(each.address or "" for each in attached if each.channel in sent)
     assert senders == sorted(map(place.address, names))
-    assert len(place.trace(BEGIN, ours=True)) == 4 + 2 * place.is_rabbitmq
+    assert sessions == 4 + 2 * place.is_rabbitmq
 
 
 # --- at most once

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import attrs
 
+from links.amqp.wire.directives import without_directives
+from links.amqp.wire.editing import described
 from links.amqp.wire.headers import WELL_KNOWN
 from links.amqp.wire.sections import (
     APPLICATION_PROPERTIES,
@@ -41,16 +43,12 @@ from settlement.delivery import OutgoingMessage
 __all__ = ["copy", "encode", "with_annotation"]
 
 _NULL = bytes((NULL,))
-_TRUE = b"\x41"
+_TRUE, _FALSE = b"\x41", b"\x42"
 _DATA = b"\x00\x53\x75"
 _DURABLE_HEADER = b"\x00\x53\x70" + compound(LIST, 1, _TRUE)
 _CONTENT_TYPE, _GROUP_ID = WELL_KNOWN["content-type"], WELL_KNOWN["partition-key"]
 _PRIORITY, _TTL = 1, 2
 _USER_ID = 1
-
-
-def _described(section: int, value: bytes) -> bytes:
-    return b"\x00\x53%c%b" % (section, value)
 
 
 # --- new messages
@@ -78,11 +76,9 @@ def encode(message: OutgoingMessage, *, durable: bool) -> bytes:
     if fields:
         last = max(fields)
         values = [fields.get(field, _NULL) for field in range(last + 1)]
-        sections.append(_described(PROPERTIES, compound(LIST, last + 1, b"".join(values))))
+        sections.append(described(PROPERTIES, compound(LIST, last + 1, b"".join(values))))
     if app_properties:
-        sections.append(
-            _described(APPLICATION_PROPERTIES, compound(MAP, len(app_properties), b"".join(app_properties)))
-        )
+        sections.append(described(APPLICATION_PROPERTIES, compound(MAP, len(app_properties), b"".join(app_properties))))
     return b"".join((*sections, _DATA, variable(BINARY, message.body)))
 
 
@@ -127,9 +123,10 @@ def copy(
 ) -> bytes:
     """Prepare `raw` for republishing: as a retry copy if `attempt` is given, otherwise as a dead letter.
 
-    Delivery annotations are removed, as is a user-id other than `user`. The result has a header section only if
-    `durable` is true or the original was durable, and that section has only durable, priority and ttl. `strip_ttl`
-    removes the ttl too. It is the default for dead letters, which must not expire before they are inspected.
+    Delivery annotations are removed, as is a user-id other than `user`, and broker directives are disabled. If
+    `durable` is true or the original was durable, the header section has only durable, priority and ttl. Otherwise it
+    is kept only for a priority. `strip_ttl` removes the ttl too. It is the default for dead letters, which must not
+    expire before they are inspected.
 
     A malformed message is returned unchanged, because failing to republish it would block the subscription.
     """
@@ -137,7 +134,13 @@ def copy(
     if retry_header is not None and attempt is not None:
         count = _Entry(retry_header, string(_name(retry_header)), string(b"%d" % attempt))
     try:
-        return _copy(raw, count, user, strip_ttl=count is None if strip_ttl is None else strip_ttl, durable=durable)
+        return _copy(
+            without_directives(raw),
+            count,
+            user,
+            strip_ttl=count is None if strip_ttl is None else strip_ttl,
+            durable=durable,
+        )
     except Undecodable:
         return raw
 
@@ -199,24 +202,27 @@ def with_annotation(raw: bytes, name: str, value: int) -> bytes:
 def _with_entry(raw: bytes, at: int | None, section: int, entry: _Entry) -> bytes:
     """Return a section with `entry` set in the map at `at`, or in a new map if `at` is None."""
     if at is None:
-        return _described(section, compound(MAP, 2, entry.key + entry.value))
+        return described(section, compound(MAP, 2, entry.key + entry.value))
     count, first, end = open_compound(raw, at, MAP)
     existing = items(raw, at).get(entry.name)
     if existing is None:
-        return _described(section, compound(MAP, count + 2, raw[first:end] + entry.key + entry.value))
-    return _described(
+        return described(section, compound(MAP, count + 2, raw[first:end] + entry.key + entry.value))
+    return described(
         section, compound(MAP, count, raw[first:existing] + entry.value + raw[skip(raw, existing, end) : end])
     )
 
 
 def _header(raw: bytes, at: int, *, strip_ttl: bool, durable: bool) -> bytes:
-    """Return the header section for a copy, or no bytes if the copy is not durable."""
+    """Return the header section for a copy, or no bytes if the copy is not durable and has no priority."""
     fields = elements(raw, at)
     if not durable and (not fields or scalar(raw, fields[0]) is not True):
-        return b""
+        if len(fields) <= _PRIORITY or raw[fields[_PRIORITY]] == NULL:
+            return b""
+        priority = raw[fields[_PRIORITY] : skip(raw, fields[_PRIORITY], len(raw))]
+        return described(HEADER, compound(LIST, 2, _FALSE + priority))
     last = _TTL if strip_ttl else _TTL + 1
     kept = [raw[field : skip(raw, field, len(raw))] for field in fields[_PRIORITY:last]]
-    return _described(HEADER, compound(LIST, 1 + len(kept), b"".join((_TRUE, *kept))))
+    return described(HEADER, compound(LIST, 1 + len(kept), b"".join((_TRUE, *kept))))
 
 
 def _filter_user_id(raw: bytes, start: int, at: int, end: int, user: bytes | None) -> bytes:
@@ -228,6 +234,6 @@ def _filter_user_id(raw: bytes, start: int, at: int, end: int, user: bytes | Non
     if user is not None and text(raw, claimed) == user:
         return raw[start:end]
     count, first, last = open_compound(raw, at, LIST)
-    return _described(
+    return described(
         PROPERTIES, compound(LIST, count, raw[first:claimed] + _NULL + raw[skip(raw, claimed, last) : last])
     )

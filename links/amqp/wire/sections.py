@@ -10,6 +10,7 @@ depends on that difference.
 from __future__ import annotations
 
 import struct
+from contextlib import suppress
 from functools import lru_cache
 from typing import TypeAlias
 
@@ -45,6 +46,7 @@ __all__ = [
     "Part",
     "Properties",
     "Sections",
+    "annotation_offsets",
     "quick",
     "split",
     "walk",
@@ -88,6 +90,15 @@ def walk(raw: bytes) -> list[Part]:
         parts.append((code, start, value, at))
         last = code
     return parts
+
+
+def annotation_offsets(raw: bytes) -> dict[str, int]:
+    """Return the value offset of each message annotation. Malformed annotations count as absent."""
+    with suppress(Undecodable):
+        for code, _, at, _ in walk(raw):
+            if code == MESSAGE_ANNOTATIONS:
+                return items(raw, at)
+    return {}
 
 
 def _descriptor(raw: bytes, at: int, end: int) -> tuple[int, int]:

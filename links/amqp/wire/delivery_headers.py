@@ -1,0 +1,61 @@
+"""The headers that a handler sees, which include read-only views of other parts of the message."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from links.amqp.wire.headers import Headers, field
+from links.amqp.wire.sections import annotation_offsets, split
+from links.amqp.wire.values import Undecodable, text
+
+__all__ = ["DeliveryHeaders"]
+
+_FIELDS: Final = {"subject": 3, "content-encoding": 7, "creation-time": 9}
+
+
+class DeliveryHeaders(Headers):
+    """Adds annotations, the priority and more properties. An application property of the same name takes precedence."""
+
+    __slots__ = ("_combined", "_publishable")
+    _combined: dict[str, bytes]
+    _publishable: Headers
+
+    @property
+    def publishable(self) -> Headers:
+        """The headers without these additions, which `OutgoingMessage` uses instead. Always the same object."""
+        if not hasattr(self, "_publishable"):  # not set by `__init__`, which runs for every message
+            self._publishable = Headers(self._raw, self._properties, self._app_properties)
+        return self._publishable
+
+    def __getitem__(self, name: str) -> bytes:
+        value = self._all().get(name)
+        if value is not None:
+            return value
+        if name in _FIELDS or name == "priority" or str(name).startswith("x-"):
+            return self._with_additions()[name]
+        raise KeyError(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._with_additions())
+
+    def __len__(self) -> int:
+        return len(self._with_additions())
+
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str) and self.get(name) is not None
+
+    def __repr__(self) -> str:
+        return repr(self._with_additions())
+
+    def _with_additions(self) -> dict[str, bytes]:
+        if not hasattr(self, "_combined"):
+            raw = self._raw
+            found = {name: text(raw, at) for name, at in annotation_offsets(raw).items() if name.startswith("x-")}
+            found |= {name: field(raw, self._properties, index) for name, index in _FIELDS.items()}
+            with suppress(Undecodable):
+                if (priority := split(raw).priority) is not None:
+                    found["priority"] = b"%d" % priority
+            self._combined = {name: value for name, value in found.items() if value is not None} | self._all()
+        return self._combined

@@ -1,0 +1,102 @@
+"""Conversion between Python objects and AMQP values, including lists, maps and arrays."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+from uuid import UUID
+
+from links.amqp.wire.values import (
+    BINARY,
+    LIST,
+    MAP,
+    NULL,
+    Other,
+    Symbol,
+    Timestamp,
+    Undecodable,
+    compound,
+    elements,
+    items,
+    scalar,
+    skip,
+    string,
+    symbol,
+    unsigned,
+    variable,
+)
+
+__all__ = ["decode_value", "encode_value"]
+
+_MAX_DEPTH: Final = 16
+_SHORT_ARRAY: Final = 0xE0
+_MAX_ARRAY: Final = 256
+"""Longer arrays stay encoded. Elements can have no width, so the input does not bound their number."""
+
+
+def decode_value(raw: bytes, at: int, depth: int = 0) -> Any:
+    """Decode a value that `skip` has validated. One that is described, malformed or nested too deeply stays `Other`."""
+    value = scalar(raw, at)
+    if isinstance(value, Other) and depth < _MAX_DEPTH:
+        raw = value.raw
+        with suppress(Undecodable):
+            if value.type == "list":
+                return [decode_value(raw, each, depth + 1) for each in elements(raw, 0)]
+            if value.type == "map":
+                return {name: decode_value(raw, each, depth + 1) for name, each in items(raw, 0).items()}
+            if value.type == "array":
+                return [decode_value(each, 0, depth + 1) for each in _array_elements(raw)]
+    return value
+
+
+def _array_elements(raw: bytes) -> list[bytes]:
+    """Return each element with the constructor that they share."""
+    count_at, at = (2, 3) if raw[0] == _SHORT_ARRAY else (5, 9)
+    count, constructor, rest = int.from_bytes(raw[count_at:at]), raw[at : at + 1], raw[at + 1 :]
+    if count > _MAX_ARRAY or constructor == b"\x00":
+        raise Undecodable("the array is too long or has described elements")
+    found: list[bytes] = []
+    for _ in range(count):
+        rest = constructor + rest
+        end = skip(rest, 0, len(rest))
+        found.append(rest[:end])
+        rest = rest[end:]
+    return found
+
+
+def encode_value(value: object, depth: int = 0) -> bytes:
+    """Encode a value, or raise `ValueError` or `OverflowError`."""
+    if depth > _MAX_DEPTH:
+        raise ValueError(f"a value is nested more than {_MAX_DEPTH} levels deep")
+    if isinstance(value, Mapping):
+        parts = [
+            encode_value(each, depth + 1) for pair in cast("Mapping[object, object]", value).items() for each in pair
+        ]
+        return compound(MAP, len(parts), b"".join(parts))
+    if isinstance(value, list | tuple):
+        parts = [encode_value(each, depth + 1) for each in cast("Sequence[object]", value)]
+        return compound(LIST, len(parts), b"".join(parts))
+    return _encode_scalar(value)
+
+
+def _encode_scalar(value: object) -> bytes:
+    match value:
+        case None:
+            return bytes((NULL,))
+        case bool():
+            return b"\x41" if value else b"\x42"
+        case int():
+            is_long = not isinstance(value, Timestamp) and value < 2**63
+            return b"\x81" + value.to_bytes(8, signed=True) if is_long else unsigned(value)
+        case float():
+            return b"\x82" + struct.pack(">d", value)
+        case str():
+            return symbol(value) if isinstance(value, Symbol) else string(value.encode())
+        case bytes():
+            return variable(BINARY, value)
+        case UUID():
+            return b"\x98" + value.bytes
+        case _:
+            raise ValueError(f"a value of type {type(value).__name__} cannot be encoded as AMQP")

@@ -1,0 +1,75 @@
+"""Confirmation and message locks on a broker that the library does not recognize."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+from trio.abc import Clock
+
+from actors import Subscription, connected, open_runtime
+from links.amqp import Metadata
+from links.amqp.rabbitmq import Peer
+from settlement import Delivery
+from tests.support.amqp_fixtures import Embedded, never_lost, places, until
+
+pytestmark = [pytest.mark.amqp, places("embedded")]
+
+
+@pytest.fixture(autouse=True)
+def unidentified(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Peer, "of", lambda _: Peer())
+    monkeypatch.setattr("links.amqp.link.time", SimpleNamespace(time=trio.current_time))
+
+
+async def test_heartbeats_do_not_confirm_a_lost_disposition(
+    place: Embedded, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def discard(_: bytes) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def handle(_: Delivery[bytes]) -> None:
+        monkeypatch.setattr(place.wires[0], "send_all", discard)
+
+    name, broker = await place.queue(), place.broker(heartbeat=2)
+    async with open_runtime(Subscription(broker.queue(name), handle), grace=1) as runtime:
+        await broker.publisher(name).publish(b"m")
+        await trio.sleep(6)
+    assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (0, 1)
+
+
+async def test_a_cancelled_confirmation_does_not_affect_the_next(place: Embedded, clock: Clock) -> None:
+    name, broker = await place.queue(), place.broker()
+    async with connected(broker), broker.queue(name).attach("s", never_lost, 5.0) as link:
+        place.wires[0].deafen()
+        with trio.move_on_after(1) as scope:
+            await link.proved()
+        assert scope.cancelled_caught
+        place.wires[0].hear()
+        with trio.fail_after(1):
+            await link.proved()
+
+
+@pytest.mark.parametrize(("work", "latency", "acked", "unknown"), [(1, 0, 1, 0), (6, 0, 0, 0), (4, 2, 0, 1)])
+async def test_an_ack_is_recorded_only_within_the_lock(
+    place: Embedded, clock: Clock, *, work: int, latency: int, acked: int, unknown: int
+) -> None:
+    finished = trio.Event()
+
+    async def handle(_: Delivery[bytes]) -> None:
+        await trio.sleep(work)
+        place.wires[0].deafen()
+        finished.set()
+
+    name, broker = await place.queue(), place.broker()
+    with trio.fail_after(60):
+        async with open_runtime(Subscription(broker.queue(name), handle), grace=0.5) as runtime:
+            lock = Metadata(annotations={"x-opt-locked-until": int((trio.current_time() + 5) * 1000)})
+            await broker.publisher(name).publish(b"m", metadata=lock)
+            await finished.wait()
+            await trio.sleep(latency)
+            place.wires[0].hear()
+            await trio.sleep(1)
+    assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (acked, unknown)
+    await until(lambda: len(place.server.ready(name)) == 1 - acked - unknown)
