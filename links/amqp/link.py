@@ -24,7 +24,7 @@ from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.locks import LOCK_MARGIN, locked_until
 from links.amqp.queue_type_probe import QueueTypeProbe
-from links.errors import AlreadySettled, LeaseLost, LinkBroken
+from links.errors import AlreadySettled, LeaseLost, LinkBroken, SettlementUnknown
 from settlement.amqp import Accepted
 from settlement.groups import alone, raise_bare
 from settlement.ledger import FinalStatus
@@ -138,7 +138,7 @@ class AmqpLink(Link[bytes]):
         """
         self._check()
         receiver, held = self._receiver, self._in_flight
-        expired = self._requeue_expired(settlements) if self._may_lock else ()
+        expired = self._check_locks(settlements) if self._may_lock else ()
         arrivals: list[Arrival] = []
         accepted = True
         for settlement in settlements:
@@ -164,27 +164,29 @@ class AmqpLink(Link[bytes]):
         for arrival in skipped:
             index = arrivals.index(arrival)
             verdicts[index] = self._skipped_verdict(settlements[index], arrival)
-        for index in expired:
-            verdicts[index] = LeaseLost(
-                f"{self._source}: the lock on delivery {settlements[index].received.delivery.id} expired, so its "
-                "outcome was not applied and the broker will redeliver it; lengthen the queue's lock duration or "
-                "lower credit"
-            )
+        for index, verdict in expired:
+            verdicts[index] = verdict
         return verdicts
 
-    def _requeue_expired(self, settlements: Sequence[Settlement]) -> list[int]:
-        """Requeue deliveries whose locks have expired, and return their indexes.
+    def _check_locks(self, settlements: Sequence[Settlement]) -> list[tuple[int, Verdict]]:
+        """Return the index and verdict of each settlement whose lock has expired.
 
-        Their outcomes are not sent, so the result is the same if the broker's clock still considers a lock valid.
+        Its outcome is still sent, because the lock may be valid by the broker's clock. If a retry copy was to follow,
+        the delivery is requeued here instead, so that it cannot be removed without one.
         """
-        expired: list[int] = []
+        expired: list[tuple[int, Verdict]] = []
         cutoff = time.time() + LOCK_MARGIN
         for index, settlement in enumerate(settlements):
             arrival = settlement.received.token
             if (expiry := locked_until(arrival.raw)) > cutoff:
                 self._confirm_by = min(self._confirm_by, expiry)
-            elif self._receiver.settle(arrival, FAILED):
-                expired.append(index)
+            elif arrival.is_open:
+                reason = (
+                    f"{self._source}: the lock on delivery {settlement.received.delivery.id} expired, so the broker "
+                    "may redeliver it; lengthen the queue's lock duration or lower credit"
+                )
+                requeued = bool(settlement.plan.after) and self._receiver.settle(arrival, FAILED)
+                expired.append((index, LeaseLost(reason) if requeued else SettlementUnknown(reason)))
         return expired
 
     def _skipped_verdict(self, settlement: Settlement, arrival: Arrival) -> Verdict:

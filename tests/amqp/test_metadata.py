@@ -123,7 +123,7 @@ async def test_a_missing_exchange_is_refused(place: Place, key: str | None) -> N
             await broker.publisher(Topic(uuid.uuid4().hex)).publish(b"m", routing_key=key)
 
 
-@places("4.0-classic")
+@places("4.2-classic")
 async def test_a_bare_raw_name_is_warned_about(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     broker = place.broker()
     async with connected(broker):

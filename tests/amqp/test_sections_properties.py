@@ -84,7 +84,10 @@ def test_a_copy_changes_what_it_must(raw: bytes, attempt: int) -> None:
     annotations = entries(new, 0x72)
     expiry = annotations.pop("x-original-absolute-expiry-time", None)
     assert (expiry is None, now.properties.absolute_expiry_time) == (was.properties.absolute_expiry_time is None, None)
-    assert annotations == {name: value for name, value in entries(raw, 0x72).items() if value != b"\x40"}
+    original = entries(raw, 0x72)  # if a name is repeated, a null can hide an earlier value
+    assert {pair for pair in original.items() if pair[1] != b"\x40"} <= annotations.items()
+    assert annotations.keys() <= original.keys()
+    assert b"\x40" not in annotations.values()
     others = {name: raw for name, raw in entries(raw, 0x74).items() if name != RETRY_HEADER}
     assert entries(new, 0x74) == {**others, RETRY_HEADER: sized(0xA1, b"%d" % attempt)}
     assert dict(now.headers) == {**was.headers, RETRY_HEADER: b"%d" % attempt}

@@ -11,8 +11,8 @@ from trio.abc import Clock
 from actors import Subscription, connected, open_runtime
 from links.amqp import Metadata
 from links.amqp.rabbitmq import Peer
-from settlement import Delivery
-from tests.support.amqp_fixtures import Embedded, never_lost, places, until
+from settlement import Delivery, RetryAfter
+from tests.support.amqp_fixtures import Embedded, Handler, never_lost, places
 
 pytestmark = [pytest.mark.amqp, places("embedded")]
 
@@ -51,7 +51,7 @@ async def test_a_cancelled_confirmation_does_not_affect_the_next(place: Embedded
             await link.proved()
 
 
-@pytest.mark.parametrize(("work", "latency", "acked", "unknown"), [(1, 0, 1, 0), (6, 0, 0, 0), (4, 2, 0, 1)])
+@pytest.mark.parametrize(("work", "latency", "acked", "unknown"), [(1, 0, 1, 0), (6, 0, 0, 1), (4, 2, 0, 1)])
 async def test_an_ack_is_recorded_only_within_the_lock(
     place: Embedded, clock: Clock, *, work: int, latency: int, acked: int, unknown: int
 ) -> None:
@@ -72,4 +72,12 @@ async def test_an_ack_is_recorded_only_within_the_lock(
             place.wires[0].hear()
             await trio.sleep(1)
     assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (acked, unknown)
-    await until(lambda: len(place.server.ready(name)) == 1 - acked - unknown)
+
+
+async def test_a_delay_after_the_lock_requeues_the_original(place: Embedded, clock: Clock) -> None:
+    name, broker, handler = await place.queue(), place.broker(), Handler({b"m": [RetryAfter(1)]})
+    async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
+        await broker.publisher(name).publish(b"m", metadata=Metadata(annotations={"x-opt-locked-until": 0}))
+        await handler.has(b"m", b"m")
+    assert (runtime.ledger(name).superseded, runtime.ledger(name).delayed) == (1, 0)
+    assert broker.retry_header not in handler.deliveries[1].headers
