@@ -12,6 +12,8 @@ RELEASE = "17"
 QUICK_START = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 """JVM options for short runs, in which the optimizing compiler costs more than it saves."""
 
+_TRUST_STORE = Path("/etc/ssl/certs/java/cacerts")
+"""The system's certificate authorities. conda-forge's JDK has its own list, without those that were added locally."""
 _LOGGER = "org.slf4j:slf4j-simple:2.0.17"
 _COPY_DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
 _DEPENDENCY = "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
@@ -45,7 +47,10 @@ def program(sources, artifacts, options=QUICK_START):
         (folder / "pom.xml").write_text(pom)
         maven = shutil.which("mvn") or packages.conda("maven", "3.9") / "bin" / "mvn"
         command = [maven, "-B", "-q", "-DoutputDirectory=lib", "-DincludeScope=runtime", _COPY_DEPENDENCIES]
-        environment = {"MAVEN_OPTS": " ".join(QUICK_START), **os.environ, "JAVA_HOME": str(jdk)}
+        from_conda = jdk.is_relative_to(packages.cache_folder())
+        trust = [f"-Djavax.net.ssl.trustStore={_TRUST_STORE}"] if from_conda and _TRUST_STORE.exists() else []
+        maven_options = " ".join([*trust, os.environ.get("MAVEN_OPTS") or " ".join(QUICK_START)])
+        environment = os.environ | {"MAVEN_OPTS": maven_options, "JAVA_HOME": str(jdk)}
         with packages.locked(packages.cache_folder() / "maven.lock"):
             packages.run(command, folder, environment)
         packages.run([jdk / "bin" / "javac", "--release", RELEASE, "-cp", "lib/*", "-d", ".", *sources], folder)
