@@ -1,4 +1,4 @@
-"""A RabbitMQ node on loopback.
+"""A RabbitMQ node or cluster on loopback.
 
 Version 4.2 comes from conda-forge. The versions that conda-forge lacks are Debian's packages, which hold only Erlang
 bytecode and run on conda-forge's Erlang.
@@ -7,7 +7,7 @@ bytecode and run on conda-forge's Erlang.
 import os
 import signal
 from base64 import b64encode
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from urllib.request import Request, urlopen
 
@@ -48,16 +48,22 @@ def install(version):
 class Server:
     """A node that can be stopped and started again on the same ports. It ends with the thread that started it."""
 
-    def __init__(self, folder, home, environment):
+    def __init__(self, folder, home, environment, peers=()):
+        self.name = f"tests{len(peers) or ''}@localhost"
         self._folder, self._process = folder, None
         self._amqp, self._management = free_port(), free_port()
         self.url = f"amqp://guest:guest@127.0.0.1:{self._amqp}"
         self.management_url = f"http://guest:guest@127.0.0.1:{self._management}"
-        (folder / "rabbitmq.conf").write_text(_CONFIGURATION.format(amqp=self._amqp, management=self._management))
+        configuration = _CONFIGURATION.format(amqp=self._amqp, management=self._management)
+        if peers:
+            for number, node in enumerate([*peers, self], 1):
+                configuration += f"cluster_formation.classic_config.nodes.{number} = {node.name}\n"
+        folder.mkdir()
+        (folder / "rabbitmq.conf").write_text(configuration)
         (folder / "plugins").write_text("[rabbitmq_management].")
         processes.give_to_server(folder)
         settings = {
-            "NODENAME": "tests@localhost",
+            "NODENAME": self.name,
             "DIST_PORT": free_port(),
             "ALLOW_INPUT": 1,  # the script then replaces itself with the Erlang VM
             "SERVER_ADDITIONAL_ERL_ARGS": _ERLANG_ARGUMENTS,
@@ -90,17 +96,27 @@ class Server:
 
 
 @contextmanager
-def a_server(version):
-    """Run a `Server`, with a port mapper of its own, until the block exits. Raises `Unavailable`."""
+def a_cluster(version, size):
+    """Run a list of clustered `Server`s, with their own port mapper, until the block exits. Raises `Unavailable`."""
     home, erlang = install(version)
-    with a_folder("rabbitmq") as folder:
+    with a_folder("rabbitmq") as folder, ExitStack() as stack:
+        processes.give_to_server(folder)  # the first node writes the shared Erlang cookie here
         port = free_port()
         environment = {"PATH": f"{erlang}/bin:{os.defpath}", "HOME": str(folder), "LC_ALL": "C.UTF-8"}
         environment |= {"ERL_EPMD_ADDRESS": "127.0.0.1", "ERL_EPMD_PORT": str(port)}
-        server = Server(folder, home, environment)
-        with processes.running([*run_as("KILL"), "epmd"], folder, partial(check_port, port), env=environment):
-            try:
-                server.start()
-                yield server
-            finally:
-                server.stop(crash=True)
+        mapper = [*run_as("KILL"), "epmd"]
+        stack.enter_context(processes.running(mapper, folder, partial(check_port, port), env=environment))
+        nodes = []
+        for number in range(size):
+            node = Server(folder / f"node{number}", home, environment, nodes)
+            stack.callback(node.stop, crash=True)
+            node.start()
+            nodes.append(node)
+        yield nodes
+
+
+@contextmanager
+def a_server(version):
+    """Run a single `Server` until the block exits. Raises `Unavailable`."""
+    with a_cluster(version, 1) as (server,):
+        yield server
