@@ -36,6 +36,7 @@ MODULES = {
     "amqp-consume": "amqp_consume",
     "amqp-read": "amqp_read",
     "amqp-publish": "amqp_publish",
+    "amqp-artemis": "amqp_artemis",
     "pubsub-consume": "pubsub_consume",
     "pubsub-publish": "pubsub_publish",
 }

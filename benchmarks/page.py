@@ -19,6 +19,7 @@ SECTIONS: Final = {
     "growth": r"\w+-growth",
     "memory": "memory",
     "amqp-publish": "amqp-publish",
+    "amqp-artemis": "amqp-artemis",
     "amqp": "amqp",
     "pubsub": "pubsub",
     "firm-default": ".*-firm-queue-default",
