@@ -41,7 +41,7 @@ class PubSubBroker(BaseBroker):
         name: str,
         *,
         create_with_topic: str | None = None,
-        max_outstanding: int = 1000,
+        max_outstanding: int | None = None,
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
@@ -56,9 +56,9 @@ class PubSubBroker(BaseBroker):
                 `create_with_topic` is given.
             create_with_topic: A topic name. If given, this topic, the dead-letter topic and the subscription are
                 created if they are missing. A new subscription has message ordering enabled.
-            max_outstanding: The number of unsettled messages at which reading pauses. Messages held for a `RetryAfter`
-                count towards it.
-            max_bytes: The total size of unsettled messages at which reading pauses; 100 MiB by default.
+            max_outstanding: The number of unsettled messages to ask for, including those held for a `RetryAfter`. By
+                default it follows the handlers' rate, up to 1,000.
+            max_bytes: The total size of unsettled messages to ask for; 100 MiB by default.
             max_lease: How long a handler may run before it is cancelled and the message is redelivered, in seconds or
                 as a `timedelta`. Accurate to one lease renewal interval. This is also the longest `RetryAfter` delay,
                 which is timed separately. Must be at least `ack_deadline`.

@@ -6,7 +6,8 @@ of buffered messages, which are waiting for capacity or for their ordering key.
 The first extension after a message arrives is its *receipt*. With exactly-once delivery, `receive` returns a message
 only after Pub/Sub has confirmed the receipt.
 
-`stop` nacks the buffered messages immediately. `close` nacks all remaining ones within the close timeout.
+`stop` ends the stream and then nacks the buffered messages, since an open stream would receive them again. `close`
+nacks all remaining ones within the close timeout.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from links.abc import Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
 from links.pubsub.ack_batcher import AckBatcher
 from links.pubsub.connection import PubSubConnection
+from links.pubsub.flow_control import HORIZON, FlowControl
 from links.pubsub.outstanding import MessageState, Outstanding
 from links.pubsub.reader import Reader
 from settlement.pubsub import Acknowledge
@@ -34,6 +36,8 @@ _RECEIPT_RETRY_DELAY: Final = 0.5
 """Seconds to wait before retrying a failed receipt."""
 _STREAM_CLOSE_TIMEOUT: Final = 1.0
 """Maximum seconds that `close` waits for messages still in transit on the stream."""
+_FLOW_INTERVAL: Final = 0.05
+"""Minimum seconds between reviews of the stream's allowance."""
 _PRUNE_THRESHOLD: Final = 1_000
 
 
@@ -53,6 +57,7 @@ class PubSubLink(Link[bytes]):
         name: str,
         outstanding: Outstanding,
         *,
+        flow: FlowControl,
         lease: float,
         max_lease: float,
         subscription: str,
@@ -64,6 +69,8 @@ class PubSubLink(Link[bytes]):
         self.outstanding = outstanding
         self._connection = connection
         self._name = name
+        self._flow = flow
+        self._load_changed = trio.Event()
         self._subscription = subscription
         self._lease = lease
         self._batcher = AckBatcher(connection, name, lease, outstanding.holds)
@@ -97,6 +104,9 @@ class PubSubLink(Link[bytes]):
             if not self._batcher.exactly_once:
                 self._mark_ready(fresh)
             self._buffer_changed.set()
+            self._load_changed.set()
+            if self._flow.overrun:
+                self.reader.end_stream()
 
     def _mark_ready(self, fresh: Sequence[Received[bytes]]) -> None:
         self.outstanding.mark_ready(fresh)
@@ -143,6 +153,7 @@ class PubSubLink(Link[bytes]):
         if self._closed.is_set():
             reason = f"the link to {self._name!r} closed before settlement; the message will be redelivered"
             return [LeaseLost(reason) for _ in settlements]
+        self._flow.record_handled(sum(not each.received.token.delayed for each in settlements), trio.current_time())
         acks = [each.received for each in settlements if type(each.plan.verb) is Acknowledge]
         if len(acks) == len(settlements):
             return await self._acknowledge(acks)
@@ -188,6 +199,8 @@ class PubSubLink(Link[bytes]):
             )
         self._notify_removed()  # even if the call fails or is cancelled
         try:
+            if self._stopped:
+                await self.reader.ended.wait()
             verdicts = await self._batcher.nack(batch)
         except trio.Cancelled:
             self._abandoned += batch
@@ -222,6 +235,9 @@ class PubSubLink(Link[bytes]):
         """Restart `max_lease` for a delivery that stays held after its handler has finished."""
         token: MessageState = received.token
         token.lease_limit = trio.current_time() + self._max_lease + self._lease
+        token.delayed = True
+        self._flow.record_handled(1, trio.current_time())
+        self._load_changed.set()
 
     def forget(self, received: Received[bytes]) -> None:
         """Abandon a delivery. Pub/Sub redelivers it when its lease expires or `close` nacks it."""
@@ -242,11 +258,23 @@ class PubSubLink(Link[bytes]):
                 self.forget(received)
 
     def _notify_removed(self) -> None:
-        """Resume reading if there is capacity, and wake `receive` in case an ordering key became free."""
-        if not self.outstanding.full:
+        """Review the flow control, and wake `receive` in case an ordering key became free."""
+        self._load_changed.set()
+        if not self.outstanding.held:
             self.reader.resume()
         if self.outstanding.ordered:
             self._changed.unpark_all()
+
+    async def _control_flow(self) -> NoReturn:
+        """Keep the stream's allowance close to what the handlers need. Runs until cancelled."""
+        while True:
+            with trio.move_on_after(HORIZON):
+                await self._load_changed.wait()
+            await trio.sleep(_FLOW_INTERVAL)
+            self._load_changed = trio.Event()
+            if self.reader.streaming and self._flow.should_replace_stream(trio.current_time()):
+                self.reader.end_stream()
+            self.reader.resume()
 
     # --- buffered messages
 
@@ -310,6 +338,7 @@ class PubSubLink(Link[bytes]):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read)
                 nursery.start_soon(self._maintain_buffer)
+                nursery.start_soon(self._control_flow)
                 await self._closed.wait()
                 nursery.cancel_scope.cancel()
 
@@ -322,7 +351,7 @@ class PubSubLink(Link[bytes]):
     def stop(self) -> None:
         """Stop receiving, and nack the messages that are buffered or still in transit."""
         self._stopped = True
-        self.reader.stop()
+        self.reader.stop(min(_STREAM_CLOSE_TIMEOUT, self._close_timeout / 3))
         self._buffer_changed.set()
 
     async def close(self) -> None:
@@ -330,8 +359,7 @@ class PubSubLink(Link[bytes]):
         self.stop()
         try:
             with trio.move_on_after(self._close_timeout, shield=True):
-                with trio.move_on_after(min(_STREAM_CLOSE_TIMEOUT, self._close_timeout / 3)):
-                    await self.reader.ended.wait()
+                await self.reader.ended.wait()
                 now, held = trio.current_time(), self.outstanding.held
                 abandoned = [
                     each for each in self._abandoned if (each.expires or 0.0) > now and each.delivery.id not in held

@@ -35,6 +35,8 @@ class MessageState:
         confirmed: Whether Pub/Sub has confirmed a lease extension. The first one serves as the receipt.
         ready: Whether the message may be passed to the runtime.
         taken: Whether the message has been passed to the runtime.
+        carried: Whether it arrived on an earlier stream, so that the current stream's allowance excludes it.
+        delayed: Whether its handler has finished and it is held for a delay or a publish.
         acking: Whether an ack is in progress.
         ambiguous: Whether the response to an ack or nack was lost. A later refusal may then mean that it succeeded.
         redelivery: The `ReceivedMessage` that arrived while the ack was in progress, if any.
@@ -47,6 +49,8 @@ class MessageState:
     confirmed: bool = False
     ready: bool = False
     taken: bool = False
+    carried: bool = False
+    delayed: bool = False
     acking: bool = False
     ambiguous: bool = False
     redelivery: Any = None
@@ -58,8 +62,8 @@ class Outstanding:
     Args:
         source: The source name to put in deliveries.
         lease: The ack deadline in seconds.
-        messages: The number of messages at which reading pauses.
-        size: The number of bytes at which reading pauses.
+        messages: The number of messages at which the link is full.
+        size: The number of bytes at which the link is full.
         retry_header: The header that supplies the attempt count if Pub/Sub does not count attempts.
     """
 
@@ -218,19 +222,24 @@ class Outstanding:
         """Whether each ordering key is limited to one in-flight message."""
         return self._queues is not None
 
+    def counted(self) -> list[Received[bytes]]:
+        """Return the messages that count towards the limits.
+
+        Those blocked by an expected redelivery do not count, or there might never be room for the redelivery.
+        """
+        blocked = set(() if self._queues is None else self._queues.blocked())
+        return [received for received in self.held.values() if received not in blocked]
+
+    def behind_busy_keys(self) -> int:
+        """Count the buffered messages whose ordering key has a message in flight."""
+        busy = {received.delivery.key for received in self.held.values() if received.token.taken} - {None}
+        return sum(received.delivery.key in busy for received in self.waiting())
+
     @property
     def full(self) -> bool:
-        """Whether reading should pause.
-
-        Reading must continue while even one slot is free: Pub/Sub fills it immediately, and the lease of an unread
-        message would expire. Messages blocked by an expected redelivery do not count, or the redelivery could never be
-        read.
-        """
-        if len(self.held) < self._max_messages and self.size < self._max_bytes:
-            return False
-        blocked: list[Received[bytes]] = [] if self._queues is None else self._queues.blocked()
-        size = self.size - sum(received.token.size for received in blocked)
-        return len(self.held) - len(blocked) >= self._max_messages or size >= self._max_bytes
+        """Whether the `counted` messages have reached either limit."""
+        counted = self.counted()
+        return len(counted) >= self._max_messages or sum(each.token.size for each in counted) >= self._max_bytes
 
 
 def _record_redelivery(previous: Received[bytes], redelivery: Any, expires: float) -> None:

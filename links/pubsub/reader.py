@@ -1,10 +1,10 @@
 """Read a subscription through successive streaming pulls.
 
-Pub/Sub routinely ends streams. The reader then opens another, without affecting outstanding messages. Reading pauses
-while the link is full. `stop` half-closes the stream and reads the messages still in transit. Cancellation aborts the
-stream.
+Pub/Sub routinely ends streams. The reader then opens another, without affecting outstanding messages. Reading never
+pauses, because an unread message cannot be leased. `end_stream` and `stop` half-close the stream and read the messages
+still in transit. Cancellation aborts the stream.
 
-`_read`, `_accept` and `_write` run on the asyncio loop, which may be in another thread. They reach the link and the
+`_read` and the tasks it starts run on the asyncio loop, which may be in another thread. They reach the link and the
 reader's state only through the bridge.
 """
 
@@ -35,6 +35,12 @@ _HEALTHY_AFTER: Final = 1.0
 """Seconds after which a stream counts as healthy even if it has delivered nothing."""
 _STATUS_WAIT: Final = 0.01
 """Seconds to wait after the initial metadata, in case an error status follows."""
+_HALF_CLOSE_TIMEOUT: Final = 5.0
+"""Seconds after which a half-closed stream is aborted."""
+_SETTINGS_WAIT: Final = 1.0
+"""The most seconds by which `before_reopen` may delay a stream."""
+_AUTHENTICATION_RETRIES: Final = 3
+"""How often a link that has worked retries `UNAUTHENTICATED`, which an expired token can cause."""
 
 _PERMANENT_CODES: Final = frozenset(
     {
@@ -61,10 +67,9 @@ class Reader:
     Args:
         connection: The connection to open streams on.
         name: The subscription's resource name.
-        request: Returns the initial request of a stream.
+        request: Returns the initial request of a stream, or None to wait for `resume` because there is no room.
         on_response: Called synchronously with each response.
-        full: Returns whether reading should pause.
-        before_reopen: Awaited before each stream except the first.
+        before_reopen: Awaited briefly after Pub/Sub has ended a stream.
         on_degraded: Called with the reason when there is no working stream, and with None on recovery.
         max_outage: Seconds without a working stream after which the link session ends.
     """
@@ -76,7 +81,6 @@ class Reader:
         request: Callable[[], Any],
         *,
         on_response: Callable[[Any], None],
-        full: Callable[[], bool],
         before_reopen: Callable[[], Awaitable[None]],
         on_degraded: Callable[[str | None], None],
         max_outage: float,
@@ -89,68 +93,88 @@ class Reader:
         self._name = name
         self._request = request
         self._on_response = on_response
-        self._full = full
         self._before_reopen = before_reopen
         self._on_degraded = on_degraded
         self._max_outage = max_outage
         self._stopping = False
-        self._accepted_at = math.inf
-        """When Pub/Sub accepted the current stream."""
+        self._started_at = math.inf
+        """When the current stream was opened. Pub/Sub may send nothing, not even headers, until it has a message."""
         self._has_delivered = False
         """Whether the current stream has delivered a response."""
-        self._paused = False
-        self._resumed = asyncio.Event()
-        self._stop = asyncio.Event()
+        self.streaming = False
+        """Whether there is a stream that has not been asked to end."""
+        self._resumed = trio.lowlevel.ParkingLot()
+        self._half_close = asyncio.Event()
+        self._scope = trio.CancelScope()
 
-    def stop(self) -> None:
-        """Half-close the stream, so that only messages already in transit arrive."""
+    def stop(self, within: float) -> None:
+        """End the stream and open no other. Abort it if it has not ended after `within` seconds."""
         self._stopping = True
-        self._connection.bridge.notify_asyncio(self._stop.set)
+        self._scope.deadline = min(self._scope.deadline, trio.current_time() + within)
+        self.end_stream()
         self.resume()
 
+    def end_stream(self) -> None:
+        """Half-close the stream, so that only messages already in transit arrive on it."""
+        if self.streaming:
+            self.streaming = False
+            self._connection.bridge.notify_asyncio(self._half_close.set)
+
     def resume(self) -> None:
-        """Resume reading if it is paused."""
-        if self._paused:
-            self._paused = False
-            self._connection.bridge.notify_asyncio(self._resumed.set)
+        """Check again whether there is room for a stream."""
+        self._resumed.unpark_all()
 
     async def run(self) -> LinkError | None:
         """Read until stopped, or return the error that ends the link session. Cancellation: aborts the stream."""
-        failures, last_healthy = 0, trio.current_time()
         try:
-            while True:
-                self._accepted_at, self._has_delivered = math.inf, False
-                try:
-                    failure = await self._connection.bridge.run(self._read(self._request()))
-                except ConnectionBroken as error:
-                    return error
-                except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program closed its asyncio loop
-                    self._connection.bridge.mark_closed()
-                    reason = (
-                        f"{self._connection.name}: disconnected because the asyncio loop that gRPC runs on was closed"
-                    )
-                    return ConnectionBroken(reason)  # noqa: ASYNC104 -- as above
-                if self._stopping:
-                    return None
-                if failure is not None and failure.code in _PERMANENT_CODES:
-                    return link_error(self._name, failure)
-                if self._has_delivered or trio.current_time() - self._accepted_at > _HEALTHY_AFTER:
-                    failures, last_healthy = 0, trio.current_time()
-                else:
-                    failures += 1
-                    reason = str(failure or "Pub/Sub closed the stream immediately")
-                    self._on_degraded(reason)
-                    if trio.current_time() - last_healthy > self._max_outage:
-                        return LinkBroken(
-                            f"streaming pull has been failing for more than {self._max_outage:g} s: {reason}"
-                        )
-                await trio.sleep(backoff(failures))
-                await self._before_reopen()
-                if self._stopping:  # stopped between streams; a new one would fetch more messages
-                    return None
+            with self._scope:
+                return await self._read_streams()
+            return None
+        except ConnectionBroken as error:
+            return error
+        except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program closed its asyncio loop
+            self._connection.bridge.mark_closed()
+            reason = f"{self._connection.name}: disconnected because the asyncio loop that gRPC runs on was closed"
+            return ConnectionBroken(reason)  # noqa: ASYNC104 -- as above
         finally:
             self.opened.set()
             self.ended.set()
+
+    async def _read_streams(self) -> LinkError | None:
+        failures, authentication_retries, last_healthy = 0, 0, trio.current_time()
+        while not self._stopping:
+            if (request := self._request()) is None:
+                await self._resumed.park()
+                last_healthy = trio.current_time()
+                continue
+            self._started_at, self._has_delivered = math.inf, False
+            self.streaming, self._half_close = True, asyncio.Event()
+            failure = await self._connection.bridge.run(self._read(request))
+            replaced, self.streaming = not self.streaming, False
+            if self._stopping:
+                break
+            healthy = self._has_delivered or trio.current_time() - self._started_at > _HEALTHY_AFTER
+            unauthenticated = failure is not None and failure.code == "UNAUTHENTICATED"
+            if self._has_delivered or (healthy and not unauthenticated):
+                authentication_retries = _AUTHENTICATION_RETRIES
+            if unauthenticated and authentication_retries:
+                authentication_retries -= 1
+            elif failure is not None and failure.code in _PERMANENT_CODES:
+                return link_error(self._name, failure)
+            if healthy or (replaced and failure is None):
+                failures, last_healthy = 0, trio.current_time()
+                if replaced:
+                    continue
+            else:
+                failures += 1
+                reason = str(failure or "Pub/Sub closed the stream immediately")
+                self._on_degraded(reason)
+                if trio.current_time() - last_healthy > self._max_outage:
+                    return LinkBroken(f"streaming pull has been failing for more than {self._max_outage:g} s: {reason}")
+            await trio.sleep(backoff(failures))
+            with trio.move_on_after(_SETTINGS_WAIT):
+                await self._before_reopen()
+        return None
 
     async def _read(self, request: Any) -> Failure | None:
         """Read one stream to its end and return the failure, if any. Runs on the asyncio loop."""
@@ -159,16 +183,14 @@ class Reader:
                 await until_ready(self._connection.channel)
         except TimeoutError:
             return Failure(NOT_SENT, f"could not connect within {_CONNECT_TIMEOUT:g} s")
+        await self._connection.bridge.call_trio(self._mark_started)
         call = self._connection.stream(STREAMING_PULL, request.subscription)
         writing = asyncio.ensure_future(self._write(call, request))
+        recovering = asyncio.ensure_future(self._report_recovery())
         accepting = asyncio.ensure_future(self._accept(call))
         try:
             while (response := await call.read()) is not grpc.aio.EOF:
-                paused = await self._connection.bridge.call_trio(self._deliver, response)
-                while paused:
-                    await self._resumed.wait()
-                    self._resumed.clear()
-                    paused = await self._connection.bridge.call_trio(self._pause_if_full)
+                await self._connection.bridge.call_trio(self._deliver, response)
         except grpc.aio.AioRpcError as error:
             return failure_of(error)
         except asyncio.CancelledError:
@@ -176,6 +198,7 @@ class Reader:
                 return Failure("CANCELLED", "the connection was closed")  # noqa: ASYNC104 -- not trio's
             raise
         finally:
+            recovering.cancel()
             accepting.cancel()
             writing.cancel()
             call.cancel()
@@ -187,38 +210,35 @@ class Reader:
         await call.initial_metadata()
         await asyncio.sleep(_STATUS_WAIT)
         if not call.done():
-            await self._connection.bridge.call_trio(self._mark_accepted)
-            await asyncio.sleep(_HEALTHY_AFTER)
-            await self._connection.bridge.call_trio(self._on_degraded, None)
+            await self._connection.bridge.call_trio(self.opened.set)
 
-    def _deliver(self, response: Any) -> bool:
-        """Pass a response to the link, and return whether reading must pause."""
+    async def _report_recovery(self) -> None:
+        await asyncio.sleep(_HEALTHY_AFTER)
+        await self._connection.bridge.call_trio(self._on_degraded, None)
+
+    def _deliver(self, response: Any) -> None:
         if not self._has_delivered:
             self._has_delivered = True
-            self._mark_accepted()
+            self.opened.set()
             self._on_degraded(None)
         self._on_response(response)
-        return self._pause_if_full()
 
-    def _pause_if_full(self) -> bool:
-        self._paused = self._full() and not self._stopping
-        return self._paused
-
-    def _mark_accepted(self) -> None:
-        self._accepted_at = min(self._accepted_at, trio.current_time())
-        self.opened.set()
+    def _mark_started(self) -> None:
+        self._started_at = trio.current_time()
 
     async def _write(self, call: Any, request: Any) -> None:
         """Send the initial request and the heartbeats. Concurrent writes would break the stream."""
         try:
             await call.write(request)
-            while not self._stop.is_set():
+            while not self._half_close.is_set():
                 try:
                     async with asyncio.timeout(_HEARTBEAT):
-                        await self._stop.wait()
+                        await self._half_close.wait()
                 except TimeoutError:
                     await call.write(STREAMING_PULL.request())
             await call.done_writing()
+            await asyncio.sleep(_HALF_CLOSE_TIMEOUT)
+            call.cancel()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             pass  # the stream has ended; `_read` reports the reason
 

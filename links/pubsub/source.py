@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import uuid
 from collections.abc import AsyncGenerator, Hashable
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -15,6 +16,7 @@ from links.abc import Link, Lost, Source, log, log_fields
 from links.errors import LinkError, LinkRefused
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.connection import PubSubConnection
+from links.pubsub.flow_control import FlowControl
 from links.pubsub.link import PubSubLink
 from links.pubsub.names import resource_name
 from links.pubsub.outstanding import Outstanding
@@ -40,6 +42,7 @@ __all__ = ["PubSubSource"]
 
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
+_DEFAULT_LIMIT: Final = 1_000
 _REFUSAL_WAIT: Final = 0.5
 """Seconds that `attach` waits for a refusal. Most servers do not confirm a stream until they have a message."""
 
@@ -62,7 +65,7 @@ class PubSubSource(Source[bytes]):
         name: str,
         *,
         create_with_topic: str | None = None,
-        max_outstanding: int = 1000,
+        max_outstanding: int | None = None,
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
@@ -84,7 +87,11 @@ class PubSubSource(Source[bytes]):
         self.lease = float(ack_deadline)
         self.subscription = resource_name("subscription", name, broker.project)
         self._topic = None if create_with_topic is None else resource_name("topic", create_with_topic, broker.project)
-        self._max_outstanding = positive("max_outstanding", max_outstanding)
+        self._max_outstanding = (
+            _DEFAULT_LIMIT if max_outstanding is None else positive("max_outstanding", max_outstanding)
+        )
+        self._adaptive = max_outstanding is None
+        self._slots: int | None = None
         self._max_bytes = positive("max_bytes", max_bytes)
         self._facts = Facts(name, None, max_lease)
         self._warned_unreadable = False
@@ -106,14 +113,14 @@ class PubSubSource(Source[bytes]):
         return (self.lease or 0.0) * random.uniform(0.4, 0.6)  # noqa: S311 -- jitter only
 
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """Return the maximum number of unsettled deliveries.
+        """Return the maximum number of unsettled deliveries, and size the default prefetch for these handlers.
 
         Args:
             concurrency: The number of concurrent handlers.
             size: The batch size of each handler.
 
         Returns:
-            The value of `max_outstanding`.
+            The value of `max_outstanding`, or 1,000 by default.
 
         Raises:
             ValueError: `max_outstanding` is less than `concurrency * size`.
@@ -123,6 +130,8 @@ class PubSubSource(Source[bytes]):
                 f"max_outstanding must be at least {concurrency * size} (concurrency × batch size) for "
                 f"{self.name!r}, not {self._max_outstanding}; raise it or lower the concurrency"
             )
+        if self._adaptive:
+            self._slots = max(self._slots or 0, concurrency * size)
         return self._max_outstanding
 
     def check(self, policy: Policy) -> None:
@@ -177,7 +186,7 @@ class PubSubSource(Source[bytes]):
             lost: Unused. Lost leases are reported in the results of `extend` and `settle`.
             close_timeout: The time allowed for closing the link, in seconds or as a `timedelta`.
             policy: The subscription's policy.
-            limit: The number of unsettled messages at which reading pauses.
+            limit: The most unsettled messages to ask for.
             size: Unused.
 
         Yields:
@@ -219,12 +228,20 @@ class PubSubSource(Source[bytes]):
         outstanding = Outstanding(
             self.name, lease=lease, messages=limit, size=self._max_bytes, retry_header=RETRY_HEADER
         )
-        initial_request = STREAMING_PULL.request(
-            subscription=self.subscription,
-            stream_ack_deadline_seconds=int(lease),
-            max_outstanding_messages=limit,
-            max_outstanding_bytes=self._max_bytes,
-        )
+        flow = FlowControl(outstanding, limit=limit, max_bytes=self._max_bytes, slots=self._slots)
+        client_id = str(uuid.uuid4())  # lets Pub/Sub transfer its guarantees from one stream to the next
+
+        def initial_request() -> Any:
+            if (allowance := flow.start_stream(trio.current_time())) is None:
+                return None
+            messages, size = allowance
+            return STREAMING_PULL.request(
+                subscription=self.subscription,
+                client_id=client_id,
+                stream_ack_deadline_seconds=int(lease),
+                max_outstanding_messages=messages,
+                max_outstanding_bytes=size,
+            )
 
         def reader(link: PubSubLink) -> Reader:
             async def before_reopen() -> None:
@@ -241,9 +258,8 @@ class PubSubSource(Source[bytes]):
             return Reader(
                 connection,
                 self.subscription,
-                lambda: initial_request,
+                initial_request,
                 on_response=link.on_response,
-                full=lambda: outstanding.full,
                 before_reopen=before_reopen,
                 on_degraded=lambda reason: link.degraded("receiving messages", reason),
                 max_outage=lease,
@@ -253,6 +269,7 @@ class PubSubSource(Source[bytes]):
             connection,
             self.subscription,
             outstanding,
+            flow=flow,
             lease=lease,
             max_lease=max_lease,
             subscription=subscription,

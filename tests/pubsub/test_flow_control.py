@@ -1,0 +1,73 @@
+"""The default prefetch follows the handlers, and healthy messages keep their attempts."""
+
+import pytest
+import trio
+
+from actors import Subscription, connected, open_runtime
+from links.pubsub import PubSubBroker
+from settlement import Policy, RetryAfter
+from tests.support.pubsub_fixtures import (
+    PROJECT,
+    Handler,
+    create_subscription,
+    full_name,
+    new_name,
+    publish_numbers,
+    until,
+)
+
+
+async def backlog(address, count):
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+    async with connected(broker):
+        await create_subscription(broker, name)
+        await create_subscription(broker, f"{name}-dead")
+        await publish_numbers(broker, name, count)
+    return name
+
+
+def consumer(address, name, handler, **options):
+    source = PubSubBroker(PROJECT, emulator=address).subscription(name)
+    return Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=f"{name}-dead"), **options)
+
+
+async def test_restarts_dead_letter_no_healthy_message(embedded, address):
+    name = await backlog(address, 500)
+    for _ in range(10):
+        handler = Handler(duration=0.05)
+        async with open_runtime(consumer(address, name, handler)):
+            await handler.wait_for_calls(2)
+    assert embedded.size(full_name("subscription", f"{name}-dead")) == 0
+
+
+async def test_a_second_consumer_shares_the_backlog(address):
+    name, first, second = await backlog(address, 200), Handler(duration=0.2), Handler()
+    async with open_runtime(consumer(address, name, first)):
+        await first.wait_for_calls(1)
+        async with open_runtime(consumer(address, name, second)):
+            await second.wait_for_calls(60)
+
+
+async def test_held_delays_do_not_stall_consumption(address):
+    name = await backlog(address, 1000)
+    handler = Handler({b"%d" % number: [RetryAfter(600)] for number in range(1000)})
+    with trio.CancelScope() as scope:
+        async with open_runtime(consumer(address, name, handler)):
+            await handler.wait_for_calls(1000)
+            scope.cancel()
+    assert len(set(handler.bodies)) == 1000
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_ten_minutes_with_a_slow_handler_use_up_no_attempts(embedded, address, emulator_or_none):
+    embedded.faults.stream_lifetime, embedded.faults.per_response = 90, 100
+    address = emulator_or_none or address
+    name, handler, dead = await backlog(address, 2000), Handler(duration=1), Handler()
+    watcher = Subscription(PubSubBroker(PROJECT, emulator=address).subscription(f"{name}-dead"), dead)
+    with trio.CancelScope() as scope:
+        async with open_runtime(consumer(address, name, handler), watcher):
+            await until(lambda: len(handler.seen) >= 600, within=850)
+            scope.cancel()
+    assert dead.seen == []
+    assert {delivery.attempt for delivery in handler.seen} == {1}
