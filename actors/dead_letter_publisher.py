@@ -7,6 +7,7 @@ Mailbox: `PendingSettlement[Publish]`. Each request runs in its own task, so a s
 
 Restart rule: a failed publish is repeated with backoff for as long as the link holds the delivery, and the subscription
 is degraded meanwhile. A dead letter is never skipped. At the end of a drain's grace period there is one last attempt.
+With `Link.broker_dead_letters`, a refused publish instead returns the original for the broker to move.
 The actor itself restarts with its link session. Errors other than `PUBLISH_FAILED` stop the runtime.
 
 Cancellation: the original stays unsettled. The publish may have succeeded, so the destination may get a duplicate.
@@ -28,6 +29,7 @@ from actors.publishing import PUBLISH_FAILED, Publishers
 from actors.recorder import LedgerRecorder
 from actors.restart_policy import backoff
 from links.abc import log, log_fields
+from links.errors import PublishNotAccepted
 from settlement.delivery import name_of
 from settlement.plans import Publish
 
@@ -38,10 +40,17 @@ class DeadLetterPublisher:
     """The dead-letter publisher of one link session."""
 
     def __init__(
-        self, publishers: Publishers, keeper: LeaseKeeper | None, recorder: LedgerRecorder, drain: Drain
+        self,
+        publishers: Publishers,
+        keeper: LeaseKeeper | None,
+        recorder: LedgerRecorder,
+        drain: Drain,
+        *,
+        return_refused: bool = False,
     ) -> None:
         self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Publish]](math.inf)
         self._publishers = publishers
+        self._return_refused = return_refused
         self._keeper = keeper
         self._recorder = recorder
         self._drain = drain
@@ -62,7 +71,7 @@ class DeadLetterPublisher:
         pending.reply_to.send_nowait(StepFinished(pending, published))
 
     async def _publish(self, pending: PendingSettlement[Publish]) -> bool:
-        """Publish until the broker confirms. Return False if the last attempt of a drain failed."""
+        """Publish until the broker confirms. Return False if the original must be returned instead."""
         received, recorder = pending.settlement.received, self._recorder
         operation = f"publishing to {name_of(pending.step.to)}"
         failures = 0
@@ -87,6 +96,13 @@ class DeadLetterPublisher:
                 delay = backoff(failures, random.random())  # noqa: S311
                 if not await self._drain.unless_requested(delay):
                     await self._drain.unless_grace_over(min(delay, DRAIN_RETRY_DELAY))
+        except PublishNotAccepted as refusal:
+            log.warning(
+                "%s: delivery %s is returned for the broker to dead-letter at its retry limit, because %s failed: %s",
+                *(recorder.subscription, received.delivery.id, operation, refusal),
+                extra=log_fields(recorder.subscription, received.delivery),
+            )
+            return False
         finally:
             recorder.withdraw(operation, pending)
 
@@ -98,6 +114,8 @@ class DeadLetterPublisher:
                 on_slow = partial(self._recorder.degrade, operation, reporter=pending)
                 await self._publishers.publish(pending.step, on_slow)
             except PUBLISH_FAILED as error:
+                if self._return_refused and isinstance(error, PublishNotAccepted):
+                    raise
                 return str(error)
             finally:
                 self._attempts.remove(attempt)

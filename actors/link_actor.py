@@ -121,7 +121,13 @@ class LinkActor:
                     background.start_soon(_report_idle_progress, progressed)
                     if self._keeper is not None:
                         background.start_soon(self._keeper.run, self._link)
-                    dead_letters = DeadLetterPublisher(self.publishers, self._keeper, self.recorder, self.drain)
+                    dead_letters = DeadLetterPublisher(
+                        self.publishers,
+                        self._keeper,
+                        self.recorder,
+                        self.drain,
+                        return_refused=self._link.broker_dead_letters,
+                    )
                     background.start_soon(dead_letters.run)
                     await self._work(dead_letters, progressed)
                     background.cancel_scope.cancel()
@@ -140,7 +146,8 @@ class LinkActor:
             self.recorder,
             self.drain,
             to_confirmer,
-            inline=concurrency == 1 or subscription.source.settles is SettlementMode.ALONE,
+            inline=(concurrency == 1 and not self._link.pipelines)
+            or subscription.source.settles is SettlementMode.ALONE,
             serial=concurrency == 1,
         )
         self._pre_settlement = pre_settlement = PreSettlement(

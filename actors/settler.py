@@ -37,6 +37,7 @@ class Settler:
 
     With `inline`, senders await `settle` themselves instead of using the mailbox. That is the case at concurrency 1 and
     for `SettlementMode.ALONE`, where there is nothing to batch and the sender has to wait for the verdict anyway.
+    A link that `pipelines` uses the mailbox at concurrency 1 too.
     With `serial`, `settle` also waits until the settlement has been written to the connection.
     """
 

@@ -151,6 +151,9 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             If False, it wakes workers one at a time.
         proves: True if the broker does not reply to settlements. `settle` then only sends them, and the runtime calls
             `proved` to confirm them.
+        pipelines: If True, the next handler call does not wait for the previous settlement, even at concurrency 1.
+        broker_dead_letters: True if the broker itself dead-letters a message that keeps being returned. If a dead
+            letter is refused, the runtime then sends `Plan.instead` rather than repeating the publish.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
             is resolved.
@@ -158,6 +161,8 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
 
     spreads: bool = False
     proves: bool = False
+    pipelines: bool = False
+    broker_dead_letters: bool = False
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     @abstractmethod

@@ -10,6 +10,9 @@ The library therefore publishes no retry copies.
   error.
 * `DeadLetter`: publish to the dead-letter topic, then acknowledge.
 
+A retry on the last attempt is recorded as dead-lettered. Pub/Sub may still deliver the message a few more times; those
+retries are recorded as retries, so that the message counts as one dead letter.
+
 If a drain ends before the steps that precede a settlement have succeeded, the delivery is nacked instead. A nack two or
 more attempts past the limit logs a warning that the dead-letter policy is not working.
 """
@@ -23,7 +26,7 @@ import attrs
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
-from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
+from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 
 __all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "Verb", "check", "decide"]
@@ -142,12 +145,23 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         case DeadLetter():
             return _dead_letter(delivery, policy)
         case Retry():
-            return _warn_if_past_limit(_RETRY, delivery, facts)
+            return _retry(_RETRY, delivery, facts, policy)
         case RetryAfter(delay) if delay > facts.max_lease:
-            return Plan(FinalStatus.RETRIED, Nack(), notice=DelayBeyondLease(delay, facts.max_lease))
+            return attrs.evolve(
+                _retry(_RETRY, delivery, facts, policy), notice=DelayBeyondLease(delay, facts.max_lease)
+            )
         case RetryAfter(delay):
             held: Plan[SettlementAction] = Plan(FinalStatus.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
-            return _warn_if_past_limit(held, delivery, facts)
+            return _retry(held, delivery, facts, policy)
+
+
+def _retry(
+    nack: Plan[SettlementAction], delivery: Delivery[Any], facts: Facts, policy: Policy
+) -> Plan[SettlementAction]:
+    if delivery.attempt != facts.cap:
+        return _warn_if_past_limit(nack, delivery, facts)
+    topic = policy.dead_letter if isinstance(policy.dead_letter, str) else f"dead-letter topic of {facts.subscription}"
+    return attrs.evolve(nack, line=FinalStatus.DEAD_LETTERED, notice=CapReached(delivery.attempt, topic))
 
 
 def _warn_if_past_limit(nack: Plan[SettlementAction], delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:

@@ -92,8 +92,8 @@ class AckBatcher:
         deadline = max(min(received.expires or 0.0 for received in chunk), trio.current_time() + _MIN_RETRY_TIME)
         failures = 0
         while (failure := await self._call(ids, seconds)) is not None:
-            if failure.ambiguous:
-                for received in chunk:
+            for received in chunk:
+                if failure.ambiguous_for(received.token.ack_id):
                     received.token.ambiguous = True
             failures += 1
             wait = backoff(failures)

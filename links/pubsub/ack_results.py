@@ -1,7 +1,7 @@
 """Split ack IDs into requests, and derive each ID's result from the response. No I/O.
 
-With exactly-once delivery, a failed call lists the ack IDs that failed and why. All other IDs succeeded
-(https://cloud.google.com/pubsub/docs/exactly-once-delivery).
+With exactly-once delivery, a failed call lists the ack IDs that failed and why. All other IDs succeeded, unless the
+status is transient (https://cloud.google.com/pubsub/docs/exactly-once-delivery).
 """
 
 from __future__ import annotations
@@ -68,6 +68,10 @@ class Failure:
         """Whether the call may have taken effect despite the error."""
         return self.code in _AMBIGUOUS_CODES and not self.ids
 
+    def ambiguous_for(self, ack_id: str) -> bool:
+        """Return whether the call may have taken effect for this ack ID."""
+        return self.code in _AMBIGUOUS_CODES and ack_id not in self.ids
+
     @property
     def malformed(self) -> bool:
         """Whether Pub/Sub rejected an ack ID as invalid without identifying it."""
@@ -82,15 +86,14 @@ def results_for(ids: Sequence[str], failure: Failure | None) -> list[AckResult]:
     if failure is None:
         return [AckResult.DONE] * len(ids)
     if failure.ids:
-        return [_classify(failure.ids.get(ack_id)) for ack_id in ids]
+        unlisted = AckResult.TRY_AGAIN if failure.code in TRANSIENT_CODES else AckResult.DONE
+        return [_classify(failure.ids[ack_id]) if ack_id in failure.ids else unlisted for ack_id in ids]
     if failure.malformed and len(ids) == 1:
         return [AckResult.REFUSED]
     return [AckResult.TRY_AGAIN if failure.code in TRANSIENT_CODES else AckResult.FAILED] * len(ids)
 
 
-def _classify(reason: str | None) -> AckResult:
-    if reason is None:
-        return AckResult.DONE
+def _classify(reason: str) -> AckResult:
     if reason.startswith(_TRANSIENT):
         return AckResult.TRY_AGAIN
     return AckResult.REFUSED if reason.startswith(_PERMANENT) else AckResult.FAILED

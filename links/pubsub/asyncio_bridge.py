@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import importlib
+import inspect
 import warnings
 from asyncio import SelectorEventLoop  # noqa: ASYNC106 -- a name of this module, so that tests can replace the clock
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
@@ -58,6 +59,7 @@ class AsyncioBridge:
         if loop is not None:
             self.opened.set()
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
         """From trio, run an asyncio coroutine and return its result.
 
@@ -72,6 +74,7 @@ class AsyncioBridge:
         result: R = await self.loop.run_aio_coroutine(coroutine)
         return result
 
+    @trio.lowlevel.enable_ki_protection
     def notify_asyncio(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
         """From trio, have a function called in the loop's thread, before any later `run` or `notify_asyncio`."""
         function(*args)
@@ -238,8 +241,16 @@ def _new_bridge() -> AsyncioBridge:
     trio_asyncio = _import_trio_asyncio()
     if trio_asyncio is None:
         return _ThreadBridge()
+    _protect_from_interrupts(trio_asyncio.BaseTrioEventLoop)
     enclosing = trio_asyncio.current_loop.get()
     return _TaskBridge(trio_asyncio) if enclosing is None else AsyncioBridge(enclosing)
+
+
+def _protect_from_interrupts(loop_class: type) -> None:
+    """Send Ctrl-C to the main task. In one of the loop's tasks it would kill the loop and strand its callers."""
+    for name, function in list(vars(loop_class).items()):
+        if name.startswith("_") and inspect.iscoroutinefunction(function):
+            setattr(loop_class, name, trio.lowlevel.enable_ki_protection(function))
 
 
 def _import_trio_asyncio() -> Any:
@@ -256,7 +267,7 @@ def _import_trio_asyncio() -> Any:
 def _report(loop: asyncio.AbstractEventLoop, context: Mapping[str, Any]) -> None:  # noqa: ARG001 -- asyncio calls it
     """Log an unhandled error of one of gRPC's tasks. By default trio-asyncio would end the program."""
     log.warning(
-        "grpc: %s",
+        "unhandled error on the asyncio loop of links.pubsub (the loop keeps running): %s",
         context.get("message"),
-        exc_info=context.get("unhandled error on the asyncio loop of links.pubsub (the loop keeps running): %s"),
+        exc_info=context.get("exception"),
     )

@@ -15,7 +15,7 @@ import google.auth.transport.grpc  # pyright: ignore[reportUnusedImport] -- used
 import google.auth.transport.requests  # pyright: ignore[reportUnusedImport] -- used through `_auth`
 import grpc
 import trio
-from google.auth.exceptions import GoogleAuthError
+from google.auth.exceptions import GoogleAuthError, TransportError
 
 from links.abc import Broker, log
 from links.errors import ConnectionBroken, LinkRefused
@@ -82,7 +82,7 @@ class BaseBroker(Broker):
             task_status: Notified when the connection is ready.
 
         Raises:
-            LinkRefused: Credentials could not be loaded.
+            LinkRefused: Credentials could not be loaded, or were refused.
             ConnectionBroken: The first connection attempt failed, or the asyncio loop that gRPC runs on was closed.
 
         Cancellation:
@@ -95,7 +95,9 @@ class BaseBroker(Broker):
             log.info(
                 "%s: connecting to an emulator instead of Google Cloud, because PUBSUB_EMULATOR_HOST is set", self.name
             )
-        credentials = None if self._plaintext else await trio.to_thread.run_sync(self._load_credentials)
+        credentials = (
+            None if self._plaintext else await trio.to_thread.run_sync(self._load_credentials, abandon_on_cancel=True)
+        )
         async with open_bridge(close_timeout) as bridge:
             try:
                 async with trio.open_nursery() as nursery:
@@ -140,9 +142,19 @@ class BaseBroker(Broker):
             credentials = self._credentials
             if credentials is None:
                 credentials, _ = _auth.default(scopes=_SCOPES)
+            if not hasattr(credentials, "before_request"):
+                raise LinkRefused(
+                    f"{self.name}: credentials must be a google-auth credentials object, not "
+                    f"{type(credentials).__name__}; to use a key file, set GOOGLE_APPLICATION_CREDENTIALS"
+                )
             scoped = _auth.credentials.with_scopes_if_required(credentials, _SCOPES)
-            plugin = _auth.transport.grpc.AuthMetadataPlugin(scoped, _auth.transport.requests.Request())
+            request = _auth.transport.requests.Request()
+            plugin = _auth.transport.grpc.AuthMetadataPlugin(scoped, request)
+            # Fetch the first token here, because gRPC reports every failure to do so as transient.
+            scoped.before_request(request, "POST", f"https://{self._target}/", {})
         except GoogleAuthError as error:
+            if isinstance(error, TransportError) or isinstance(error.__cause__, TransportError) or error.retryable:
+                raise ConnectionBroken(f"{self.name}: cannot fetch an access token: {error}") from error
             raise LinkRefused(
                 f"{self.name}: cannot load Google credentials: {error}; run `gcloud auth application-default login`, "
                 "set GOOGLE_APPLICATION_CREDENTIALS, or pass credentials="

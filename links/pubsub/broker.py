@@ -45,6 +45,7 @@ class PubSubBroker(BaseBroker):
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
+        publish_time: bool = False,
     ) -> PubSubSource:
         """Create a source that consumes a Pub/Sub subscription. Does no I/O.
 
@@ -55,7 +56,8 @@ class PubSubBroker(BaseBroker):
             name: The subscription ID, or `projects/PROJECT/subscriptions/NAME`. The subscription must exist unless
                 `create_with_topic` is given.
             create_with_topic: A topic name. If given, this topic, the dead-letter topic and the subscription are
-                created if they are missing. A new subscription has message ordering enabled.
+                created if they are missing. A new subscription has message ordering enabled and never expires. A
+                dead-letter topic without a subscription gets one of the same name.
             max_outstanding: The number of unsettled messages to ask for, including those held for a `RetryAfter`. By
                 default it follows the handlers' rate, up to 1,000.
             max_bytes: The total size of unsettled messages to ask for; 100 MiB by default.
@@ -65,6 +67,7 @@ class PubSubBroker(BaseBroker):
             ack_deadline: How long Pub/Sub waits before it redelivers a message whose lease is not renewed. 10 to 600
                 whole seconds, as an `int` or a `timedelta`. Leases are renewed automatically, so handlers may take
                 longer.
+            publish_time: Whether deliveries get a `pubsub-publish-time` header, in RFC 3339 format.
 
         Returns:
             A source to pass to `actors.Subscription` or `actors.BatchSubscription`.
@@ -80,6 +83,7 @@ class PubSubBroker(BaseBroker):
             max_bytes=max_bytes,
             max_lease=max_lease,
             ack_deadline=ack_deadline,
+            publish_time=publish_time,
         )
 
     def publisher(self, to: str) -> PubSubPublisher:

@@ -13,7 +13,16 @@ import attrs
 from links.errors import PublishNotAccepted
 from settlement.delivery import OutgoingMessage, check_message
 
-__all__ = ["ATTEMPT_HEADER", "KEY_HEADER", "MAX_BYTES", "Fields", "encode", "find_violation", "headers_of"]
+__all__ = [
+    "ATTEMPT_HEADER",
+    "KEY_HEADER",
+    "MAX_BYTES",
+    "PUBLISH_TIME_HEADER",
+    "Fields",
+    "encode",
+    "find_violation",
+    "headers_of",
+]
 
 MAX_BYTES: Final = 10_000_000
 """Maximum size of a message, and of a publish request."""
@@ -24,16 +33,15 @@ _MAX_KEY: Final = 1024
 """Names, values and keys are measured in UTF-8 bytes."""
 
 KEY_HEADER: Final = "partition-key"
-"""The header that supplies the ordering key if the message has no `key`. It is never sent as an attribute."""
+"""Supplies the ordering key if the message has no `key`. Only a dead letter keeps it as an attribute."""
 ATTEMPT_HEADER: Final = "pubsub-delivery-attempt"
 """The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts."""
-_PER_DELIVERY_HEADERS: Final = (
-    ATTEMPT_HEADER,
-    "googclient_schemaencoding",
-    "googclient_schemaname",
-    "googclient_schemarevisionid",
-)
-"""Headers that describe one delivery (attempt count and topic schema) and must not be republished."""
+PUBLISH_TIME_HEADER: Final = "pubsub-publish-time"
+"""The header that holds the publish time in RFC 3339 format, with `publish_time=True`."""
+_ADDED_HEADERS: Final = (ATTEMPT_HEADER, PUBLISH_TIME_HEADER)
+"""Headers that this library adds to a delivery, and never republishes."""
+_SCHEMA_HEADERS: Final = ("googclient_schemaencoding", "googclient_schemaname", "googclient_schemarevisionid")
+"""Headers that describe the schema of the original topic. Only a dead letter keeps them."""
 _CLIENT_PREFIX: Final = "googclient_"
 """Google's clients use this prefix for tracing. No other attribute name may start with `goog`."""
 
@@ -61,10 +69,11 @@ def encode(message: OutgoingMessage, topic: str) -> Fields:
     """
     check_message(message)
     headers = dict(message.headers)
-    for name in _PER_DELIVERY_HEADERS:  # present if a delivery is being forwarded
+    verbatim = message.original is not None and ATTEMPT_HEADER in headers  # a dead letter from Pub/Sub
+    for name in _ADDED_HEADERS if verbatim else _ADDED_HEADERS + _SCHEMA_HEADERS:
         headers.pop(name, None)
     key = message.key
-    if (key_header := headers.pop(KEY_HEADER, None)) is not None and key is None:
+    if not verbatim and (key_header := headers.pop(KEY_HEADER, None)) is not None and key is None:
         key = _decode(key_header, f"header {KEY_HEADER!r}", topic)
     attributes = {name: _decode(value, f"header {name!r}", topic) for name, value in headers.items()}
     try:

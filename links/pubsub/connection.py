@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final
 from urllib.parse import quote
@@ -39,6 +39,9 @@ name, `min_reconnect_backoff_ms` is the time allowed for one connection attempt,
 With exactly-once delivery, response metadata lists every failed ack ID. There can be thousands, of 200 bytes each.
 """
 
+_STREAMS_PER_CHANNEL: Final = 50
+"""Pub/Sub allows 100 concurrent calls per connection. The other half is left for acks and publishes."""
+
 _READY: Final = grpc.ChannelConnectivity.READY
 
 _CONNECT_TIMEOUT: Final = 20.0
@@ -56,10 +59,13 @@ class CallFailed(Exception):
 class PubSubConnection:
     """A gRPC channel to Pub/Sub. `name` identifies the broker in errors."""
 
-    def __init__(self, bridge: AsyncioBridge, channel: Any, name: str) -> None:
+    def __init__(self, bridge: AsyncioBridge, channel: Any, name: str, new_channel: Callable[[], Any]) -> None:
         self.bridge = bridge
         self.name = name
         self.channel = channel
+        self._new_channel = new_channel
+        self._streams: dict[Any, int] = {channel: 0}
+        """The number of streams on each channel. Used only on the asyncio loop."""
         self._stubs: dict[Method, Any] = {}
         self._users = 0
         self._idle = trio.Event()
@@ -100,9 +106,21 @@ class PubSubConnection:
         # `wait_for_ready` covers a connection that is lost between the check above and the request
         return await stub(request, metadata=metadata, timeout=within, wait_for_ready=connect_timeout == math.inf)
 
-    def stream(self, method: Method, resource: str) -> Any:
+    @contextmanager
+    def stream_channel(self) -> Generator[Any, None, None]:
+        """Reserve room for a stream, opening another channel if necessary. Call this on the asyncio loop."""
+        channel = next((each for each, count in self._streams.items() if count < _STREAMS_PER_CHANNEL), None)
+        if channel is None:
+            self._streams[channel := self._new_channel()] = 0
+        self._streams[channel] += 1
+        try:
+            yield channel
+        finally:
+            self._streams[channel] -= 1
+
+    def stream(self, channel: Any, method: Method, resource: str) -> Any:
         """Open a bidirectional stream. Call this on the asyncio loop."""
-        stub = self.channel.stream_stream(
+        stub = channel.stream_stream(
             method.path,
             request_serializer=method.request.SerializeToString,
             response_deserializer=method.response.FromString,
@@ -131,12 +149,16 @@ class PubSubConnection:
                 await self._idle.wait()
         self.closed.set()
         with trio.move_on_after(close_timeout, shield=True), suppress(ConnectionBroken):
-            await self.bridge.run(self.channel.close())
+            await self.bridge.run(self._close_channels())
+
+    async def _close_channels(self) -> None:
+        for channel in list(self._streams):
+            await channel.close()
 
 
 def routing(method: Method, resource: str) -> tuple[tuple[str, str], ...]:
     """Build the routing metadata, which Pub/Sub requires on some calls."""
-    return (("x-goog-request-params", f"{method.resource}={quote(resource, safe='')}"),)
+    return (("x-goog-request-params", f"{method.resource}={quote(resource)}"),)
 
 
 async def until_ready(channel: Any) -> None:
@@ -153,7 +175,9 @@ async def connect(
 
     Raises `ConnectionBroken` if the server is unreachable. Cancellation: see `PubSubConnection.close`.
     """
-    connection = PubSubConnection(bridge, await bridge.run(_open_channel(target, credentials)), name)
+    connection = PubSubConnection(
+        bridge, await bridge.run(_open_channel(target, credentials)), name, lambda: _new_channel(target, credentials)
+    )
     try:
         if not await bridge.run(_ready(connection.channel)):
             raise ConnectionBroken(
@@ -165,6 +189,10 @@ async def connect(
 
 
 async def _open_channel(target: str, credentials: Any) -> Any:
+    return _new_channel(target, credentials)
+
+
+def _new_channel(target: str, credentials: Any) -> Any:
     if credentials is None:
         return grpc.aio.insecure_channel(target, options=_OPTIONS)
     return grpc.aio.secure_channel(target, credentials, options=_OPTIONS)

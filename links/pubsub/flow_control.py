@@ -86,7 +86,7 @@ class FlowControl:
     def _parked(self) -> int:
         """Count the messages that cannot occupy an idle handler: held delays, and those queued behind a busy key."""
         tokens = [each.token for each in self._outstanding.counted()]
-        delayed = sum(each.delayed for each in tokens)
+        delayed: int = sum(each.delayed for each in tokens)
         if self._outstanding.ordered and sum(each.taken for each in tokens) - delayed < (self._slots or 0):
             return delayed + self._outstanding.behind_busy_keys()
         return delayed

@@ -12,6 +12,7 @@ nacks all remaining ones within the close timeout.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -50,6 +51,7 @@ class PubSubLink(Link[bytes]):
     """
 
     spreads = True
+    broker_dead_letters = True
 
     def __init__(
         self,
@@ -81,12 +83,15 @@ class PubSubLink(Link[bytes]):
         self.reader = reader(self)
         self._abandoned: list[Received[bytes]] = []
         """Deliveries abandoned without a settlement. `close` nacks those whose lease has not expired."""
+        self._stale: list[Received[bytes]] = []
+        """Messages that would be out of order if handled now. `_maintain_buffer` nacks them."""
         self._changed = trio.lowlevel.ParkingLot()
         """`receive` waits here."""
         self._buffer_changed = trio.Event()
         self._nacking_buffer = trio.Lock()
         """Held while buffered messages are being nacked."""
         self._stopped = False
+        self._extend_error: str | None = None
         self._error: LinkError | None = None
         self._broken = trio.Event()
         self._closed = trio.Event()
@@ -101,7 +106,9 @@ class PubSubLink(Link[bytes]):
                 ordered=response.subscription_properties.message_ordering_enabled,
             )
         if fresh := self.outstanding.add(response.received_messages, trio.current_time()):
-            if not self._batcher.exactly_once:
+            if self._batcher.exactly_once:
+                self.outstanding.reserve(fresh)
+            else:
                 self._mark_ready(fresh)
             self._buffer_changed.set()
             self._load_changed.set()
@@ -126,7 +133,11 @@ class PubSubLink(Link[bytes]):
         while True:
             await trio.lowlevel.checkpoint_if_cancelled()
             self.check()
-            if not self._stopped and (taken := self.outstanding.take(limit, trio.current_time())):
+            now = trio.current_time()
+            if stale := self.outstanding.remove_stale(now):
+                self._stale += stale
+                self._buffer_changed.set()
+            if not self._stopped and (taken := self.outstanding.take(limit, now)):
                 return taken
             next_deadline = self.outstanding.next_deadline()
             with trio.move_on_at(math.inf if next_deadline is None else next_deadline):
@@ -272,7 +283,7 @@ class PubSubLink(Link[bytes]):
                 await self._load_changed.wait()
             await trio.sleep(_FLOW_INTERVAL)
             self._load_changed = trio.Event()
-            if self.reader.streaming and self._flow.should_replace_stream(trio.current_time()):
+            if self.reader.streaming and (self.reader.mute or self._flow.should_replace_stream(trio.current_time())):
                 self.reader.end_stream()
             self.reader.resume()
 
@@ -285,6 +296,10 @@ class PubSubLink(Link[bytes]):
             with trio.move_on_at(min(renewal, receipts)):
                 await self._buffer_changed.wait()
             self._buffer_changed = trio.Event()
+            if self._stale:
+                stale, self._stale = self._stale, []
+                with trio.move_on_after(self._renewal()), suppress(ConnectionBroken):  # or their leases expire
+                    await self._batcher.nack(stale)
             if self._stopped:
                 renewal = receipts = math.inf
                 async with self._nacking_buffer:
@@ -317,8 +332,11 @@ class PubSubLink(Link[bytes]):
             with trio.move_on_at(min(received.expires or 0.0 for received in batch)):
                 try:
                     lost += await self._batcher.extend(batch, once=True)
+                    self._extend_error = None
                 except OperationFailed as error:
-                    log.warning(
+                    repeated, self._extend_error = self._extend_error == str(error), str(error)
+                    log.log(
+                        logging.DEBUG if repeated else logging.WARNING,
                         "%s: cannot extend the leases of received messages (%s); retrying, but any whose lease "
                         "expires will be redelivered",
                         self._subscription,

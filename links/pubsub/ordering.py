@@ -2,12 +2,14 @@
 
 Pub/Sub sends a key's messages in order. After a nack or an expired lease, it redelivers that message and all later ones
 (https://cloud.google.com/pubsub/docs/ordering). The later messages stay queued and leased until then. If the redelivery
-does not arrive in time, the key continues without it, so a key is never blocked permanently.
+does not arrive in time, the key has probably moved to another consumer. The later messages are then *stale*: the link
+nacks them, and Pub/Sub redelivers those that are still unacknowledged.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections import OrderedDict, deque
 from typing import Final, Generic, TypeVar
 
@@ -73,6 +75,25 @@ class OrderingQueues(Generic[T]):
         self._refresh(key, queue)
         return previous
 
+    def reserve(self, key: str, message_id: str) -> None:
+        """Keep the position of a message that has arrived but is not ready, until `add` or `mark_lost`."""
+        self._put(self._queues.setdefault(key, _KeyQueue()), message_id, _Placeholder(math.inf))
+
+    def remove_stale(self, now: float) -> list[T]:
+        """Remove and return the messages queued behind overdue redeliveries. Call this before `take`."""
+        stale: list[T] = []
+        if self._deadlines and self._deadlines[0][0] <= now:
+            for key in {key for deadline, key in self._deadlines if deadline <= now} & self._queues.keys():
+                waiting, overdue = self._queues[key].waiting, False
+                for message_id, item in list(waiting.items()):
+                    if isinstance(item, _Placeholder):
+                        overdue = overdue or item.deadline <= now
+                    elif overdue:
+                        stale.append(item)
+                        del waiting[message_id]
+        self._size -= len(stale)
+        return stale
+
     def take(self, limit: int, now: float) -> list[T]:
         """Return up to `limit` messages, at most one per key, and mark them in flight."""
         while self._deadlines and self._deadlines[0][0] <= now:
@@ -102,6 +123,8 @@ class OrderingQueues(Generic[T]):
         """Replace a message whose lease was lost with a placeholder. Return it, or None if it was not queued."""
         queue = self._queues.get(key)
         item = queue.waiting.get(message_id) if queue is not None else None
+        if queue is not None and item == _Placeholder(math.inf):
+            self._add_placeholder(key, queue, message_id, now)
         if queue is None or item is None or isinstance(item, _Placeholder):
             return None
         self._add_placeholder(key, queue, message_id, now)

@@ -10,17 +10,20 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 import attrs
 
 from links.abc import Received
-from links.pubsub.codec import headers_of
+from links.pubsub.codec import PUBLISH_TIME_HEADER, headers_of
 from links.pubsub.ordering import ORDER_WAIT, OrderingQueues
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, new_delivery
 
 __all__ = ["MessageState", "Outstanding"]
+
+_MAX_BACKOFF: Final = 600.0
+"""The longest retry backoff that Pub/Sub allows, which is assumed if the subscription's cannot be read."""
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -65,9 +68,12 @@ class Outstanding:
         messages: The number of messages at which the link is full.
         size: The number of bytes at which the link is full.
         retry_header: The header that supplies the attempt count if Pub/Sub does not count attempts.
+        publish_time: Whether to add the publish time to the headers.
     """
 
-    def __init__(self, source: str, *, lease: float, messages: int, size: int, retry_header: str) -> None:
+    def __init__(
+        self, source: str, *, lease: float, messages: int, size: int, retry_header: str, publish_time: bool = False
+    ) -> None:
         self.held: dict[str, Received[bytes]] = {}
         """Buffered and in-flight messages, by message ID."""
         self.size = 0
@@ -77,6 +83,7 @@ class Outstanding:
         self._max_messages = messages
         self._max_bytes = size
         self._retry_header = retry_header
+        self._publish_time = publish_time
         self._ready = deque[Received[bytes]]()
         self._queues: OrderingQueues[Received[bytes]] | None = None
 
@@ -103,6 +110,8 @@ class Outstanding:
                 size += sum(map(len, headers)) + sum(map(len, headers.values()))
                 if not delivery_attempt:
                     attempts = attempt(header_count(headers, self._retry_header), None)
+            if self._publish_time:
+                headers = {**headers, PUBLISH_TIME_HEADER: message.publish_time.ToJsonString().encode()}
             key = message.ordering_key or None
             delivery = new_delivery(
                 body,
@@ -123,6 +132,12 @@ class Outstanding:
             fresh.append(received)
         return fresh
 
+    def reserve(self, fresh: Iterable[Received[bytes]]) -> None:
+        """Fix the order of messages that may become ready in another order."""
+        for received in fresh:
+            if self._queues is not None and received.delivery.key is not None:
+                self._queues.reserve(received.delivery.key, received.delivery.id)
+
     def mark_ready(self, fresh: Iterable[Received[bytes]]) -> None:
         """Make the messages available to `take`. Idempotent."""
         for received in fresh:
@@ -141,7 +156,7 @@ class Outstanding:
         `backoff` is the subscription's maximum retry backoff in seconds, or None if unchanged.
         """
         if self._queues is None:
-            self._queues = OrderingQueues()
+            self._queues = OrderingQueues(_MAX_BACKOFF + ORDER_WAIT)
         if backoff is not None:
             self._queues.wait = backoff + ORDER_WAIT
 
@@ -156,6 +171,12 @@ class Outstanding:
         for received in taken:
             received.token.taken = True
         return taken
+
+    def remove_stale(self, now: float) -> list[Received[bytes]]:
+        """Remove and return the messages whose ordering key has waited too long for a redelivery."""
+        stale: list[Received[bytes]] = [] if self._queues is None else self._queues.remove_stale(now)
+        self.finish(stale, now)
+        return stale
 
     def next_deadline(self) -> float | None:
         """Return the time at which `take` must be called again even if nothing arrives, or None."""

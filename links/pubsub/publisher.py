@@ -39,6 +39,7 @@ class PubSubPublisher(Publisher):
     async def publish(self, body: bytes, headers: Mapping[str, bytes] = NO_HEADERS, *, key: str | None = None) -> str:
         """Publish a message and wait for Pub/Sub to confirm it.
 
+        Transient failures are retried for 10 minutes, which can duplicate the message if a response was lost.
         While the broker is reconnecting, this call waits. Use a cancel scope to limit the wait.
 
         Args:
@@ -53,7 +54,7 @@ class PubSubPublisher(Publisher):
             PublishNotAccepted: The message was not published, because Pub/Sub refused it, an earlier message with the
                 same key failed, or it violates a limit (https://cloud.google.com/pubsub/quotas#resource_limits). Limits
                 are checked before anything is sent.
-            LinkBroken: The request failed, and the message may or may not have been published. It is not retried.
+            LinkBroken: The request failed, and the message may or may not have been published.
             NotConnected: The broker is not open.
             RuntimeError: The broker is open in another `trio.run`.
             ValueError: An argument has the wrong type.

@@ -29,6 +29,8 @@ __all__ = ["Reader", "backoff"]
 
 _HEARTBEAT: Final = 30.0
 """Seconds between heartbeats. Pub/Sub ends a stream that sends none."""
+_MUTE_AFTER: Final = _HEARTBEAT + 15.0
+"""Seconds of silence after which a stream is replaced. That is harmless if the server does not answer heartbeats."""
 _CONNECT_TIMEOUT: Final = 5.0
 """Seconds to wait for a connection before counting a failure."""
 _HEALTHY_AFTER: Final = 1.0
@@ -101,11 +103,17 @@ class Reader:
         """When the current stream was opened. Pub/Sub may send nothing, not even headers, until it has a message."""
         self._has_delivered = False
         """Whether the current stream has delivered a response."""
+        self._heard_at = math.inf
         self.streaming = False
         """Whether there is a stream that has not been asked to end."""
         self._resumed = trio.lowlevel.ParkingLot()
         self._half_close = asyncio.Event()
         self._scope = trio.CancelScope()
+
+    @property
+    def mute(self) -> bool:
+        """Whether the stream has left a heartbeat unanswered."""
+        return trio.current_time() - self._heard_at > _MUTE_AFTER
 
     def stop(self, within: float) -> None:
         """End the stream and open no other. Abort it if it has not ended after `within` seconds."""
@@ -147,7 +155,7 @@ class Reader:
                 await self._resumed.park()
                 last_healthy = trio.current_time()
                 continue
-            self._started_at, self._has_delivered = math.inf, False
+            self._started_at, self._heard_at, self._has_delivered = math.inf, math.inf, False
             self.streaming, self._half_close = True, asyncio.Event()
             failure = await self._connection.bridge.run(self._read(request))
             replaced, self.streaming = not self.streaming, False
@@ -178,13 +186,17 @@ class Reader:
 
     async def _read(self, request: Any) -> Failure | None:
         """Read one stream to its end and return the failure, if any. Runs on the asyncio loop."""
+        with self._connection.stream_channel() as channel:
+            return await self._read_from(channel, request)
+
+    async def _read_from(self, channel: Any, request: Any) -> Failure | None:
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT):
-                await until_ready(self._connection.channel)
+                await until_ready(channel)
         except TimeoutError:
             return Failure(NOT_SENT, f"could not connect within {_CONNECT_TIMEOUT:g} s")
         await self._connection.bridge.call_trio(self._mark_started)
-        call = self._connection.stream(STREAMING_PULL, request.subscription)
+        call = self._connection.stream(channel, STREAMING_PULL, request.subscription)
         writing = asyncio.ensure_future(self._write(call, request))
         recovering = asyncio.ensure_future(self._report_recovery())
         accepting = asyncio.ensure_future(self._accept(call))
@@ -221,10 +233,11 @@ class Reader:
             self._has_delivered = True
             self.opened.set()
             self._on_degraded(None)
+        self._heard_at = trio.current_time()
         self._on_response(response)
 
     def _mark_started(self) -> None:
-        self._started_at = trio.current_time()
+        self._started_at = self._heard_at = trio.current_time()
 
     async def _write(self, call: Any, request: Any) -> None:
         """Send the initial request and the heartbeats. Concurrent writes would break the stream."""

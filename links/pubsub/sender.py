@@ -17,9 +17,10 @@ import attrs
 import trio
 
 from links.errors import ConnectionBroken, LinkBroken, LinkError, NotConnected, PublishNotAccepted
-from links.pubsub.ack_results import Failure
+from links.pubsub.ack_results import TRANSIENT_CODES, Failure
 from links.pubsub.codec import MAX_BYTES
 from links.pubsub.connection import CallFailed, PubSubConnection
+from links.pubsub.reader import backoff
 from links.pubsub.wire import PUBLISH
 
 __all__ = ["Sender"]
@@ -34,6 +35,8 @@ _MAX_CONCURRENT_REQUESTS: Final = 4
 """Maximum concurrent requests per topic for messages without an ordering key."""
 _RESPONSE_TIMEOUT: Final = 60.0
 """Seconds to wait for a response."""
+_RETRY_TIME: Final = 600.0
+"""Seconds for which a request that fails transiently is retried."""
 
 _REMEDIES: Final = {
     "NOT_FOUND": "create the topic, or check the topic name and project ID",
@@ -168,12 +171,30 @@ class Sender:
 
     async def _request(self, queue: _SendQueue, messages: list[Any]) -> list[str]:
         request = PUBLISH.request(topic=queue.topic, messages=messages)
-        response = await self._connection.call(PUBLISH, request, within=_RESPONSE_TIMEOUT, connect_timeout=math.inf)
+        response = await self._call_with_retries(request)
         if len(response.message_ids) != len(messages):
             raise CallFailed(
                 Failure("UNKNOWN", f"Pub/Sub returned {len(response.message_ids)} IDs for {len(messages)} messages")
             )
         return list(response.message_ids)
+
+    async def _call_with_retries(self, request: Any) -> Any:
+        """Retry transient failures. Once an attempt may have taken effect, any final failure is ambiguous too."""
+        deadline, failures = trio.current_time() + _RETRY_TIME, 0
+        ambiguous: Failure | None = None
+        while True:
+            try:
+                return await self._connection.call(PUBLISH, request, within=_RESPONSE_TIMEOUT, connect_timeout=math.inf)
+            except (CallFailed, ConnectionBroken) as error:
+                transient = isinstance(error, CallFailed) and error.failure.code in TRANSIENT_CODES
+                if not transient or trio.current_time() >= deadline:
+                    if ambiguous is None:
+                        raise
+                    raise CallFailed(Failure(ambiguous.code, f"{ambiguous.reason}; last retry: {error}")) from error
+                if isinstance(error, CallFailed) and error.failure.ambiguous:
+                    ambiguous = error.failure
+            await trio.sleep(backoff(failures))
+            failures += 1
 
     def _error(self, queue: _SendQueue, failure: Failure) -> LinkError:
         if failure.ambiguous:

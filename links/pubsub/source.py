@@ -25,6 +25,7 @@ from links.pubsub.topology import (
     DeadLetterPolicy,
     SubscriptionSettings,
     create_missing,
+    lacks_subscription,
     read_settings,
     set_dead_letter_policy,
 )
@@ -42,6 +43,12 @@ __all__ = ["PubSubSource"]
 
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
+_PROTOCOL: Final = (
+    {"protocol_version": 1} if "protocol_version" in STREAMING_PULL.request.DESCRIPTOR.fields_by_name else {}
+)
+"""Asks Pub/Sub to answer heartbeats. Older versions of google-cloud-pubsub lack the field."""
+_LIKELY_REFUSAL_WAIT: Final = 3.0
+"""Replaces `_REFUSAL_WAIT` if reading the settings was denied, since the account may have no role at all."""
 _DEFAULT_LIMIT: Final = 1_000
 _REFUSAL_WAIT: Final = 0.5
 """Seconds that `attach` waits for a refusal. Most servers do not confirm a stream until they have a message."""
@@ -69,6 +76,7 @@ class PubSubSource(Source[bytes]):
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
+        publish_time: bool = False,
     ) -> None:
         if isinstance(ack_deadline, timedelta):
             if ack_deadline.microseconds:
@@ -93,8 +101,10 @@ class PubSubSource(Source[bytes]):
         self._adaptive = max_outstanding is None
         self._slots: int | None = None
         self._max_bytes = positive("max_bytes", max_bytes)
+        self._publish_time = publish_time
         self._facts = Facts(name, None, max_lease)
         self._warned_unreadable = False
+        self._checked_dead_letter_topic = False
 
     def __repr__(self) -> str:
         return f"<PubSubSource {self.name!r} on {self.broker.name}>"
@@ -210,11 +220,12 @@ class PubSubSource(Source[bytes]):
             link = self._link(connection, limit, close_timeout, subscription)
             if settings is not None:
                 link.configure(exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff)
+            link.pipelines = self._adaptive and not (settings is not None and settings.exactly_once)
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(link.run)  # noqa: ASYNC113 -- `reader.opened` signals the start
                     try:
-                        with trio.move_on_after(_REFUSAL_WAIT):
+                        with trio.move_on_after(_LIKELY_REFUSAL_WAIT if settings is None else _REFUSAL_WAIT):
                             await link.reader.opened.wait()
                         link.check()
                         yield link
@@ -226,7 +237,12 @@ class PubSubSource(Source[bytes]):
     def _link(self, connection: PubSubConnection, limit: int, close_timeout: float, subscription: str) -> PubSubLink:
         lease, max_lease = self.lease or 0.0, self._facts.max_lease
         outstanding = Outstanding(
-            self.name, lease=lease, messages=limit, size=self._max_bytes, retry_header=RETRY_HEADER
+            self.name,
+            lease=lease,
+            messages=limit,
+            size=self._max_bytes,
+            retry_header=RETRY_HEADER,
+            publish_time=self._publish_time,
         )
         flow = FlowControl(outstanding, limit=limit, max_bytes=self._max_bytes, slots=self._slots)
         client_id = str(uuid.uuid4())  # lets Pub/Sub transfer its guarantees from one stream to the next
@@ -241,6 +257,7 @@ class PubSubSource(Source[bytes]):
                 stream_ack_deadline_seconds=int(lease),
                 max_outstanding_messages=messages,
                 max_outstanding_bytes=size,
+                **_PROTOCOL,
             )
 
         def reader(link: PubSubLink) -> Reader:
@@ -298,6 +315,14 @@ class PubSubSource(Source[bytes]):
         except LinkRefused as error:
             raise LinkRefused(f"subscription {subscription!r} on {self.broker.name}: {error}") from error
         self._update_retry_limit(settings, subscription, declared)
+        if settings is not None and settings.dead_letter and not self._checked_dead_letter_topic:
+            self._checked_dead_letter_topic = True
+            if await lacks_subscription(connection, settings.dead_letter):
+                log.warning(
+                    "%s: dead-letter topic %r has no subscription, so Pub/Sub discards dead letters; create one",
+                    *(subscription, settings.dead_letter),
+                    extra=log_fields(subscription),
+                )
         return settings
 
     def _update_retry_limit(
@@ -321,7 +346,7 @@ class PubSubSource(Source[bytes]):
             log.warning(
                 "%s: no permission to read the dead-letter policy of Pub/Sub subscription %r, so Drop deletes a "
                 "message even on its last attempt instead of dead-lettering it; grant roles/pubsub.viewer on the "
-                "subscription, or set max_attempts and dead_letter in the Policy",
+                "subscription",
                 *(subscription, self.name),
                 extra=log_fields(subscription),
             )

@@ -5,6 +5,8 @@ https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1#subscription
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import attrs
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -16,6 +18,7 @@ from links.pubsub.wire import (
     CREATE_TOPIC,
     GET_SUBSCRIPTION,
     GET_TOPIC,
+    LIST_TOPIC_SUBSCRIPTIONS,
     UPDATE_SUBSCRIPTION,
     Method,
     raw,
@@ -25,6 +28,7 @@ __all__ = [
     "DeadLetterPolicy",
     "SubscriptionSettings",
     "create_missing",
+    "lacks_subscription",
     "link_error",
     "read_settings",
     "set_dead_letter_policy",
@@ -97,12 +101,34 @@ async def create_missing(
         await _get_or_create(
             connection, GET_TOPIC, GET_TOPIC.request(topic=each), CREATE_TOPIC, CREATE_TOPIC.request(name=each)
         )
+    await _create_subscription(connection, subscription, topic, policy, deadline)
+    if declared is not None and await lacks_subscription(connection, declared.dead_letter):
+        name = declared.dead_letter.replace("/topics/", "/subscriptions/")
+        with suppress(LinkRefused):  # the source warns instead
+            await _create_subscription(connection, name, declared.dead_letter, None, deadline)
+
+
+async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:
+    """Return whether a topic is known to have no subscription. Cancellation: has no effect."""
+    try:
+        response = await connection.call(
+            LIST_TOPIC_SUBSCRIPTIONS, LIST_TOPIC_SUBSCRIPTIONS.request(topic=topic), within=5.0
+        )
+    except CallFailed:
+        return False
+    return not response.subscriptions
+
+
+async def _create_subscription(
+    connection: PubSubConnection, subscription: str, topic: str, policy: object, deadline: int
+) -> None:
     create_request = CREATE_SUBSCRIPTION.request(
         name=subscription,
         topic=topic,
         ack_deadline_seconds=deadline,
         enable_message_ordering=True,
         dead_letter_policy=policy,
+        expiration_policy=raw("ExpirationPolicy")(),  # without a TTL, it never expires
     )
     get_request = GET_SUBSCRIPTION.request(subscription=subscription)
     await _get_or_create(connection, GET_SUBSCRIPTION, get_request, CREATE_SUBSCRIPTION, create_request)
@@ -115,12 +141,17 @@ async def _get_or_create(
         await connection.call(get, get_request)
     except CallFailed as error:
         if error.failure.code != "NOT_FOUND":
-            raise link_error(get.resource_of(get_request), error.failure) from error
+            raise _creation_error(get.resource_of(get_request), error.failure) from error
         try:
             await connection.call(create, create_request)
         except CallFailed as create_error:
             if create_error.failure.code != "ALREADY_EXISTS":  # another client may have created it first
-                raise link_error(create.resource_of(create_request), create_error.failure) from create_error
+                raise _creation_error(create.resource_of(create_request), create_error.failure) from create_error
+
+
+def _creation_error(name: str, failure: Failure) -> LinkRefused | LinkBroken:
+    remedy = "grant roles/pubsub.editor on the project, or create the resources and remove create_with_topic="
+    return link_error(name, failure, remedy if failure.code == "PERMISSION_DENIED" else "")
 
 
 async def set_dead_letter_policy(connection: PubSubConnection, subscription: str, declared: DeadLetterPolicy) -> None:
@@ -153,10 +184,7 @@ def link_error(name: str, failure: Failure, remedy: str = "") -> LinkRefused | L
     if not remedy:
         remedy = {
             "NOT_FOUND": "check the name and project ID, or create the subscription (create_with_topic= does that)",
-            "PERMISSION_DENIED": (
-                "grant roles/pubsub.subscriber on the subscription, "
-                "and roles/pubsub.editor on the project if you use create_with_topic="
-            ),
+            "PERMISSION_DENIED": "grant roles/pubsub.subscriber on the subscription",
             "UNAUTHENTICATED": "check that the credentials are valid and have not expired",
         }.get(failure.code, "")
     return LinkRefused(f"Pub/Sub refused the request for {name!r}: {failure}{f'; {remedy}' if remedy else ''}")

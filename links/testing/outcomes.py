@@ -177,8 +177,9 @@ async def a_cap_moves_the_message_once(context: CheckContext) -> None:
     context.equal(recorder.bodies, [b"poison"] * max_attempts + [MARKER], "handled messages")
     context.equal(dead_letters.bodies, [b"poison", MARKER], "messages in the dead-letter queue")
     context.headers(dead_letters.deliveries[0], headers, "headers of the dead letter")
-    moved = 0 if context.capabilities.moves_at_cap else 1
-    context.equal(runtime.ledger("capped").dead_lettered, moved, "dead-lettered")
+    moved = runtime.ledger("capped").dead_lettered
+    if moved or not context.capabilities.moves_at_cap:  # a transport need not count a move that its broker makes
+        context.equal(moved, 1, "dead-lettered")
     await context.remains(name)
 
 

@@ -283,7 +283,8 @@ async def test_drain_nacks_waiting_messages_and_lets_running_handlers_finish(
     async with broker.connect():
         await create_subscription(broker, name)
         await publish_numbers(broker, name, 70)
-        async with open_runtime(Subscription(broker.subscription(name), first, concurrency=20, name="one")) as one:
+        source = broker.subscription(name, max_outstanding=100)
+        async with open_runtime(Subscription(source, first, concurrency=20, name="one")) as one:
             await until(lambda: one.ledger("one").received == 70)
             async with open_runtime(Subscription(broker.subscription(name), second, concurrency=20)):
                 one.drain()
@@ -326,14 +327,13 @@ async def test_no_stream_is_opened_after_stop() -> None:
 
     async def drained() -> None:
         await trio.lowlevel.checkpoint()
-        reader.stop()
+        reader.stop(60)
 
     reader = Reader(
-        PubSubConnection(Unavailable(), None, "away"),
+        PubSubConnection(Unavailable(), None, "away", object),
         "orders",
-        lambda: None,
+        object,
         on_response=lambda _: None,
-        full=lambda: False,
         before_reopen=drained,
         on_degraded=lambda _: None,
         max_outage=60.0,

@@ -16,6 +16,8 @@ from tests.support.pubsub_fixtures import (
     until,
 )
 
+pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
+
 
 async def backlog(address, count):
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()

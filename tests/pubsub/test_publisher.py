@@ -187,12 +187,13 @@ async def test_disconnect_while_resending_a_refused_batch_fails_each_publish(
     assert errors == ["gone; the message was not published"] * 2
 
 
-async def test_lost_response_raises_link_broken_and_is_not_retried(embedded: EmbeddedPubSub, address: str) -> None:
+async def test_refusal_after_a_lost_response_raises_link_broken(embedded: EmbeddedPubSub, address: str) -> None:
     broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
     async with broker.connect():
         await create_subscription(broker, name)
         publisher = broker.publisher(name)
         embedded.faults.fail("Publish", "UNAVAILABLE", carried_out=True)
+        embedded.faults.fail("Publish", "PERMISSION_DENIED")
         with pytest.raises(LinkBroken, match="may or may not have been published"):
             await publisher.publish(b"once")
         assert embedded.size(full_name("subscription", name)) == 1

@@ -543,6 +543,9 @@ def a_dead_letter_is_moved_or_published_before_its_original_is_removed(decision:
     if isinstance(plan.verb, sql.MoveToGroup | sql.MoveToTable):
         assert plan.before == plan.after == ()
         return
+    if isinstance(plan.verb, pubsub.Nack):  # Pub/Sub moves it
+        assert decision.delivery.attempt == decision.facts.cap
+        return
     (step,) = plan.after if decision.at_most_once else plan.before
     assert isinstance(step, Publish)
     assert step.to is policy.dead_letter
@@ -581,10 +584,14 @@ def only_copies_have_steps_after_the_settlement(decision: Decision) -> None:
 
 @law
 def the_retry_limit_notice_appears_exactly_at_the_limit(decision: Decision) -> None:
-    """Pub/Sub enforces the limit itself, so it never has this notice."""
     warned = isinstance(decision.plan.notice, CapReached)
 
-    assert warned == (decision.at_limit and decision.transport != "pubsub")
+    if decision.transport == "pubsub":  # a delay above `max_lease` has a notice of its own
+        outcome, facts = decision.outcome, decision.facts
+        retried = isinstance(outcome, Retry) or (isinstance(outcome, RetryAfter) and outcome.delay <= facts.max_lease)
+        assert warned == (retried and decision.delivery.attempt == facts.cap)
+    else:
+        assert warned == decision.at_limit
 
 
 @law

@@ -14,7 +14,7 @@ import pytest
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter
-from settlement.plans import DelayBeyondLease, Outlived, Plan, Publish, Wait
+from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait
 from settlement.policy import DeadLetter, Ending, Policy
 from settlement.pubsub import Acknowledge, Facts, Nack, SettlementAction, check, decide
 
@@ -65,6 +65,10 @@ def held(seconds: float, notice: Outlived | None = None) -> Plan[SettlementActio
     return Plan(FinalStatus.DELAYED, Nack(), (Wait(seconds),), (), Nack(), notice)
 
 
+def at_limit(plan: Plan[SettlementAction]) -> Plan[SettlementAction]:
+    return attrs.evolve(plan, line=FinalStatus.DEAD_LETTERED, notice=CapReached(5, "orders-dead"))
+
+
 def dead(of: Delivery[bytes]) -> Plan[SettlementAction]:
     message = OutgoingMessage(b"body", {"trace": b"7"}, "customer", None, of, durable=True)
     return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), (Publish(message, "orders-dead"),), (), Nack())
@@ -85,7 +89,7 @@ TABLE = [
     Row("ack past the limit", Ack(), OUTLIVED, LIMITED, BOTH, ACKED),
     Row("retry", Retry(), UNCOUNTED, NO_LIMIT, UNLIMITED, NACKED),
     Row("retry below the limit", Retry(), BELOW, LIMITED, BOTH, NACKED),
-    Row("retry at the limit is a nack like any other", Retry(), LAST, LIMITED, BOTH, NACKED),
+    Row("retry at the limit is a dead letter", Retry(), LAST, LIMITED, BOTH, at_limit(NACKED)),
     Row("the count is approximate", Retry(), OVERSHOT, LIMITED, BOTH, NACKED),
     Row(
         "retry at limit + 2 warns about missing roles",
@@ -120,7 +124,7 @@ TABLE = [
     ),
     Row("retry_after", RetryAfter(5), UNCOUNTED, NO_LIMIT, UNLIMITED, held(5.0)),
     Row("retry_after of 0", RetryAfter(0), FIRST, LIMITED, BOTH, held(0.0)),
-    Row("held at the limit as well", RetryAfter(5), LAST, LIMITED, BOTH, held(5.0)),
+    Row("held at the limit as well", RetryAfter(5), LAST, LIMITED, BOTH, at_limit(held(5.0))),
     Row("delay equal to max_lease is allowed", RetryAfter(3600), FIRST, LIMITED, BOTH, held(3600.0)),
     Row("delay above max_lease", RetryAfter(3601), FIRST, LIMITED, BOTH, BEYOND_LEASE),
     Row("delay above max_lease, no limit", RetryAfter(3601), UNCOUNTED, NO_LIMIT, UNLIMITED, BEYOND_LEASE),
@@ -142,7 +146,7 @@ def test_outcome_produces_the_expected_plan(row: Row) -> None:
     assert repr(row.expected) == repr(decided)
 
 
-@pytest.mark.parametrize(("outcome", "delivery"), [(Ack(), LAST), (Drop(), FIRST), (Drop(), LAST), (Retry(), LAST)])
+@pytest.mark.parametrize(("outcome", "delivery"), [(Ack(), LAST), (Drop(), FIRST), (Drop(), LAST), (Retry(), BELOW)])
 def test_simple_outcomes_reuse_a_constant_plan(outcome: Ending, delivery: Delivery[bytes]) -> None:
     assert decide(outcome, delivery, LIMITED, BOTH) is decide(outcome, delivery, LIMITED, BOTH)
 

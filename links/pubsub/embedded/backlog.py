@@ -34,10 +34,10 @@ class _State(Enum):
         DONE: Acknowledged or dead-lettered.
     """
 
-    READY = "waits for somebody"
-    LEASED = "somebody has it"
-    DELAYED = "waits for its time"
-    DONE = "it was acknowledged"
+    READY = "ready"
+    LEASED = "leased"
+    DELAYED = "delayed"
+    DONE = "done"
 
 
 @attrs.define(eq=False)

@@ -36,7 +36,9 @@ class Faults:
         transient: How many of the next ack IDs fail transiently in `Acknowledge` or `ModifyAckDeadline` calls. Applies
             only to subscriptions with exactly-once delivery.
         per_response: The maximum number of messages in one streaming pull response.
-        mute: The unary methods that do not respond before the caller's deadline.
+        mute: The methods that do not respond. A `StreamingPull` opened meanwhile stays silent until the client ends it.
+        latency: The delay before each call or stream is served, in seconds or as a `timedelta`.
+        early_headers: Whether a stream sends its headers before its first message. Google's emulator does not.
     """
 
     # Released names; see docs/compatibility.md.
@@ -45,6 +47,8 @@ class Faults:
     def __init__(self) -> None:
         self.denied: set[str] = set()
         self.transient = 0
+        self.latency: Duration = 0.0
+        self.early_headers = True
         self._stream_lifetime: float | None = None
         self.per_response = 1_000
         self.mute: set[str] = set()

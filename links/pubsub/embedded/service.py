@@ -28,6 +28,7 @@ from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
 from links.pubsub.wire import DETAILS, EXACTLY_ONCE, raw
+from settlement.outcomes import as_seconds
 
 __all__ = ["Service"]
 
@@ -105,6 +106,7 @@ class Service:
 
     async def _handle(self, name: str, method: Callable[[Any], Any], request: Any, context: Any) -> Any:
         """Handle a unary call, applying any injected fault."""
+        await self._delay()
         if name in self.faults.mute:
             await asyncio.sleep(context.time_remaining() or 3600.0)
         fault = self.faults.fault(name)
@@ -120,6 +122,10 @@ class Service:
         if fault is not None:
             await _abort(context, ServiceError(fault.code, f"injected fault: the response to {name} was lost"))
         return response
+
+    async def _delay(self) -> None:
+        if self.faults.latency:
+            await asyncio.sleep(as_seconds(self.faults.latency))
 
     def _apply(self, method: Callable[[Any], Any], request: Any) -> Any:
         """Apply a request to the store, after expiring what is due, and schedule the deadlines that it sets."""
@@ -244,6 +250,11 @@ class Service:
             event.set()
 
     async def _stream(self, requests: object, context: Any) -> None:  # noqa: ARG002 -- trio-asyncio cannot iterate it
+        await self._delay()
+        if "StreamingPull" in self.faults.mute:
+            while await context.read() is not grpc.aio.EOF:
+                pass
+            return
         fault = self.faults.fault("StreamingPull")
         if fault is not None:
             await _abort(context, ServiceError(fault.code, "injected fault: StreamingPull failed"))
@@ -260,7 +271,8 @@ class Service:
         if seconds not in _DEADLINES:
             raise ServiceError("INVALID_ARGUMENT", f"stream_ack_deadline_seconds must be 10 to 600, not {seconds}")
         consumer = Consumer(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
-        await context.send_initial_metadata(())
+        if self.faults.early_headers:
+            await context.send_initial_metadata(())
         event, lifetime = asyncio.Event(), self.faults.stream_lifetime
         ends_at = math.inf if lifetime is None else time.time() + lifetime
         confirmations: list[Any] = []
@@ -270,12 +282,12 @@ class Service:
         try:
             while not reader.done():
                 event.clear()
+                if self._ending[event] or time.time() >= ends_at:
+                    raise ServiceError("UNAVAILABLE", "injected fault: the server ended the stream")
                 response = await self.bridge.call_trio(self._next_response, name, seconds, consumer, confirmations)
                 if response is not None:
                     await context.write(response)
                     continue
-                if self._ending[event] or time.time() >= ends_at:
-                    raise ServiceError("UNAVAILABLE", "injected fault: the server ended the stream")
                 timer = asyncio.get_running_loop().call_later(min(ends_at - time.time(), 3600.0), event.set)
                 await event.wait()
                 timer.cancel()

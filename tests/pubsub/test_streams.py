@@ -1,0 +1,98 @@
+"""Stream limits, stream identity, shutdown order, overdue redeliveries and Ctrl-C."""
+
+import asyncio
+import signal
+
+import pytest
+import trio
+
+from actors import Subscription, connected, open_runtime
+from links.pubsub import PubSubBroker
+from links.pubsub.asyncio_bridge import open_bridge
+from links.pubsub.embedded import server
+from links.pubsub.wire import PUBLISH
+from settlement import Policy, Retry
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers, until
+
+pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
+
+
+async def test_a_hundred_streams_leave_room_for_acks(embedded, monkeypatch):
+    monkeypatch.setattr(server, "_OPTIONS", (*server._OPTIONS, ("grpc.max_concurrent_streams", 100)))
+    async with embedded.serve() as address:
+        broker = PubSubBroker(PROJECT, emulator=address)
+        async with connected(broker):
+            names = [await create_subscription(broker, f"tenant-{number}") for number in range(100)]
+            async with open_runtime(*(Subscription(broker.subscription(name), Handler()) for name in names)) as runtime:
+                await until(lambda: embedded.service.streams == 100)
+                with trio.fail_after(25):
+                    await broker.publisher(names[0]).publish(b"x")
+                await until(lambda: runtime.ledger(names[0]).acked)
+
+
+async def test_successive_streams_share_a_client_id(embedded, address, monkeypatch):
+    ids, deliver = [], embedded.service._deliver
+
+    async def record(first, context):
+        ids.append(first.client_id)
+        await deliver(first, context)
+
+    monkeypatch.setattr(embedded.service, "_deliver", record)
+    embedded.faults.stream_lifetime = 0.05
+    source = PubSubBroker(PROJECT, emulator=address).subscription("orders", create_with_topic="orders")
+    async with open_runtime(Subscription(source, Handler())):
+        await until(lambda: len(ids) > 1)
+    assert ids[0] == ids[1] != ""
+
+
+async def test_drain_costs_one_attempt_if_the_half_close_is_heeded_late(embedded, address, monkeypatch):
+    read = embedded.service._read_requests
+
+    async def late(name, context, confirmations, event):
+        await read(name, context, confirmations, event)
+        await asyncio.sleep(0.3)
+        event.set()
+
+    monkeypatch.setattr(embedded.service, "_read_requests", late)
+    broker, handler = PubSubBroker(PROJECT, emulator=address), Handler()
+    source = broker.subscription("orders", create_with_topic="orders", max_outstanding=10)
+    policy = Policy(max_attempts=50, dead_letter="dead")
+    async with open_runtime(Subscription(source, Handler(duration=600), policy=policy), grace=0.3) as runtime:
+        await publish_numbers(broker, "orders", 5)
+        await until(lambda: runtime.ledger("orders").received == 5)
+    async with open_runtime(Subscription(source, handler, policy=policy)):
+        await handler.wait_for_calls(5)
+    assert {delivery.attempt for delivery in handler.seen} == {2}
+
+
+@pytest.mark.parametrize("readable", [True, False])
+async def test_later_messages_never_overtake_a_late_redelivery(fast_clock, embedded, address, readable):
+    broker, handler = PubSubBroker(PROJECT, emulator=address), Handler({b"a": [Retry()]})
+    async with connected(broker):
+        await create_subscription(broker, "orders", enable_message_ordering=True)
+        if not readable:
+            embedded.faults.denied.add("GetSubscription")
+        async with open_runtime(Subscription(broker.subscription("orders"), handler)):
+            store = embedded.service.store
+            backoff = store.subscription(full_name("subscription", "orders")).config.retry_policy
+            backoff.minimum_backoff.seconds = backoff.maximum_backoff.seconds = 70  # unknown to the link
+            messages = [{"data": body, "ordering_key": "k"} for body in (b"a", b"b")]
+            await broker.connection.call(
+                PUBLISH, PUBLISH.request(topic=full_name("topic", "orders"), messages=messages)
+            )
+            await handler.wait_for_calls(3)
+    assert handler.bodies == [b"a", b"a", b"b"]
+
+
+def test_ctrl_c_in_the_asyncio_loop_reaches_the_main_task(bridge_mode):
+    async def main():
+        async with open_bridge(5) as bridge:
+            bridge.loop.call_soon_threadsafe(signal.raise_signal, signal.SIGINT)
+            await trio.sleep(25)
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            trio.run(main)
+    finally:
+        signal.signal(signal.SIGINT, previous)
