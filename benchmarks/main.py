@@ -38,6 +38,7 @@ MODULES = {
     "amqp-publish": "amqp_publish",
     "amqp-artemis": "amqp_artemis",
     "pubsub-consume": "pubsub_consume",
+    "pubsub-latency": "pubsub_latency",
     "pubsub-publish": "pubsub_publish",
 }
 """The module for each case name prefix. Its `comparisons` generator keeps the servers running while it yields."""

@@ -25,6 +25,8 @@ from links.pubsub import PubSubBroker
 from tests.servers.pubsub import an_emulator
 
 CONCURRENCY: Final = 32
+OUTSTANDING: Final = 1_000
+"""The default flow control of Google's client."""
 BATCH: Final = 100
 ROUNDS: Final = 3
 GOOGLE: Final = "google-cloud-pubsub"
@@ -35,17 +37,19 @@ Side: TypeAlias = Callable[[Service, str, int], Timing]
 _numbers = counter(1)
 
 
-def ours(service: Service, name: str, count: int) -> Timing:
+def ours(
+    service: Service, name: str, count: int, concurrency: int = CONCURRENCY, max_outstanding: int | None = OUTSTANDING
+) -> Timing:
     """Consume through the runtime."""
-    source = PubSubBroker(PROJECT, emulator=service.address).subscription(name)
+    source = PubSubBroker(PROJECT, emulator=service.address).subscription(name, max_outstanding=max_outstanding)
     stopwatch = Stopwatch()
-    trio.run(drive, source, count, CONCURRENCY, stopwatch, nothing)
+    trio.run(drive, source, count, concurrency, stopwatch, nothing)
     return stopwatch.timing(count)
 
 
 def batches(service: Service, name: str, count: int) -> Timing:
     """Consume through a `BatchSubscription`."""
-    source = PubSubBroker(PROJECT, emulator=service.address).subscription(name)
+    source = PubSubBroker(PROJECT, emulator=service.address).subscription(name, max_outstanding=OUTSTANDING)
     stopwatch = Stopwatch()
     trio.run(drive_batches, source, count, BATCH, stopwatch)
     return stopwatch.timing(count)
@@ -60,7 +64,7 @@ def google_client(kind: str, service: Service, **options: Any) -> Any:
         del os.environ["PUBSUB_EMULATOR_HOST"]
 
 
-def google(service: Service, name: str, count: int) -> Timing:
+def google(service: Service, name: str, count: int, scheduler: Any = None) -> Timing:
     """Consume with the streaming pull of Google's client."""
     subscriber = google_client("SubscriberClient", service)
     done, timer = threading.Event(), JobTimer(count)
@@ -70,7 +74,7 @@ def google(service: Service, name: str, count: int) -> Timing:
         if timer.tick():
             done.set()
 
-    future = subscriber.subscribe(f"projects/{PROJECT}/subscriptions/{name}", callback=callback)
+    future = subscriber.subscribe(f"projects/{PROJECT}/subscriptions/{name}", callback=callback, scheduler=scheduler)
     assert done.wait(ROUND_TIMEOUT)
     future.cancel()
     future.result(30)

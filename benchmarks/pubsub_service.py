@@ -67,9 +67,9 @@ class Service:
 
 
 @contextmanager
-def embedded(per_response: int) -> Generator[Service, None, None]:
+def embedded(per_response: int, latency: float = 0.0) -> Generator[Service, None, None]:
     """Run the embedded service with at most `per_response` messages per response."""
-    command = [sys.executable, "-m", "benchmarks.pubsub_service", str(per_response)]
+    command = [sys.executable, "-m", "benchmarks.pubsub_service", str(per_response), str(latency)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)  # noqa: S603 -- runs this module
     try:
         assert process.stdout is not None
@@ -79,13 +79,14 @@ def embedded(per_response: int) -> Generator[Service, None, None]:
         process.communicate(timeout=10)
 
 
-async def _serve(per_response: int) -> None:
+async def _serve(per_response: int, latency: float) -> None:
     service = EmbeddedPubSub()
     service.faults.per_response = per_response
+    service.faults.latency = latency
     async with service.serve() as address:
         print(address, flush=True)
         await trio.sleep_forever()
 
 
 if __name__ == "__main__":
-    trio.run(_serve, int(sys.argv[1]))
+    trio.run(_serve, int(sys.argv[1]), float(sys.argv[2]))
