@@ -153,7 +153,11 @@ class BaseBroker(Broker):
             # Fetch the first token here, because gRPC reports every failure to do so as transient.
             scoped.before_request(request, "POST", f"https://{self._target}/", {})
         except GoogleAuthError as error:
-            if isinstance(error, TransportError) or isinstance(error.__cause__, TransportError) or error.retryable:
+            if (
+                isinstance(error, TransportError)
+                or isinstance(error.__cause__, TransportError)
+                or cast("Any", error).retryable
+            ):
                 raise ConnectionBroken(f"{self.name}: cannot fetch an access token: {error}") from error
             raise LinkRefused(
                 f"{self.name}: cannot load Google credentials: {error}; run `gcloud auth application-default login`, "

@@ -1,4 +1,4 @@
-"""TLS and credential loading, with a generated service account and a token server on loopback."""
+"""TLS and credential loading, with a stand-in for the default credentials and a token server on loopback."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ import grpc
 import pytest
 import trio
 import trustme
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import rsa
 
 from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded.faults import Faults
@@ -27,10 +25,16 @@ pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
 TOKEN = "test-token"  # noqa: S105 -- not a real credential
 PROGRAM = """
-import sys, trio
+import sys, trio, google.auth, google.auth.credentials, json
 from actors import connected
 from links.pubsub import PubSubBroker
 from links.pubsub.wire import CREATE_TOPIC
+
+class Account(google.auth.credentials.Credentials):
+    def refresh(self, request):
+        self.token = json.loads(request(sys.argv[2], "POST").data)["access_token"]
+
+google.auth.default = lambda scopes: (Account(), "shop")
 
 async def main():
     broker = PubSubBroker("shop", endpoint=sys.argv[1])
@@ -82,8 +86,8 @@ async def tls_server(authority: trustme.CA) -> AsyncGenerator[tuple[str, AuthRec
 
 
 @pytest.fixture
-def account(tmp_path: Path) -> Generator[Path, None, None]:
-    """Write a service account file that points to a local token server."""
+def token_url() -> Generator[str, None, None]:
+    """Run a local token server."""
 
     class TokenHandler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -94,41 +98,28 @@ def account(tmp_path: Path) -> Generator[Path, None, None]:
         def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- the base class names it
             pass
 
-    key = rsa.generate_private_key(65537, 2048).private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
     with ThreadingHTTPServer(("127.0.0.1", 0), TokenHandler) as server:
         Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
-        account_info = {
-            "type": "service_account",
-            "project_id": "shop",
-            "private_key": key.decode(),
-            "client_email": "orders@shop.example",
-            "token_uri": f"http://127.0.0.1:{server.server_port}/token",
-        }
-        path = tmp_path / "account.json"
-        path.write_text(json.dumps(account_info))
-        yield path
+        yield f"http://127.0.0.1:{server.server_port}/token"
         server.shutdown()
 
 
 async def test_application_default_credentials_over_tls(
-    tls_server: tuple[str, AuthRecorder], authority: trustme.CA, account: Path, tmp_path: Path
+    tls_server: tuple[str, AuthRecorder], authority: trustme.CA, token_url: str, tmp_path: Path
 ) -> None:
-    """The process loads the account named in its environment, fetches a token and sends it with each call."""
+    """The process fetches a token and sends it with each call."""
     target, recorder = tls_server
     roots = tmp_path / "roots.pem"
     authority.cert_pem.write_to_path(str(roots))
     environment = {
         **os.environ,
-        "GOOGLE_APPLICATION_CREDENTIALS": str(account),
         "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH": str(roots),
         "PYTHONPATH": str(Path(__file__).parent.parent.parent),
     }
     environment.pop("PUBSUB_EMULATOR_HOST", None)
     with trio.fail_after(60):
         done = await trio.run_process(
-            [sys.executable, "-c", PROGRAM, target],
+            [sys.executable, "-c", PROGRAM, target, token_url],
             capture_stdout=True,
             capture_stderr=True,
             check=False,

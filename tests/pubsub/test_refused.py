@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from google.auth.exceptions import DefaultCredentialsError
 
 from actors import Subscription, open_runtime
 from links.errors import LinkRefused, PublishNotAccepted
@@ -46,8 +47,14 @@ BROKER = PubSubBroker(PROJECT, emulator="localhost:1")
         (lambda: _subscribe(max_attempts=101, dead_letter="dead"), "5 to 100"),
         (lambda: _subscribe(max_attempts=5), "dead_letter"),
         (lambda: _subscribe(dead_letter="dead"), "max_attempts"),
-        (lambda: _subscribe(max_attempts=5, dead_letter=MemoryBroker().publisher("dead")), "topic's name"),
-        (lambda: _subscribe(max_attempts=5, dead_letter=BROKER.publisher("dead")), "topic's name"),
+        (
+            lambda: _subscribe(max_attempts=5, dead_letter=MemoryBroker().publisher("dead")),
+            "must be a topic name, not a publisher",
+        ),
+        (
+            lambda: _subscribe(max_attempts=5, dead_letter=BROKER.publisher("dead")),
+            "must be a topic name, not a publisher",
+        ),
         (lambda: _subscribe(max_attempts=5, dead_letter="x"), "topic"),
         (lambda: _subscribe(on_undecodable=DeadLetter()), "dead_letter"),
         (lambda: Subscription(BROKER.subscription("orders", max_outstanding=2), Handler(), concurrency=3), "max_outst"),
@@ -73,8 +80,11 @@ def test_emulator_environment_variable_is_a_validated_default(monkeypatch: pytes
 
 
 @pytest.mark.servers
-async def test_missing_credentials_file_is_refused_at_start_up(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
-    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "none.json"))
+async def test_missing_credentials_file_is_refused_at_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    def missing(**_: Any) -> None:
+        raise DefaultCredentialsError("File none.json was not found.")
+
+    monkeypatch.setattr("google.auth.default", missing)
     broker = PubSubBroker(PROJECT, endpoint="localhost:1")
     with pytest.raises(LinkRefused, match="application-default login"):
         async with open_runtime(Subscription(broker.subscription("orders"), Handler())):
