@@ -31,6 +31,9 @@ ACCEPTED = {
         "links.sql.SqlQueue: new required parameter database",
     },
     "3d93e6e": {
+        # None adapts the prefetch to the handlers, up to 1000. A fixed 1000 dead-lettered healthy messages.
+        "links.pubsub.PubSubBroker.subscription: default of max_outstanding changed from 1000 to None",
+        "links.pubsub.PubSubSource: default of max_outstanding changed from 1000 to None",
         # None publishes as False did, except that a message which replaces a removed one is durable.
         "links.amqp.AmqpBroker: default of durable changed from False to None",
     },
