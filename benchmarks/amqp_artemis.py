@@ -123,7 +123,7 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
     with suppress(Unavailable):  # its cases report that
         compiled.ruststream()  # the first build takes longer than a round may
         versions |= compiled.ruststream_versions()
-    with activemq.a_server("artemis", java_options=()) as server:
+    with activemq.running_server("artemis", java_options=()) as server:
         once(consume, server, count, reads=False)  # warm up the broker's JIT compiler
         for case, reads in (("amqp-artemis", False), ("amqp-artemis-read", True)):
             run = partial(once, server=server, count=count, reads=reads)

@@ -20,7 +20,7 @@ from links.amqp.management import management
 from links.amqp.urls import login, parse
 from links.amqp.wire.messages import encode
 from settlement import OutgoingMessage
-from tests.servers.rabbitmq import a_server
+from tests.servers.rabbitmq import running_server
 
 __all__ = ["BODY", "HEADERS", "Rabbit", "bare_connection", "rabbitmq"]
 
@@ -78,7 +78,7 @@ class Rabbit:
 @contextmanager
 def rabbitmq() -> Generator[tuple[Rabbit, dict[str, str]], None, None]:
     """Run a node, and yield an empty queue and the node's version. Raises `Unavailable`."""
-    with a_server(VERSION) as server:
+    with running_server(VERSION) as server:
         rabbit = Rabbit(server.url)
         trio.run(rabbit.declare)
         yield rabbit, {"RabbitMQ": trio.run(rabbit.version)}

@@ -21,8 +21,8 @@ from benchmarks.rounds import BODY, WORKERS, Comparison, Peer
 from benchmarks.stopwatch import Stopwatch, Timing
 from links.sql import Lease, SqlBroker, Table
 from links.sql.queue import SqlQueue
-from settlement.sql import ClaimForm
-from tests.servers.mysql import KINDS, a_server
+from settlement.sql import ClaimStrategy
+from tests.servers.mysql import KINDS, running_server
 from tests.servers.packages import Unavailable
 
 DURABLE: Final = {"innodb_flush_log_at_trx_commit": "1", "innodb_doublewrite": "1"}
@@ -62,7 +62,7 @@ def servers() -> Iterator[tuple[str, str, dict[str, str]]]:
     """Run each available server in turn, and yield its kind, the URL of an empty database and its version."""
     for kind in KINDS:
         try:
-            with a_server(kind, **DURABLE) as server:
+            with running_server(kind, **DURABLE) as server:
                 ((version,),) = execute(server.url, "CREATE DATABASE bench", "SELECT VERSION()")
                 product = "MariaDB" if kind == "mariadb" else "MySQL"
                 yield kind, f"{server.url}bench", {product: version.partition("-")[0]}
@@ -75,7 +75,7 @@ class Strategy:
     """A claim strategy and the equivalent minimal loop."""
 
     name: str
-    strategy: ClaimForm
+    strategy: ClaimStrategy
     claim: Claim
     settle: Settle
     selects_candidates: bool = False

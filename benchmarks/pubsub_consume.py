@@ -22,7 +22,7 @@ from benchmarks.result import CPU
 from benchmarks.rounds import ROUND_TIMEOUT, Comparison, Peer
 from benchmarks.stopwatch import JobTimer, Stopwatch, Timing
 from links.pubsub import PubSubBroker
-from tests.servers.pubsub import an_emulator
+from tests.servers.pubsub import running_emulator
 
 CONCURRENCY: Final = 32
 OUTSTANDING: Final = 1_000
@@ -99,7 +99,7 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
             yield Comparison(partial(run, ours), [Peer(case, GOOGLE, partial(run, google))], ROUNDS)
             if size == BATCH:
                 yield Comparison(partial(run, batches), [Peer(f"{case}-batch", GOOGLE, partial(run, google))], ROUNDS)
-    with an_emulator() as address:
+    with running_emulator() as address:
         run = partial(once, service=Service(address), count=2_000 if quick else 10_000)
         yield Comparison(
             partial(run, ours), [Peer("pubsub-consume-emulator", GOOGLE, partial(run, google))], ROUNDS, CPU

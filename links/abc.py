@@ -131,7 +131,7 @@ delivery back. The runtime's callback defaults to `UNSETTLED`, and ignores deliv
 """
 
 
-def accepting_line(lost: Callable[..., None]) -> Lost:
+def adapt_lost_callback(lost: Callable[..., None]) -> Lost:
     """Wrap a one-argument `lost(received)` callback so that it accepts a status. Return any other unchanged."""
     if argument_problem(lost, "received", "line"):
         return lambda received, _: lost(received)

@@ -63,7 +63,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture
-def tell(record_property: Callable[[str, object], None]) -> Callable[[str], None]:
+def report_measurement(record_property: Callable[[str, object], None]) -> Callable[[str], None]:
     """Return a function that adds a measurement to the summary at the end of the run."""
 
     def record(line: str) -> None:

@@ -30,7 +30,7 @@ def allocated() -> int:
 
 @pytest.mark.parametrize("lease", [None, 30.0], ids=["no lease", "lease"])
 def test_memory_does_not_grow_with_the_number_of_handled_messages(
-    lease: float | None, tell: Callable[[str], None]
+    lease: float | None, report_measurement: Callable[[str], None]
 ) -> None:
     """Keeping even one object for every second message would fail this test."""
     broker = MemoryBroker()
@@ -63,5 +63,5 @@ def test_memory_does_not_grow_with_the_number_of_handled_messages(
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
     growth = allocations[LAST] - allocations[FIRST]
-    tell(f"memory grew by {growth} allocations between message {FIRST:,} and {LAST:,}")
+    report_measurement(f"memory grew by {growth} allocations between message {FIRST:,} and {LAST:,}")
     assert growth < (LAST - FIRST) / 2

@@ -71,7 +71,9 @@ trio.run(main)
 """
 
 
-def test_six_processes_share_a_file_and_two_are_killed(tmp_path: Path, tell: Callable[[str], None]) -> None:
+def test_six_processes_share_a_file_and_two_are_killed(
+    tmp_path: Path, report_measurement: Callable[[str], None]
+) -> None:
     """Every row is finished, none is lost, a repeat is explained by a kill, and nobody hears of a locked database."""
     database = tmp_path / "jobs.db"
     with closing(sqlite3.connect(database)) as connection:
@@ -121,7 +123,7 @@ def test_six_processes_share_a_file_and_two_are_killed(tmp_path: Path, tell: Cal
     assert unexplained == {}
     # a killed process had at most its limit of 8 in hand, and 8 more on the wire of the hop that was cut
     repeats = sum(len(numbers) - 1 for numbers in repeated.values())
-    tell(f"{ROWS} rows, {PROCESSES} processes, {KILLED} of them killed: {repeats} repeats")
+    report_measurement(f"{ROWS} rows, {PROCESSES} processes, {KILLED} of them killed: {repeats} repeats")
     assert repeats <= KILLED * 16
 
 

@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Verdict, accepting_line
+from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback
 from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED
 from links.amqp.engine.handles import Arrival
@@ -72,7 +72,7 @@ class AmqpLink(Link[bytes]):
         self._supports_echo = supports_echo
         self._received_count = 0
         self._stopped = False
-        self._lost = accepting_line(lost)
+        self._lost = adapt_lost_callback(lost)
         self._in_flight: dict[Arrival, Received[bytes]] = {}
         """The at-least-once deliveries that `receive` returned and that are not yet settled or forgotten."""
         receiver.superseded = self._superseded
@@ -271,7 +271,7 @@ class AmqpLink(Link[bytes]):
         if await probe.run():
             self._probe = None
 
-    async def say_goodbye(self, close_timeout: float) -> None:
+    async def close(self, close_timeout: float) -> None:
         """Detach the link and end its session. Later operations raise `LinkBroken`.
 
         Deliveries that no handler started are released first, because a broker may count a detach as a failed attempt.

@@ -268,7 +268,7 @@ class AmqpSource(Source[bytes]):
         try:
             yield link
         finally:
-            await link.say_goodbye(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
+            await link.close(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
 
     def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict, accepting_line
+from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict, adapt_lost_callback
 from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore
@@ -29,7 +29,7 @@ class MemoryLink(Link[bytes]):
 
     def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: SettlementMode) -> None:
         self.store = store
-        self.lost = accepting_line(lost)
+        self.lost = adapt_lost_callback(lost)
         self.lease = lease
         self.settles = settles
         self.unsettled: dict[Received[bytes], MemoryMessage] = {}

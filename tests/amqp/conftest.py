@@ -3,6 +3,6 @@
 from importlib.util import find_spec
 
 if find_spec("proton") is not None:
-    from tests.support.amqp_fixtures import clock, place, shape
+    from tests.support.amqp_fixtures import backend, clock, shape
 
-    __all__ = ["clock", "place", "shape"]
+    __all__ = ["backend", "clock", "shape"]

@@ -20,7 +20,7 @@ from links.testing import CHECKS, Capabilities, Check, ConformanceError, Harness
 from settlement import Copies, Delivery, Drop, Hold, Native, Policy, Retry, RetryAfter, Scheduled
 from settlement.amqp import Delays
 from tests.servers import activemq, shared
-from tests.support.amqp_fixtures import PATIENCE, Handler, take, until
+from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, take, until
 from tests.support.availability import skip_if_unavailable
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
@@ -173,7 +173,7 @@ async def test_the_retry_limit_is_reached_unless_there_is_a_warning(
 
 async def test_rabbitmq_features_are_refused(server: Server, name: str) -> None:
     broker = server.broker()
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         async with connected(broker):
             with pytest.raises(PublishNotAccepted, match="routing_key requires RabbitMQ"):
                 await broker.publisher(Topic(name)).publish(b"m", routing_key="k")

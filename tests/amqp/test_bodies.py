@@ -15,7 +15,7 @@ from links.amqp.engine.binding import ffi, lib
 from links.amqp.engine.events import State
 from links.errors import LinkBroken
 from settlement import DeadLetter, Drop, Policy, Retry
-from tests.support.amqp_fixtures import Embedded, Handler, Place, Reads, places, put, raw_of, take, until
+from tests.support.amqp_fixtures import Backend, Embedded, Handler, Reads, backends, put, raw_of, take, until
 from tests.support.amqp_trace import TRANSFER, Taking
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
@@ -50,8 +50,8 @@ BROKEN: Final = {
 """No messages at all; RabbitMQ 4.0 looks no farther than to the body."""
 
 
-def unreadable(place: Place) -> dict[str, bytes]:
-    return WITHOUT_BYTES if place.can.reads is Reads.ALL else {**WITHOUT_BYTES, **BROKEN}
+def unreadable(backend: Backend) -> dict[str, bytes]:
+    return WITHOUT_BYTES if backend.can.reads is Reads.ALL else {**WITHOUT_BYTES, **BROKEN}
 
 
 class Watch:
@@ -68,11 +68,11 @@ class Watch:
 # --- what can be read
 
 
-async def test_bodies_come_as_bytes(place: Place, clock: Clock | None) -> None:
+async def test_bodies_come_as_bytes(backend: Backend, clock: Clock | None) -> None:
     """A-7.3: data sections end to end, an amqp-value of text, binary or null; no body is an empty one."""
-    name, broker, handler = await place.queue(), place.broker(), Handler()
+    name, broker, handler = await backend.queue(), backend.broker(), Handler()
     cases = dict(READABLE)
-    if place.can.reads is Reads.NOTHING:
+    if backend.can.reads is Reads.NOTHING:
         cases |= {what: (raw, b"") for what, raw in WITHOUT_BODY.items()}
     async with open_runtime(Subscription(broker.queue(name), handler)):
         for raw, _ in cases.values():
@@ -84,44 +84,44 @@ async def test_bodies_come_as_bytes(place: Place, clock: Clock | None) -> None:
     assert (last.headers["n"], last.headers["b"], last.id) == (b"5", b"true", "id")
 
 
-async def test_three_megabytes_come_in_many_frames_and_again(place: Place, clock: Clock | None) -> None:
+async def test_three_megabytes_come_in_many_frames_and_again(backend: Backend, clock: Clock | None) -> None:
     """Out, in, back by *modified*, in again, and on to a dead letter."""
-    dead = await place.queue()
-    name, broker, body = await place.queue(), place.broker(), bytes(range(256)) * 12 * 1024
+    dead = await backend.queue()
+    name, broker, body = await backend.queue(), backend.broker(), bytes(range(256)) * 12 * 1024
     handler = Handler({body: [Retry(), Retry()]})
     policy = Policy(max_attempts=2, dead_letter=dead)
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)):
         await broker.publisher(name).publish(body)
-        await place.until_ready(dead, 1)
+        await backend.until_ready(dead, 1)
     assert [len(delivery.body) for delivery in handler.deliveries] == [3 * 2**20] * 2
     assert all(delivery.body == body for delivery in handler.deliveries)
-    assert len([each for each in place.trace(TRANSFER, ours=False) if each.more]) > 40
-    assert len([each for each in place.trace(TRANSFER, ours=True) if each.more]) > 40
+    assert len([each for each in backend.trace(TRANSFER, ours=False) if each.more]) > 40
+    assert len([each for each in backend.trace(TRANSFER, ours=True) if each.more]) > 40
 
 
-async def test_what_has_no_body_is_refused_by_rabbitmq(place: Place, clock: Clock | None) -> None:
+async def test_what_has_no_body_is_refused_by_rabbitmq(backend: Backend, clock: Clock | None) -> None:
     """It ends the link, or in 4.0 the session: the publisher hears of it, and the next message goes all the same."""
-    name, broker = await place.queue(), place.broker()
-    if place.can.reads is Reads.NOTHING:
+    name, broker = await backend.queue(), backend.broker()
+    if backend.can.reads is Reads.NOTHING:
         return
     async with broker.connect():
         for raw in WITHOUT_BODY.values():
             with pytest.raises(LinkBroken, match=r"amqp:decode-error|amqp:internal-error"):
                 await put(broker, name, raw)
             await broker.publisher(name).publish(b"next")
-    await place.until_ready(name, 2)
+    await backend.until_ready(name, 2)
 
 
 # --- what cannot
 
 
 async def test_what_cannot_be_read_is_dropped(
-    place: Place, clock: Clock | None, caplog: pytest.LogCaptureFixture
+    backend: Backend, clock: Clock | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A-7.3, A-7.4, C-6.3: without the handler, and the link goes on; the broker's own dead letter has it as it was."""
-    dead = await place.queue()
-    name, broker, handler = await place.queue(dead), place.broker(), Handler()
-    cases, watch = unreadable(place), Watch()
+    dead = await backend.queue()
+    name, broker, handler = await backend.queue(dead), backend.broker(), Handler()
+    cases, watch = unreadable(backend), Watch()
     async with open_runtime(Subscription(broker.queue(name), handler), observers=[watch]) as runtime:
         assert await put(broker, name, *cases.values()) == [State.ACCEPTED] * len(cases)
         await broker.publisher(name).publish(b"behind")
@@ -138,72 +138,72 @@ async def test_what_cannot_be_read_is_dropped(
     assert sorted(kept) == sorted(cases)
 
 
-async def test_what_cannot_be_read_is_passed_on_byte_for_byte(place: Place, clock: Clock | None) -> None:
+async def test_what_cannot_be_read_is_passed_on_byte_for_byte(backend: Backend, clock: Clock | None) -> None:
     """DESIGN 6: `DeadLetter()` publishes the raw form; RabbitMQ puts annotations of its own before it."""
-    dead = await place.queue()
-    name, broker, handler, cases = await place.queue(), place.broker(), Handler(), unreadable(place)
+    dead = await backend.queue()
+    name, broker, handler, cases = await backend.queue(), backend.broker(), Handler(), unreadable(backend)
     policy = Policy(dead_letter=dead, on_undecodable=DeadLetter())
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)) as runtime:
         await put(broker, name, *cases.values())
-        await place.until_ready(dead, len(cases))
+        await backend.until_ready(dead, len(cases))
     assert (handler.bodies, runtime.ledger(name).dead_lettered) == ([], len(cases))
     async with broker.connect():
         found = [raw_of(delivery) for delivery in await take(broker, dead, len(cases))]
     for raw, passed in zip(cases.values(), found, strict=True):
         assert passed.endswith(raw.removeprefix(ANNOTATIONS))
         assert raw.count(b"x-opt\x52\x07\xa3\x03x-y\x41") == passed.count(b"x-opt\x52\x07\xa3\x03x-y\x41")
-        assert place.is_rabbitmq or passed.removeprefix(b"\x00\x53\x70\xc0\x02\x01\x41") == raw  # the durable header
+        assert backend.is_rabbitmq or passed.removeprefix(b"\x00\x53\x70\xc0\x02\x01\x41") == raw  # the durable header
 
 
-async def test_what_cannot_be_read_is_modified_by_a_retry(place: Place, clock: Clock | None) -> None:
+async def test_what_cannot_be_read_is_modified_by_a_retry(backend: Backend, clock: Clock | None) -> None:
     """Whatever a broker can count, and without a cap: then it comes again, and may be answered otherwise."""
-    name, broker, handler, cases = await place.queue(), place.broker(), Handler(), unreadable(place)
+    name, broker, handler, cases = await backend.queue(), backend.broker(), Handler(), unreadable(backend)
     answers = iter([Retry()] * len(cases) + [Drop()] * len(cases))
     policy = Policy(on_undecodable=lambda *_: next(answers))
     async with open_runtime(Subscription(broker.queue(name, credit=1), handler, policy=policy)) as runtime:
         await put(broker, name, *cases.values())
         await until(lambda: runtime.ledger(name).dropped == len(cases))
-    said = Taking(place.trace, place.address(name)).said.values()
+    said = Taking(backend.trace, backend.address(name)).said.values()
     codes = [state[0] for [(_, state)] in said]
     assert sorted(codes) == [0x25] * len(cases) + [0x27] * len(cases)
     assert all(state[1][0] is True for [(_, state)] in said if state[0] == 0x27)
     assert handler.bodies == []
-    await place.until_ready(name, 0)
+    await backend.until_ready(name, 0)
 
 
-@places("4.2-quorum", "4.0-quorum")
+@backends("4.2-quorum", "4.0-quorum")
 async def test_retries_of_what_is_broken_end_at_the_cap_where_the_broker_counts(
-    place: Place, clock: Clock | None
+    backend: Backend, clock: Clock | None
 ) -> None:
     """Its header section is the broker's, and can be read; then the dead letter has it, once."""
-    dead = await place.queue()
-    name, broker, handler, watch = await place.queue(), place.broker(), Handler(), Watch()
+    dead = await backend.queue()
+    name, broker, handler, watch = await backend.queue(), backend.broker(), Handler(), Watch()
     policy = Policy(max_attempts=3, dead_letter=dead, on_undecodable=Retry())
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy), observers=[watch]) as runtime:
         await put(broker, name, *BROKEN.values())
-        await place.until_ready(dead, 2)
+        await backend.until_ready(dead, 2)
     assert watch.answers == [Retry()] * 6
     assert (runtime.ledger(name).retried, runtime.ledger(name).dead_lettered) == (4, 2)
-    await place.until_ready(name, 0)
+    await backend.until_ready(name, 0)
 
 
 # --- what is given up half way
 
 
-@places("embedded", "embedded-tcp")
-async def test_a_delivery_that_is_given_up_half_way_is_no_delivery(place: Place, clock: Clock | None) -> None:
+@backends("embedded", "embedded-tcp")
+async def test_a_delivery_that_is_given_up_half_way_is_no_delivery(backend: Backend, clock: Clock | None) -> None:
     """Its credit comes back: with a credit of one the next message arrives. (RabbitMQ gives up none.)"""
-    assert isinstance(place, Embedded)
-    name, broker, handler = await place.queue(), place.broker(), Handler()
+    assert isinstance(backend, Embedded)
+    name, broker, handler = await backend.queue(), backend.broker(), Handler()
     async with open_runtime(Subscription(broker.queue(name, credit=1), handler)) as runtime:
-        peer = place.server.peers[0]
+        peer = backend.server.peers[0]
         (consumer,) = peer.consumers.values()
         await until(lambda: consumer.credit == 1)
         half = b"\x00\x53\x75\xb0\x00\x10\x00\x00" + b"x" * 200_000
         delivery = lib.pn_delivery(consumer.link.pointer, (2, ffi.from_buffer(b"no")))
         lib.pn_link_send(consumer.link.pointer, ffi.from_buffer(half), len(half))
         peer.hurry()
-        await until(lambda: any(each.more for each in place.trace(TRANSFER, ours=False)))
+        await until(lambda: any(each.more for each in backend.trace(TRANSFER, ours=False)))
         lib.pn_delivery_abort(delivery)
         consumer.link.delivery_count += 1  # the engine cannot do this, so it does not know
         peer.hurry()

@@ -117,18 +117,18 @@ async def under_load(cluster, first_node, report):
 
 
 @pytest.mark.parametrize("connected_to", ["leader", "follower"])
-async def test_leader_is_killed(cluster, connected_to, tell):
+async def test_leader_is_killed(cluster, connected_to, report_measurement):
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes if node is not leader)
     async with (
-        under_load(cluster, leader if connected_to == "leader" else follower, tell) as load,
+        under_load(cluster, leader if connected_to == "leader" else follower, report_measurement) as load,
         cluster.without(await cluster.leader(), crash=True),
     ):
         await load.progress()
 
 
-async def test_rolling_restart(cluster, tell):
-    async with under_load(cluster, await cluster.leader(), tell) as load:
+async def test_rolling_restart(cluster, report_measurement):
+    async with under_load(cluster, await cluster.leader(), report_measurement) as load:
         for node in cluster.nodes:
             async with cluster.without(node, crash=False):
                 await load.progress()

@@ -18,7 +18,7 @@ from links.amqp.embedded.broker import EmbeddedBroker
 from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
-from tests.faults.amqp_story import virtual_wall
+from tests.faults.amqp_history import virtual_wall
 from tests.support.rabbitmq_fixtures import LONG_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp

@@ -14,7 +14,7 @@ from links.amqp.addresses import Address, Queue
 from links.amqp.engine.events import State
 from links.amqp.wire.sections import split
 from settlement import Delivery, Policy, Retry
-from tests.support.amqp_fixtures import Handler, Place, places, put, rabbits, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, backends, put, rabbits, raw_of, take
 
 pytestmark = pytest.mark.amqp
 
@@ -32,27 +32,27 @@ def expiring(milliseconds: int, priority: int = 7) -> bytes:
 
 
 @rabbits
-async def test_a_dead_letter_outlives_the_ttl_of_its_original(place: Place, clock: Clock | None) -> None:
+async def test_a_dead_letter_outlives_the_ttl_of_its_original(backend: Backend, clock: Clock | None) -> None:
     """DESIGN 6: it carries no ttl, its priority stays; else RabbitMQ throws it away before anybody has seen it."""
-    name, dead, broker = await place.queue(), await place.queue(), place.broker()
+    name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
     handler = Handler({b"x": [Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)):
         assert await put(broker, name, expiring(600_000)) == [State.ACCEPTED]
-        await place.until_ready(dead, 1)
+        await backend.until_ready(dead, 1)
         (found,) = await take(broker, dead, 1)
     assert (split(raw_of(found)).ttl, split(raw_of(found)).priority) == (None, 7)
     assert found.body == b"x"
 
 
-@places("embedded")
-async def test_a_dead_letter_is_spliced_without_its_ttl_alone(place: Place, clock: Clock | None) -> None:
+@backends("embedded")
+async def test_a_dead_letter_is_spliced_without_its_ttl_alone(backend: Backend, clock: Clock | None) -> None:
     """DESIGN 6: durable and priority as they came, and every byte behind the header section."""
-    name, dead, broker = await place.queue(), await place.queue(), place.broker()
+    name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
     async with open_runtime(Subscription(broker.queue(name), Handler({b"x": [Retry()]}), policy=policy)):
         await put(broker, name, expiring(1000))
-        await place.until_ready(dead, 1)
+        await backend.until_ready(dead, 1)
         (found,) = await take(broker, dead, 1)
     assert raw_of(found) == b"\x00\x53\x70\xc0\x04\x02\x41\x50\x07" + DATA
 

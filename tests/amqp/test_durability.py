@@ -20,7 +20,7 @@ from links.amqp.wire.sections import split
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, forward
 from settlement import OutgoingMessage, Policy, Retry, RetryAfter, Stored
-from tests.support.amqp_fixtures import Handler, Place, places, put, rabbits, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, backends, put, rabbits, raw_of, take
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 from tests.support.sqlite_fixtures import Database
 
@@ -31,7 +31,7 @@ TRANSIENT = b"\x00\x53\x70\xc0\x09\x03\x42\x50\x07\x70\x00\x0f\x42\x40" + DATA
 """Not durable, priority 7, a ttl of 1,000 s."""
 
 each_setting = pytest.mark.parametrize("durable", [None, True, False])
-transient_by_default = places("embedded-tcp", "4.3-classic")
+transient_by_default = backends("embedded-tcp", "4.3-classic")
 
 
 async def next_is_durable(broker: AmqpBroker, queue: str) -> bool:
@@ -42,8 +42,8 @@ async def next_is_durable(broker: AmqpBroker, queue: str) -> bool:
 
 @each_setting
 @transient_by_default
-async def test_forwarded_row(place: Place, tmp_path: Path, durable: bool | None) -> None:
-    name, broker, database = await place.queue(), place.broker(durable=durable), Database(tmp_path / "db").create()
+async def test_forwarded_row(backend: Backend, tmp_path: Path, durable: bool | None) -> None:
+    name, broker, database = await backend.queue(), backend.broker(durable=durable), Database(tmp_path / "db").create()
     database.add(b"x")
     async with connected(broker), open_runtime(Subscription(database.queue(), forward(broker.publisher(name)))):
         assert await next_is_durable(broker, name) is (durable is not False)
@@ -51,8 +51,8 @@ async def test_forwarded_row(place: Place, tmp_path: Path, durable: bool | None)
 
 @each_setting
 @transient_by_default
-async def test_outbox_record_sent_and_resent(place: Place, tmp_path: Path, durable: bool | None) -> None:
-    name, broker, database = await place.queue(), place.broker(durable=durable), Database(tmp_path / "db").create()
+async def test_outbox_record_sent_and_resent(backend: Backend, tmp_path: Path, durable: bool | None) -> None:
+    name, broker, database = await backend.queue(), backend.broker(durable=durable), Database(tmp_path / "db").create()
     outbox = Outbox(
         OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at"), database.broker()
     )
@@ -69,14 +69,14 @@ async def test_outbox_record_sent_and_resent(place: Place, tmp_path: Path, durab
 @each_setting
 @transient_by_default
 @pytest.mark.parametrize("origin", ["amqp", "sql", "memory"])
-async def test_dead_letter(place: Place, tmp_path: Path, origin: str, durable: bool | None) -> None:
-    dead, broker = await place.queue(), place.broker(durable=durable)
+async def test_dead_letter(backend: Backend, tmp_path: Path, origin: str, durable: bool | None) -> None:
+    dead, broker = await backend.queue(), backend.broker(durable=durable)
     if origin == "sql":
         database = Database(tmp_path / "db").create()
         source = database.queue()
         publisher = source.broker.publisher(database.table())
     else:
-        name, other = await place.queue(), place.broker(durable=False) if origin == "amqp" else MemoryBroker()
+        name, other = await backend.queue(), backend.broker(durable=False) if origin == "amqp" else MemoryBroker()
         source, publisher = other.queue(name), other.publisher(name)
     policy = Policy(max_attempts=1, dead_letter=broker.publisher(dead))
     async with open_runtime(Subscription(source, Handler({b"x": [Retry()]}), policy=policy)):
@@ -84,9 +84,9 @@ async def test_dead_letter(place: Place, tmp_path: Path, origin: str, durable: b
         assert await next_is_durable(broker, dead) is (durable is not False)
 
 
-@places("embedded", "4.3-classic")
-async def test_dead_letter_made_durable_keeps_priority_and_drops_ttl(place: Place, clock: Clock | None) -> None:
-    name, dead, broker = await place.queue(), await place.queue(), place.broker()
+@backends("embedded", "4.3-classic")
+async def test_dead_letter_made_durable_keeps_priority_and_drops_ttl(backend: Backend, clock: Clock | None) -> None:
+    name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
     async with open_runtime(Subscription(broker.queue(name), Handler({b"x": [Retry()]}), policy=policy)):
         await put(broker, name, TRANSIENT)
@@ -98,8 +98,8 @@ async def test_dead_letter_made_durable_keeps_priority_and_drops_ttl(place: Plac
 @each_setting
 @transient_by_default
 @pytest.mark.parametrize("stored", [False, True], ids=["Copies", "Stored"])
-async def test_retry_copy(place: Place, tmp_path: Path, stored: bool, durable: bool | None) -> None:
-    name, broker, handler = await place.queue(), place.broker(durable=durable), Handler({b"x": [RetryAfter(0.01)]})
+async def test_retry_copy(backend: Backend, tmp_path: Path, stored: bool, durable: bool | None) -> None:
+    name, broker, handler = await backend.queue(), backend.broker(durable=durable), Handler({b"x": [RetryAfter(0.01)]})
     options = {"delays": Stored(Database(tmp_path / "db").create().queue(poll=0.01))} if stored else {}
     async with open_runtime(Subscription(broker.queue(name, **options), handler)):
         await put(broker, name, TRANSIENT)
@@ -123,14 +123,14 @@ def pretending(product: str, **options: bool | None) -> tuple[EmbeddedBroker, Am
 
 @rabbits
 async def test_plain_publishes_warn_once_where_a_restart_loses_them(
-    place: Place, caplog: pytest.LogCaptureFixture
+    backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
-    names, broker = [await place.queue(), await place.queue()], place.broker()
+    names, broker = [await backend.queue(), await backend.queue()], backend.broker()
     async with broker.connect():
         async with trio.open_nursery() as nursery:
             for name in names * 2:
                 nursery.start_soon(broker.publisher(name).publish, b"x")
-        persisted = place.shape.endswith("quorum") or await next_is_durable(broker, names[0])
+        persisted = backend.shape.endswith("quorum") or await next_is_durable(broker, names[0])
     assert len(warnings(caplog)) == (0 if persisted else 1)
 
 

@@ -35,7 +35,7 @@ FREEZE: Final = 2
 @shapes(kind="quorum")
 @pytest.mark.parametrize(("count", "breaks"), [(1_400, 6), pytest.param(10_000, 20, marks=pytest.mark.long)])
 async def test_a_connection_that_breaks_under_load_loses_nothing(
-    rabbit: Rabbit, count: int, breaks: int, monkeypatch: pytest.MonkeyPatch, tell: Callable[[str], None]
+    rabbit: Rabbit, count: int, breaks: int, monkeypatch: pytest.MonkeyPatch, report_measurement: Callable[[str], None]
 ) -> None:
     """DESIGN 4: half of the breaks by the network (cut; frozen, then cut; half closed), half by the broker's operator.
 
@@ -77,7 +77,9 @@ async def test_a_connection_that_breaks_under_load_loses_nothing(
     assert len(broken) >= breaks
     assert all(event.delay is not None for _, event in broken)
     assert log.attached("load")[-1] > broken[-1][0]
-    tell(f"{len(broken)} breaks, {runtime.ledger('load').deliveries}; {log.handled.total() - count} calls again")
+    report_measurement(
+        f"{len(broken)} breaks, {runtime.ledger('load').deliveries}; {log.handled.total() - count} calls again"
+    )
 
 
 async def break_it(rabbit: Rabbit, network: FaultyNetwork, log: Log, number: int) -> None:

@@ -12,7 +12,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, open_runtime
 from links.amqp.broker import AmqpBroker
 from settlement import Delivery
-from tests.servers.rabbitmq import a_server
+from tests.servers.rabbitmq import running_server
 from tests.support.amqp_faults import Log, until
 from tests.support.availability import skip_if_unavailable
 from tests.support.rabbitmq_fixtures import Node, Rabbit
@@ -24,7 +24,7 @@ DOWN: Final = 120.0
 
 async def test_a_broker_that_is_down_for_two_minutes_is_waited_for() -> None:
     """DESIGN 4, Weather: the service waits, is *degraded*, and goes on with what was in the queue and in hand."""
-    with skip_if_unavailable("RabbitMQ 4.2"), a_server("4.2") as own:
+    with skip_if_unavailable("RabbitMQ 4.2"), running_server("4.2") as own:
         rabbit, log = Rabbit(Node("4.2", own.url, own.management_url), "quorum"), Log()
         rabbit.arrive()
         name = await rabbit.queue({"x-delivery-limit": -1})

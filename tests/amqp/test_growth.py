@@ -31,7 +31,9 @@ def resident() -> int:
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads /proc, so Linux only")
 @pytest.mark.parametrize("last", [6_000, pytest.param(200_000, marks=pytest.mark.long)])
-def test_memory_does_not_grow_with_the_deliveries_that_have_passed(last: int, tell: Callable[[str], None]) -> None:
+def test_memory_does_not_grow_with_the_deliveries_that_have_passed(
+    last: int, report_measurement: Callable[[str], None]
+) -> None:
     """Through one link, with retries, memory grows under 4 MiB between message 2,000 and the last."""
     server = EmbeddedBroker(keep=100)
     raw = encode(OutgoingMessage(b"x" * 4096, {"message-id": b"one", "kind": b"growth"}), durable=False)
@@ -68,5 +70,5 @@ def test_memory_does_not_grow_with_the_deliveries_that_have_passed(last: int, te
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
     grown = figures[last] - figures[FIRST]
-    tell(f"memory grew by {grown / 2**20:.1f} MiB between message {FIRST:,} and {last:,}")
+    report_measurement(f"memory grew by {grown / 2**20:.1f} MiB between message {FIRST:,} and {last:,}")
     assert grown < BOUND

@@ -13,7 +13,7 @@ from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import Message
 from links.amqp.engine.events import ACCEPTED, Condition, Disposition, State, Terminus
 from links.errors import LinkRefused
-from tests.interop.rhea_kit import Rhea, digest, install, only, seen, until
+from tests.interop.clients import Rhea, digest, install, only, seen, until
 from tests.support.amqp_client import client
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]

@@ -12,7 +12,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
-from tests.interop.rhea_kit import Rhea, digest, install, only, seen, until
+from tests.interop.clients import Rhea, digest, install, only, seen, until
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]

@@ -31,14 +31,14 @@ from links.amqp.engine.session import Session
 from links.amqp.wire.sections import Sections, split
 from links.amqp.wire.values import Timestamp
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from tests.support.amqp_fixtures import PATIENCE, Place, never_lost, places
+from tests.support.amqp_fixtures import WAIT_TIMEOUT, Backend, backends, never_lost
 
 pytestmark = pytest.mark.amqp
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "rabbitmq.md"
 MAX_DELIVERIES: Final = 25
 """More than any broker's default delivery limit."""
-ECHO_TIMEOUT: Final = PATIENCE / 2
+ECHO_TIMEOUT: Final = WAIT_TIMEOUT / 2
 """Seconds to wait for the reply to a flow frame with echo."""
 UNDELIVERABLE: Final = Disposition(State.MODIFIED, failed=True, undeliverable=True)
 SHAPES: Final = ("embedded", "4.3-quorum", "4.3-classic", "4.2-quorum", "4.2-classic", "4.0-quorum", "4.0-classic")
@@ -112,17 +112,17 @@ class Client:
 
 
 @asynccontextmanager
-async def open_client(place: Place) -> AsyncGenerator[Client, None]:
-    broker = place.broker()
-    with trio.fail_after(PATIENCE):
+async def open_client(backend: Backend) -> AsyncGenerator[Client, None]:
+    broker = backend.broker()
+    with trio.fail_after(WAIT_TIMEOUT):
         async with broker.connect():
             yield Client(broker, await broker.life.connection.begin())
 
 
-async def peek(place: Place, name: str, count: int) -> list[Sections]:
+async def peek(backend: Backend, name: str, count: int) -> list[Sections]:
     """Read `count` messages on a separate connection, without settling them."""
     found: list[Sections] = []
-    async with open_client(place) as client:
+    async with open_client(backend) as client:
         receiver = await client.receiver(name)
         receiver.grant(count - 1)
         while len(found) < count:
@@ -133,32 +133,32 @@ async def peek(place: Place, name: str, count: int) -> list[Sections]:
 # --- dispositions and disconnects
 
 
-async def effect_of(place: Place, action: Disposition | str) -> str:
+async def effect_of(backend: Backend, action: Disposition | str) -> str:
     """Apply `action` to the first of three messages and describe where that message ends up."""
-    dead = await place.queue()
-    name = await place.queue(dead, limited=True)
+    dead = await backend.queue()
+    name = await backend.queue(dead, limited=True)
     with contextlib.suppress(ConnectionBroken):
-        async with open_client(place) as client:
+        async with open_client(backend) as client:
             for number in (1, 2, 3):
                 await client.broker.publisher(name).publish(b"%d" % number)
             receiver = await client.receiver(name)
             (arrival,) = await receiver.receive(1)
-            await apply_action(place, client, receiver, arrival, action)
+            await apply_action(backend, client, receiver, arrival, action)
     dead_lettered = action in (REJECTED, UNDELIVERABLE)
     remaining = 2 if dead_lettered or action == ACCEPTED else 3
-    await place.until_ready(name, remaining)
-    await place.until_ready(dead, int(dead_lettered))
-    found = await peek(place, name, remaining)
+    await backend.until_ready(name, remaining)
+    await backend.until_ready(dead, int(dead_lettered))
+    found = await peek(backend, name, remaining)
     if remaining == 3:
         position = {b"1": "first", b"2": "last"}[found[0].body]
         count = next(each.delivery_count for each in found if each.body == b"1")
         return f"{position}, {'counted' if count else 'not counted'}"
     assert [each.body for each in found] == [b"2", b"3"]
-    return f"dead letter, count {(await peek(place, dead, 1))[0].delivery_count or 0}" if dead_lettered else "removed"
+    return f"dead letter, count {(await peek(backend, dead, 1))[0].delivery_count or 0}" if dead_lettered else "removed"
 
 
 async def apply_action(
-    place: Place, client: Client, receiver: Receiver, arrival: Arrival, action: Disposition | str
+    backend: Backend, client: Client, receiver: Receiver, arrival: Arrival, action: Disposition | str
 ) -> None:
     match action:
         case Disposition():
@@ -171,7 +171,7 @@ async def apply_action(
             client.session.end()
             await client.session.ended()
         case "cut":
-            await place.cut()
+            await backend.cut()
             await trio.sleep_forever()
         case _:
             pass  # the caller closes the connection
@@ -191,18 +191,18 @@ DISPOSITIONS: Final[dict[str, Disposition | str]] = {
 }
 
 
-@places(*SHAPES)
-async def test_disposition_table_matches_the_broker(place: Place, clock: Clock | None) -> None:
-    compare(place.shape, {row: await effect_of(place, action) for row, action in DISPOSITIONS.items()})
+@backends(*SHAPES)
+async def test_disposition_table_matches_the_broker(backend: Backend, clock: Clock | None) -> None:
+    compare(backend.shape, {row: await effect_of(backend, action) for row, action in DISPOSITIONS.items()})
 
 
 # --- other differences
 
 
-async def count_deliveries(place: Place, action: Disposition | str) -> int:
+async def count_deliveries(backend: Backend, action: Disposition | str) -> int:
     """Count the deliveries of a message that always gets `action`, up to `MAX_DELIVERIES`."""
-    name = await place.queue(limited=True)
-    async with open_client(place) as client:
+    name = await backend.queue(limited=True)
+    async with open_client(backend) as client:
         for body in (b"1", b"2"):
             await client.broker.publisher(name).publish(body)
         receiver = await client.receiver(name)
@@ -210,7 +210,7 @@ async def count_deliveries(place: Place, action: Disposition | str) -> int:
             (arrival,) = await receiver.receive(1)
             if split(arrival.raw).body == b"2":
                 return count
-            await apply_action(place, client, receiver, arrival, action)
+            await apply_action(backend, client, receiver, arrival, action)
             if isinstance(action, Disposition):
                 receiver.grant(1)
             else:
@@ -218,40 +218,40 @@ async def count_deliveries(place: Place, action: Disposition | str) -> int:
     return MAX_DELIVERIES
 
 
-async def limit(place: Place) -> str:
-    count = await count_deliveries(place, FAILED)
+async def limit(backend: Backend) -> str:
+    count = await count_deliveries(backend, FAILED)
     return "none" if count == MAX_DELIVERIES else f"{count} deliveries"
 
 
-async def counts_released(place: Place) -> str:
-    return "yes" if await count_deliveries(place, RELEASED) < MAX_DELIVERIES else "no"
+async def counts_released(backend: Backend) -> str:
+    return "yes" if await count_deliveries(backend, RELEASED) < MAX_DELIVERIES else "no"
 
 
-async def counts_detach(place: Place) -> str:
-    return "yes" if await count_deliveries(place, "detach") < MAX_DELIVERIES else "no"
+async def counts_detach(backend: Backend) -> str:
+    return "yes" if await count_deliveries(backend, "detach") < MAX_DELIVERIES else "no"
 
 
-async def has_header(place: Place) -> str:
-    name = await place.queue()
-    async with open_client(place) as client:
+async def has_header(backend: Backend) -> str:
+    name = await backend.queue()
+    async with open_client(backend) as client:
         await client.broker.publisher(name).publish(b"x")
-    return "no" if (await peek(place, name, 1))[0].delivery_count is None else "yes"
+    return "no" if (await peek(backend, name, 1))[0].delivery_count is None else "yes"
 
 
-async def keeps_annotations(place: Place) -> str:
-    name = await place.queue()
-    async with open_client(place) as client:
+async def keeps_annotations(backend: Backend) -> str:
+    name = await backend.queue()
+    async with open_client(backend) as client:
         await client.broker.publisher(name).publish(b"x")
         receiver = await client.receiver(name)
         (arrival,) = await receiver.receive(1)
         receiver.settle(arrival, Disposition(State.MODIFIED, failed=True, annotations={"x-opt-mark": 7}))
         assert await receiver.proved(ECHO_TIMEOUT)
-    return "yes" if b"x-opt-mark" in (await peek(place, name, 1))[0].raw else "no"
+    return "yes" if b"x-opt-mark" in (await peek(backend, name, 1))[0].raw else "no"
 
 
-async def delays(place: Place) -> str:
-    name = await place.queue()
-    async with open_client(place) as client:
+async def delays(backend: Backend) -> str:
+    name = await backend.queue()
+    async with open_client(backend) as client:
         await client.broker.publisher(name).publish(b"x")
         receiver = await client.receiver(name)
         (arrival,) = await receiver.receive(1)
@@ -264,8 +264,8 @@ async def delays(place: Place) -> str:
         return "yes" if split(arrival.raw).body == b"overtakes" else "no"
 
 
-async def missing_queue(place: Place) -> str:
-    async with open_client(place) as client:
+async def missing_queue(backend: Backend) -> str:
+    async with open_client(backend) as client:
         receiver = client.attach(Queue("missing-queue"))
         with contextlib.suppress(LinkRefused):
             await receiver.attached()
@@ -277,44 +277,44 @@ def failure_scope(session: Session) -> str:
     return "ends the link" if session.broken is None else "ends the session"
 
 
-async def publish_result(place: Place, raw: bytes) -> str:
+async def publish_result(backend: Backend, raw: bytes) -> str:
     """Publish `raw` and return its disposition, or whether it ended the link or the session."""
-    name = await place.queue()
-    async with open_client(place) as client:
+    name = await backend.queue()
+    async with open_client(backend) as client:
         with contextlib.suppress(LinkBroken):
             return str(Disposition(await client.publish(Queue(name), raw)))
         return failure_scope(client.session)
 
 
-async def foreign_user(place: Place) -> str:
-    return await publish_result(place, b"\x00\x53\x73\xc0\x0a\x02\x40\xa0\x06nobody\x00\x53\x75\xa0\x01x")
+async def foreign_user(backend: Backend) -> str:
+    return await publish_result(backend, b"\x00\x53\x73\xc0\x0a\x02\x40\xa0\x06nobody\x00\x53\x75\xa0\x01x")
 
 
-async def garbage(place: Place) -> str:
-    return await publish_result(place, b"\xff\x00 no message")
+async def garbage(backend: Backend) -> str:
+    return await publish_result(backend, b"\xff\x00 no message")
 
 
-async def unrouted(place: Place) -> str:
-    to = Raw("/exchanges/amq.direct/nowhere") if place.is_rabbitmq else Queue("no consumers")
-    async with open_client(place) as client:
+async def unrouted(backend: Backend) -> str:
+    to = Raw("/exchanges/amq.direct/nowhere") if backend.is_rabbitmq else Queue("no consumers")
+    async with open_client(backend) as client:
         return str(Disposition(await client.publish(to, b"\x00\x53\x75\xa0\x01x")))
 
 
-async def topic(place: Place) -> str:
-    async with open_client(place) as client:
+async def topic(backend: Backend) -> str:
+    async with open_client(backend) as client:
         with contextlib.suppress(LinkRefused):
             async with client.broker.topic("news").attach("matrix", never_lost, 5.0):
                 return "yes"
         return "refused"
 
 
-async def echoes(place: Place) -> str:
-    name = await place.queue()
-    async with open_client(place) as client:
+async def echoes(backend: Backend) -> str:
+    name = await backend.queue()
+    async with open_client(backend) as client:
         return "yes" if await (await client.receiver(name)).proved(ECHO_TIMEOUT) else "no"
 
 
-DIFFERENCES: Final[dict[str, Callable[[Place], Awaitable[str]]]] = {
+DIFFERENCES: Final[dict[str, Callable[[Backend], Awaitable[str]]]] = {
     "a first delivery has a delivery count": has_header,
     "*modified* with `x-opt-delivery-time` delays redelivery": delays,
     "other annotations of *modified* stay with the message": keeps_annotations,
@@ -330,6 +330,6 @@ DIFFERENCES: Final[dict[str, Callable[[Place], Awaitable[str]]]] = {
 }
 
 
-@places(*SHAPES)
-async def test_differences_table_matches_the_broker(place: Place, clock: Clock | None) -> None:
-    compare(place.shape, {row: await measure(place) for row, measure in DIFFERENCES.items()})
+@backends(*SHAPES)
+async def test_differences_table_matches_the_broker(backend: Backend, clock: Clock | None) -> None:
+    compare(backend.shape, {row: await measure(backend) for row, measure in DIFFERENCES.items()})

@@ -18,7 +18,7 @@ from links.amqp.wire.values import Other
 from links.errors import PublishNotAccepted
 from settlement import Copies, Hold, Policy, Retry, RetryAfter
 from settlement.delivery import OutgoingMessage
-from tests.support.amqp_fixtures import Handler, OnRabbitMQ, Place, places, put, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, backends, put, raw_of, take
 
 pytestmark = pytest.mark.amqp
 
@@ -34,10 +34,14 @@ SENT = Metadata(
 )
 
 
-@places("embedded", *RABBITS)
+@backends("embedded", *RABBITS)
 @pytest.mark.parametrize("request_id", [uuid.UUID(int=5), 17, b"\xff", "text"], ids=repr)
-async def test_metadata_arrives_with_its_types(place: Place, clock: Clock, request_id: Any) -> None:
-    name, broker, sent = await place.queue(), place.broker(durable=True), attrs.evolve(SENT, correlation_id=request_id)
+async def test_metadata_arrives_with_its_types(backend: Backend, clock: Clock, request_id: Any) -> None:
+    name, broker, sent = (
+        await backend.queue(),
+        backend.broker(durable=True),
+        attrs.evolve(SENT, correlation_id=request_id),
+    )
     async with connected(broker):
         await broker.publisher(name).publish(b"m", {"count": b"overridden"}, metadata=sent)
         [delivery] = await take(broker, name, 1)
@@ -52,9 +56,9 @@ async def test_metadata_arrives_with_its_types(place: Place, clock: Clock, reque
     assert other.properties == sent.application_properties
 
 
-@places("embedded")
-async def test_annotations_of_another_client_are_read_and_copied(place: Place, clock: Clock) -> None:
-    name, broker, handler = await place.queue(), place.broker(), Handler({b"m": [RetryAfter(1)]})
+@backends("embedded")
+async def test_annotations_of_another_client_are_read_and_copied(backend: Backend, clock: Clock) -> None:
+    name, broker, handler = await backend.queue(), backend.broker(), Handler({b"m": [RetryAfter(1)]})
     annotations = {
         "x-death": proton.Array(proton.UNDESCRIBED, proton.Data.MAP, {"reason": "expired"}, {"reason": "rejected"}),
         "x-described": proton.Described(proton.symbol("a"), 1),
@@ -99,42 +103,42 @@ async def bind(broker: AmqpBroker, queue: str, key: str) -> None:
         await management.bind(queue, "amq.topic", key)
 
 
-@places(*RABBITS)
-async def test_routing_keys_share_one_link(place: Place) -> None:
-    name, broker = await place.queue(), place.broker(durable=True)
+@backends(*RABBITS)
+async def test_routing_keys_share_one_link(backend: Backend) -> None:
+    name, broker = await backend.queue(), backend.broker(durable=True)
     publisher, keys = broker.publisher(Topic("amq.topic")), [f"{name}.{end}" for end in ("a", "b/c", "ü %")]
     async with connected(broker):
         await bind(broker, name, f"{name}.*")
         with pytest.raises(PublishNotAccepted, match="released"):
             await publisher.publish(b"m", routing_key=name)
-        attaches = len(place.trace(ATTACH))
+        attaches = len(backend.trace(ATTACH))
         for key in keys:
             await publisher.publish(b"m", routing_key=key)
-        assert len(place.trace(ATTACH)) == attaches
+        assert len(backend.trace(ATTACH)) == attaches
         assert [each.headers["x-routing-key"].decode() for each in await take(broker, name, 3)] == keys
 
 
-@places(*RABBITS)
+@backends(*RABBITS)
 @pytest.mark.parametrize("key", [None, "key"])
-async def test_a_missing_exchange_is_refused(place: Place, key: str | None) -> None:
-    broker = place.broker()
+async def test_a_missing_exchange_is_refused(backend: Backend, key: str | None) -> None:
+    broker = backend.broker()
     async with connected(broker):
         with pytest.raises(PublishNotAccepted, match="no exchange"):
             await broker.publisher(Topic(uuid.uuid4().hex)).publish(b"m", routing_key=key)
 
 
-@places("4.2-classic")
-async def test_a_bare_raw_name_is_warned_about(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    broker = place.broker()
+@backends("4.2-classic")
+async def test_a_bare_raw_name_is_warned_about(backend: Backend, caplog: pytest.LogCaptureFixture) -> None:
+    broker = backend.broker()
     async with connected(broker):
-        await broker.publisher(Raw(await place.queue())).publish(b"m")
+        await broker.publisher(Raw(await backend.queue())).publish(b"m")
     assert "use Topic(name) for an exchange" in caplog.text
 
 
-@places(*RABBITS)
-async def test_copies_keep_priority_and_route_but_are_not_routed_again(place: Place) -> None:
-    name, other, dead = await place.queue(), await place.queue(), await place.queue()
-    broker, handler = place.broker(), Handler({b"m": [RetryAfter(0.01), RetryAfter(0.01), Retry()]})
+@backends(*RABBITS)
+async def test_copies_keep_priority_and_route_but_are_not_routed_again(backend: Backend) -> None:
+    name, other, dead = await backend.queue(), await backend.queue(), await backend.queue()
+    broker, handler = backend.broker(), Handler({b"m": [RetryAfter(0.01), RetryAfter(0.01), Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=3, dead_letter=dead))):
         await bind(broker, name, f"{name}.paid")
         sent = Metadata(priority=7, annotations={"x-cc": [other]})
@@ -143,19 +147,19 @@ async def test_copies_keep_priority_and_route_but_are_not_routed_again(place: Pl
     assert (last.priority, last.exchange, last.routing_key) == (7, "amq.topic", f"{name}.paid")
     assert list(last.application_properties) == [broker.retry_header]
     assert last.annotations["x-original-cc"] == [other]
-    assert await place.ready(other) == 0
+    assert await backend.ready(other) == 0
 
 
-@places("4.3-classic")
+@backends("4.3-classic")
 @pytest.mark.parametrize(
     ("options", "expected"),
     [({}, [1, 1, 1]), ({"delays": Copies()}, [0, 0, 1]), ({"delays": Hold(1)}, [0, 0, 0])],
 )
 async def test_risky_delays_are_warned_about_once(
-    place: OnRabbitMQ, caplog: pytest.LogCaptureFixture, options: dict[str, Any], expected: list[int]
+    backend: OnRabbitMQ, caplog: pytest.LogCaptureFixture, options: dict[str, Any], expected: list[int]
 ) -> None:
-    name = await place.rabbit.queue({"x-dead-letter-exchange": "amq.direct"})
-    broker, handler = place.broker(), Handler({b"m": [RetryAfter(0.01)] * 2})
+    name = await backend.rabbit.queue({"x-dead-letter-exchange": "amq.direct"})
+    broker, handler = backend.broker(), Handler({b"m": [RetryAfter(0.01)] * 2})
     async with open_runtime(Subscription(broker.queue(name, **options), handler)):
         assert "a crash loses" not in caplog.text
         await broker.publisher(name).publish(b"m")

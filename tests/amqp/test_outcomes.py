@@ -14,7 +14,7 @@ from links.errors import LinkRefused
 from settlement import Copies, DeadLetter, Delivery, Drop, Hold, Native, Outcome, Policy, Retry, RetryAfter
 from settlement.amqp import Delays
 from settlement.delivery import publishable
-from tests.support.amqp_fixtures import Handler, Place, places, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, backends, raw_of, take
 from tests.support.amqp_trace import DISPOSITION, TRANSFER
 
 pytestmark = pytest.mark.amqp
@@ -35,23 +35,23 @@ POISONS: dict[bytes, list[Outcome]] = {
 # --- one outcome
 
 
-async def test_a_retried_message_returns_with_a_count_that_is_one_higher(place: Place, clock: Clock | None) -> None:
+async def test_a_retried_message_returns_with_a_count_that_is_one_higher(backend: Backend, clock: Clock | None) -> None:
     """K-61, A-1.2, A-3.1; where the broker does not count, the attempt stays 1 without a cap."""
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     handler = Handler({b"again": [Retry(), Retry(), Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await broker.publisher(name).publish(b"again")
         await handler.has(*[b"again"] * 4)
     counts = [delivery.redelivery_count for delivery in handler.deliveries]
-    assert counts[1:] == ([1, 2, 3] if place.can.counts else [None] * 3)
-    assert [delivery.attempt for delivery in handler.deliveries] == ([1, 2, 3, 4] if place.can.counts else [1] * 4)
+    assert counts[1:] == ([1, 2, 3] if backend.can.counts else [None] * 3)
+    assert [delivery.attempt for delivery in handler.deliveries] == ([1, 2, 3, 4] if backend.can.counts else [1] * 4)
     assert (runtime.ledger(name).retried, runtime.ledger(name).acked) == (3, 1)
 
 
-async def test_a_dropped_message_is_in_the_brokers_own_dead_letter(place: Place, clock: Clock | None) -> None:
+async def test_a_dropped_message_is_in_the_brokers_own_dead_letter(backend: Backend, clock: Clock | None) -> None:
     """K-62, A-1.4."""
-    dead = await place.queue()
-    name, broker, handler = await place.queue(dead), place.broker(), Handler({b"useless": [Drop("no")]})
+    dead = await backend.queue()
+    name, broker, handler = await backend.queue(dead), backend.broker(), Handler({b"useless": [Drop("no")]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await broker.publisher(name).publish(b"useless", HEADERS)
         await handler.has(b"useless")
@@ -59,34 +59,34 @@ async def test_a_dropped_message_is_in_the_brokers_own_dead_letter(place: Place,
     async with broker.connect():
         (found,) = await take(broker, dead, 1)
     assert (found.body, dict(publishable(found.headers))) == (b"useless", HEADERS)
-    await place.until_ready(name, 0)
-    await place.until_ready(dead, 1)
+    await backend.until_ready(name, 0)
+    await backend.until_ready(dead, 1)
 
 
-async def test_a_cap_without_a_dead_letter_rejects_at_the_cap(place: Place, clock: Clock | None) -> None:
+async def test_a_cap_without_a_dead_letter_rejects_at_the_cap(backend: Backend, clock: Clock | None) -> None:
     """K-70, A-4.6: the broker's own policy decides, and there is one warning."""
-    dead = await place.queue()
-    name, broker, handler = await place.queue(dead), place.broker(), Handler(POISONS)
+    dead = await backend.queue()
+    name, broker, handler = await backend.queue(dead), backend.broker(), Handler(POISONS)
     policy = Policy(max_attempts=3)
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)) as runtime:
         await broker.publisher(name).publish(b"retried")
-        await place.until_ready(dead, 1)
+        await backend.until_ready(dead, 1)
     assert handler.bodies == [b"retried"] * 3
     assert (runtime.ledger(name).retried, runtime.ledger(name).dropped) == (2, 1)
-    await place.until_ready(name, 0)
+    await backend.until_ready(name, 0)
 
 
 # --- a message that never succeeds
 
 
-async def capped(place: Place, count: str = "broker", delays: Delays = Copies(), raw: bool = False) -> list[int]:
+async def capped(backend: Backend, count: str = "broker", delays: Delays = Copies(), raw: bool = False) -> list[int]:
     """Handle `POISONS` under a cap of five, until each is in the dead letter: once, and nothing is left in the queue.
 
     Returns how many were retried, were delayed, and became a copy.
     """
-    dead, broker = await place.queue(), place.broker()
-    name, handler, buried = await place.queue(), Handler(POISONS), Handler()
-    address = place.address(name) if raw else name
+    dead, broker = await backend.queue(), backend.broker()
+    name, handler, buried = await backend.queue(), Handler(POISONS), Handler()
+    address = backend.address(name) if raw else name
     source = (broker.raw if raw else broker.queue)(address, delays=delays, count=count)
     async with open_runtime(
         Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=dead), name="capped", concurrency=4),
@@ -104,62 +104,64 @@ async def capped(place: Place, count: str = "broker", delays: Delays = Copies(),
         assert last.headers.get(COUNT) == handler.of(body)[-1].headers.get(COUNT)
     ledger = runtime.ledger("capped")
     assert (ledger.received, ledger.dead_lettered, ledger.balanced) == (25, 5, True)
-    await place.until_ready(name, 0)
-    await place.until_ready(dead, 0)
+    await backend.until_ready(name, 0)
+    await backend.until_ready(dead, 0)
     copied = [delivery for delivery in handler.deliveries if COUNT in delivery.headers]
     return [ledger.retried, ledger.delayed, len(copied)]
 
 
 async def test_a_message_that_never_succeeds_is_handled_five_times_under_a_cap_of_five(
-    place: Place, clock: Clock | None
+    backend: Backend, clock: Clock | None
 ) -> None:
     """K-69, A-4.10, DESIGN 6: also when `Retry` and `RetryAfter` are mixed. Then it is in the dead letter once, its
     body and headers as they were published; a copy has its count besides.
     """
-    retried, delayed, copied = await capped(place)
+    retried, delayed, copied = await capped(backend)
     assert (retried, delayed) == (4 + 2 + 1, 4 + 4 + 2 + 3)
     # in the order of `POISONS`; *modified* keeps the count that a copy has
-    assert copied == (0 + 4 + 4 + 3 + 4 if place.can.counts and place.can.header_at_first else 20)
+    assert copied == (0 + 4 + 4 + 3 + 4 if backend.can.counts and backend.can.header_at_first else 20)
 
 
-async def test_so_it_is_by_an_address_as_it_stands(place: Place, clock: Clock | None) -> None:
+async def test_so_it_is_by_an_address_as_it_stands(backend: Backend, clock: Clock | None) -> None:
     """K-69: a subscription by name; on RabbitMQ its kind of queue is read all the same."""
-    assert (await capped(place, raw=True))[:2] == [7, 13]
+    assert (await capped(backend, raw=True))[:2] == [7, 13]
 
 
-async def test_so_it_is_where_copies_count(place: Place, clock: Clock | None) -> None:
+async def test_so_it_is_where_copies_count(backend: Backend, clock: Clock | None) -> None:
     """`count="copies"`: each of the four that are not the first is a copy."""
-    assert await capped(place, count="copies") == [7, 13, 20]
+    assert await capped(backend, count="copies") == [7, 13, 20]
 
 
-async def test_so_it_is_where_deliveries_are_held(place: Place, clock: Clock | None) -> None:
+async def test_so_it_is_where_deliveries_are_held(backend: Backend, clock: Clock | None) -> None:
     """`Hold`: the message itself goes back, where that is counted; else a copy."""
-    assert (await capped(place, delays=Hold(20)))[:2] == [7, 13]
+    assert (await capped(backend, delays=Hold(20)))[:2] == [7, 13]
 
 
-async def test_so_it_is_where_the_broker_delays(place: Place, clock: Clock | None) -> None:
+async def test_so_it_is_where_the_broker_delays(backend: Backend, clock: Clock | None) -> None:
     """`Native`, on quorum queues of RabbitMQ 4.3 and on the embedded broker; elsewhere it is refused by name."""
-    if place.can.native:
-        assert (await capped(place, delays=Native()))[:2] == [7, 13]
+    if backend.can.native:
+        assert (await capped(backend, delays=Native()))[:2] == [7, 13]
         return
     with pytest.raises(LinkRefused, match=r"requires a quorum queue on RabbitMQ 4\.3 or newer, not a"):
-        await capped(place, delays=Native())
+        await capped(backend, delays=Native())
 
 
 # --- copies
 
 
-async def test_a_copy_comes_after_its_delay_with_the_attempt_that_it_copies(place: Place, clock: Clock | None) -> None:
+async def test_a_copy_comes_after_its_delay_with_the_attempt_that_it_copies(
+    backend: Backend, clock: Clock | None
+) -> None:
     """K-68, A-1.3, DESIGN 6: the header of a copy is the attempt of the delivery that was copied, also of one that the
     broker has counted; the original is rejected, so that the broker's own dead letter has each of them.
     """
-    dead = await place.queue()
-    name, broker = await place.queue(dead), place.broker()
+    dead = await backend.queue()
+    name, broker = await backend.queue(dead), backend.broker()
     handler = Handler({b"later": [Retry(), RetryAfter(0.2), Retry(), RetryAfter(0.1)]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await broker.publisher(name).publish(b"later", HEADERS)
         await handler.has(*[b"later"] * 5)
-    if place.can.counts:
+    if backend.can.counts:
         assert [delivery.attempt for delivery in handler.deliveries] == [1, 2, 3, 4, 5]
         assert [delivery.headers.get(COUNT) for delivery in handler.deliveries] == [None, None, b"2", b"2", b"4"]
     else:  # without a cap nothing needs counting but the copies
@@ -169,13 +171,13 @@ async def test_a_copy_comes_after_its_delay_with_the_attempt_that_it_copies(plac
     assert handler.times[4] - handler.times[3] >= 0.1
     ledger = runtime.ledger(name)
     assert (ledger.delayed, ledger.owed, ledger.published) == (2, 2, 2)
-    await place.until_ready(dead, 2)
+    await backend.until_ready(dead, 2)
 
 
-async def test_the_cap_accepts_what_it_has_published(place: Place, clock: Clock | None) -> None:
+async def test_the_cap_accepts_what_it_has_published(backend: Backend, clock: Clock | None) -> None:
     """A-4.5 as ruled: the dead letter of the policy has it once, and the broker's own has nothing."""
-    theirs, ours = await place.queue(), await place.queue()
-    name, broker = await place.queue(theirs), place.broker()
+    theirs, ours = await backend.queue(), await backend.queue()
+    name, broker = await backend.queue(theirs), backend.broker()
     handler = Handler({b"capped": [Retry()] * 3, b"now": [Retry()]})
     policy = Policy(max_attempts=2, dead_letter=ours, failures={ValueError: DeadLetter()})
 
@@ -187,41 +189,45 @@ async def test_the_cap_accepts_what_it_has_published(place: Place, clock: Clock 
     async with open_runtime(Subscription(broker.queue(name), handle, policy=policy)) as runtime:
         for body in (b"capped", b"failed"):
             await broker.publisher(name).publish(body)
-        await place.until_ready(ours, 2)
+        await backend.until_ready(ours, 2)
     assert handler.bodies == [b"capped", b"capped"]
     assert runtime.ledger(name).dead_lettered == 2
-    await place.until_ready(theirs, 0)
-    await place.until_ready(name, 0)
+    await backend.until_ready(theirs, 0)
+    await backend.until_ready(name, 0)
 
 
-@places("embedded", "embedded-tcp")
-async def test_our_own_message_is_not_counted_before_the_broker_has_done_so(place: Place, clock: Clock | None) -> None:
+@backends("embedded", "embedded-tcp")
+async def test_our_own_message_is_not_counted_before_the_broker_has_done_so(
+    backend: Backend, clock: Clock | None
+) -> None:
     """K-77, A-3.2 to A-3.4, A-4.3 as ruled: without a header section there is no count. Under a cap the first `Retry`
     publishes a copy, waits until it is confirmed, and then accepts; without a cap it is *modified*, and counted then.
     """
-    name, broker, handler = await place.queue(), place.broker(), Handler({b"mine": [Retry()]})
+    name, broker, handler = await backend.queue(), backend.broker(), Handler({b"mine": [Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9))):
         await broker.publisher(name).publish(b"mine")
         await handler.has(b"mine", b"mine")
     assert [raw_of(delivery).startswith(b"\x00\x53\x70") for delivery in handler.deliveries] == [False, False]
     assert [delivery.redelivery_count for delivery in handler.deliveries] == [None, None]
     assert [delivery.attempt for delivery in handler.deliveries] == [1, 2]
-    published = [each.delivery_id for each in place.trace(TRANSFER, ours=True)]
+    published = [each.delivery_id for each in backend.trace(TRANSFER, ours=True)]
     order = [
-        *((place.trace.frames.index(each), "published") for each in place.trace(TRANSFER, ours=True)),
-        *((place.trace.frames.index(each), "confirmed") for each in place.trace(DISPOSITION, ours=False)),
-        *((place.trace.frames.index(each), "accepted") for each in place.trace(DISPOSITION, ours=True)),
+        *((backend.trace.frames.index(each), "published") for each in backend.trace(TRANSFER, ours=True)),
+        *((backend.trace.frames.index(each), "confirmed") for each in backend.trace(DISPOSITION, ours=False)),
+        *((backend.trace.frames.index(each), "accepted") for each in backend.trace(DISPOSITION, ours=True)),
     ]
     assert published == [0, 1]
     assert [what for _, what in sorted(order)][:5] == ["published", "confirmed", "published", "confirmed", "accepted"]
 
 
-async def test_where_every_delivery_is_counted_our_own_message_is_modified(place: Place, clock: Clock | None) -> None:
+async def test_where_every_delivery_is_counted_our_own_message_is_modified(
+    backend: Backend, clock: Clock | None
+) -> None:
     """K-77: a message that shall survive the broker has a header section, and RabbitMQ gives one to all."""
-    name, broker, handler = await place.queue(), place.broker(durable=True), Handler({b"mine": [Retry()]})
+    name, broker, handler = await backend.queue(), backend.broker(durable=True), Handler({b"mine": [Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9))):
         await broker.publisher(name).publish(b"mine")
         await handler.has(b"mine", b"mine")
     assert [delivery.attempt for delivery in handler.deliveries] == [1, 2]
     copied = handler.deliveries[1].headers.get(COUNT)
-    assert copied == (None if place.can.counts else b"1")
+    assert copied == (None if backend.can.counts else b"1")

@@ -18,7 +18,7 @@ from links.amqp.wire.sections import split
 from links.errors import LinkBroken, PublishNotAccepted
 from settlement import Policy, Retry
 from settlement.delivery import publishable
-from tests.support.amqp_fixtures import Handler, OnRabbitMQ, Place, places, put, rabbits, raw_of, take, until
+from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, backends, put, rabbits, raw_of, take, until
 from tests.support.amqp_trace import ATTACH, TRANSFER, Seen
 
 pytestmark = pytest.mark.amqp
@@ -33,59 +33,61 @@ def message_of(user: bytes) -> bytes:
 # --- confirmed
 
 
-async def test_a_publish_that_returns_is_in_the_queue(place: Place, clock: Clock | None) -> None:
+async def test_a_publish_that_returns_is_in_the_queue(backend: Backend, clock: Clock | None) -> None:
     """A-8.2: it waits for the broker's word."""
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         for count in range(1, 4):
             await broker.publisher(name).publish(b"x")
-            assert await place.ready(name) == count
+            assert await backend.ready(name) == count
 
 
-async def test_many_publishes_are_on_their_way_at_once_and_in_order(place: Place, clock: Clock | None) -> None:
+async def test_many_publishes_are_on_their_way_at_once_and_in_order(backend: Backend, clock: Clock | None) -> None:
     """A-8.1: 100 tasks, one link: none waits for another's confirmation, and they go in the order of the calls."""
-    name, broker, order = await place.queue(), place.broker(), list[bytes]()
+    name, broker, order = await backend.queue(), backend.broker(), list[bytes]()
 
     async def publish(publisher: AmqpPublisher, number: int) -> None:
         order.append(b"%d" % number)
         await publisher.publish(b"%d" % number)
 
     def sent() -> list[Seen]:
-        return [each for each in place.trace(TRANSFER, ours=True) if not each.settled]
+        return [each for each in backend.trace(TRANSFER, ours=True) if not each.settled]
 
     async with broker.connect():
         await broker.publisher(name).publish(b"first")
-        (wire,) = place.wires
+        (wire,) = backend.wires
         wire.deafen()
         async with trio.open_nursery() as nursery:
             for number in range(100):
                 nursery.start_soon(publish, broker.publisher(name), number)
             await until(lambda: len(sent()) == 101)
             wire.hear()
-        assert await place.ready(name) == 101
+        assert await backend.ready(name) == 101
         found = [delivery.body for delivery in await take(broker, name, 101)]
     assert found == [b"first", *order]
     (channel,) = {each.channel for each in sent()}
-    attached = [each for each in place.trace(ATTACH, ours=True) if not each.is_receiver and each.channel == channel]
-    assert [each.address for each in attached] == [place.address(name)]
+    attached = [each for each in backend.trace(ATTACH, ours=True) if not each.is_receiver and each.channel == channel]
+    assert [each.address for each in attached] == [backend.address(name)]
 
 
-async def test_our_messages_carry_no_header_section_unless_they_are_durable(place: Place, clock: Clock | None) -> None:
+async def test_our_messages_carry_no_header_section_unless_they_are_durable(
+    backend: Backend, clock: Clock | None
+) -> None:
     """A-3.3, A-8.5."""
-    name, plain, durable = await place.queue(), place.broker(), place.broker(durable=True)
+    name, plain, durable = await backend.queue(), backend.broker(), backend.broker(durable=True)
     async with plain.connect(), durable.connect():
         await plain.publisher(name).publish(b"x")
         await durable.publisher(name).publish(b"x")
-    sent = [each.payload for each in place.trace(TRANSFER, ours=True) if not each.settled]
+    sent = [each.payload for each in backend.trace(TRANSFER, ours=True) if not each.settled]
     assert sent == [b"\x00\x53\x75\xa0\x01x", b"\x00\x53\x70\xc0\x02\x01\x41\x00\x53\x75\xa0\x01x"]
 
 
 # --- headers, both ways
 
 
-async def test_headers_go_out_as_properties_and_come_in_as_headers(place: Place, clock: Clock | None) -> None:
+async def test_headers_go_out_as_properties_and_come_in_as_headers(backend: Backend, clock: Clock | None) -> None:
     """A-7.1: known names as properties, others as application properties: a string, or a binary where it is no text."""
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     headers = {"content-type": b"text/plain", "reply-to": b"r", "correlation-id": b"c", "message-id": b"m"}
     async with broker.connect():
         await broker.publisher(name).publish(
@@ -100,9 +102,9 @@ async def test_headers_go_out_as_properties_and_come_in_as_headers(place: Place,
     assert sections.application_properties == {"text": "Zoë", "raw": b"\xff"}
 
 
-async def test_the_properties_of_others_come_as_headers(place: Place, clock: Clock | None) -> None:
+async def test_the_properties_of_others_come_as_headers(backend: Backend, clock: Clock | None) -> None:
     """A-7.2: a ulong as a decimal, a uuid as text, a truth, a number, a time, a symbol, a null not at all."""
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     properties = b"\x00\x53\x73\xc0\x2a\x06\x80\x00\x00\x00\x00\x00\x00\x30\x39\x40\x40\xa1\x01s\xa1\x04back\x98"
     properties += bytes(range(16))
     named = b"\xa1\x01t\x41\xa1\x01i\x54\xff\xa1\x01d\x82\x3f\xf8\x00\x00\x00\x00\x00\x00"
@@ -125,22 +127,22 @@ async def test_the_properties_of_others_come_as_headers(place: Place, clock: Clo
     assert found.id == "12345"
 
 
-async def test_what_amqp_cannot_carry_is_not_taken(place: Place, clock: Clock | None) -> None:
+async def test_what_amqp_cannot_carry_is_not_taken(backend: Backend, clock: Clock | None) -> None:
     """A-7.5: a well-known header that is no UTF-8; nothing is sent."""
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         with pytest.raises(PublishNotAccepted, match="'correlation-id' must be UTF-8"):
             await broker.publisher(name).publish(b"x", {"correlation-id": b"\xff"})
-    await place.until_ready(name, 0)
+    await backend.until_ready(name, 0)
 
 
 # --- what is not taken
 
 
 @rabbits
-async def test_what_goes_nowhere_is_not_accepted(place: Place, clock: Clock | None) -> None:
+async def test_what_goes_nowhere_is_not_accepted(backend: Backend, clock: Clock | None) -> None:
     """A-8.2: *released* where no queue is bound; no such queue; no such exchange. The connection is none the worse."""
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         for to, why in (
             (Raw("/exchanges/amq.direct/nowhere"), r"\(released\); check that a queue is bound"),
@@ -150,39 +152,39 @@ async def test_what_goes_nowhere_is_not_accepted(place: Place, clock: Clock | No
             with pytest.raises(PublishNotAccepted, match=why):
                 await broker.publisher(to).publish(b"x")
             await broker.publisher(name).publish(b"x")
-    await place.until_ready(name, 3)
+    await backend.until_ready(name, 3)
 
 
-@places("embedded", "embedded-tcp")
+@backends("embedded", "embedded-tcp")
 async def test_on_the_embedded_broker_a_queue_is_there_as_soon_as_it_is_named(
-    place: Place, clock: Clock | None
+    backend: Backend, clock: Clock | None
 ) -> None:
-    broker = place.broker()
+    broker = backend.broker()
     async with broker.connect():
         await broker.publisher("nobody ever heard of it").publish(b"x")
-    await place.until_ready("nobody ever heard of it", 1)
+    await backend.until_ready("nobody ever heard of it", 1)
 
 
 @rabbits
-async def test_a_queue_that_is_full_says_so(place: Place, clock: Clock | None) -> None:
+async def test_a_queue_that_is_full_says_so(backend: Backend, clock: Clock | None) -> None:
     """*rejected*, and the next one may be taken."""
-    assert isinstance(place, OnRabbitMQ)
-    name = await place.rabbit.queue({"x-max-length": 1, "x-overflow": "reject-publish"})
-    broker = place.broker()
+    assert isinstance(backend, OnRabbitMQ)
+    name = await backend.rabbit.queue({"x-max-length": 1, "x-overflow": "reject-publish"})
+    broker = backend.broker()
     async with broker.connect():
         with pytest.raises(PublishNotAccepted, match="rejected"):  # noqa: PT012
             for _ in range(5):  # a quorum queue takes one or two more
                 await broker.publisher(name).publish(b"x")
-        await place.rabbit.delete(name)
-        await place.rabbit.declare(name)
+        await backend.rabbit.delete(name)
+        await backend.rabbit.declare(name)
         await broker.publisher(name).publish(b"x")
 
 
 @rabbits
-async def test_a_queue_that_is_deleted_while_we_publish(place: Place, clock: Clock | None) -> None:
+async def test_a_queue_that_is_deleted_while_we_publish(backend: Backend, clock: Clock | None) -> None:
     """What was on its way may be there or not, what comes after that was not sent; a new queue of the name is found."""
-    assert isinstance(place, OnRabbitMQ)
-    name, broker, other = await place.queue(), place.broker(), await place.queue()
+    assert isinstance(backend, OnRabbitMQ)
+    name, broker, other = await backend.queue(), backend.broker(), await backend.queue()
     errors, published, some = list[Exception](), 0, trio.Event()
 
     async def publish() -> None:
@@ -201,25 +203,25 @@ async def test_a_queue_that_is_deleted_while_we_publish(place: Place, clock: Clo
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish)
             await some.wait()
-            await place.rabbit.delete(name)
+            await backend.rabbit.delete(name)
         assert published
         with pytest.raises(PublishNotAccepted, match=r"the message was not sent|released"):
             await broker.publisher(name).publish(b"x")
         await broker.publisher(other).publish(b"x")
-        await place.rabbit.declare(name)
+        await backend.rabbit.declare(name)
         await broker.publisher(name).publish(b"x")
-    await place.until_ready(name, 1)
-    await place.until_ready(other, 1)
+    await backend.until_ready(name, 1)
+    await backend.until_ready(other, 1)
 
 
 @rabbits
-async def test_a_link_that_is_refused_leaves_the_others_unharmed(place: Place, clock: Clock | None) -> None:
+async def test_a_link_that_is_refused_leaves_the_others_unharmed(backend: Backend, clock: Clock | None) -> None:
     """No permission, no exchange, no queue: RabbitMQ ends the session of such a link, but nobody else is in it."""
-    assert isinstance(place, OnRabbitMQ)
-    name, rabbit, done = await place.queue(), place.rabbit, False
+    assert isinstance(backend, OnRabbitMQ)
+    name, rabbit, done = await backend.queue(), backend.rabbit, False
     await rabbit.put_user(f"{rabbit.user}.b", "pw", rf"^(amq\.default|{name})$")
     url = f"amqp://{rabbit.user}.b:pw@{rabbit.node.host}:{rabbit.node.port}"
-    broker, published = AmqpBroker(url, connect=place._connect), 0
+    broker, published = AmqpBroker(url, connect=backend._connect), 0
 
     async def publish() -> None:
         nonlocal published
@@ -235,18 +237,18 @@ async def test_a_link_that_is_refused_leaves_the_others_unharmed(place: Place, c
             with pytest.raises(PublishNotAccepted, match="the message was not sent"):
                 await broker.publisher(to).publish(b"x")
         done = True
-    await place.until_ready(name, published)
+    await backend.until_ready(name, published)
 
 
 # --- copies, and whose they are
 
 
 @rabbits
-async def test_a_copy_drops_the_user_id_of_somebody_else(place: Place, clock: Clock | None) -> None:
+async def test_a_copy_drops_the_user_id_of_somebody_else(backend: Backend, clock: Clock | None) -> None:
     """DESIGN 6: RabbitMQ refuses a user-id that is not who logged in, 4.0 by ending the session of all publishers."""
-    assert isinstance(place, OnRabbitMQ)
-    dead = await place.queue()
-    name, rabbit, broker = await place.queue(), place.rabbit, place.broker()
+    assert isinstance(backend, OnRabbitMQ)
+    dead = await backend.queue()
+    name, rabbit, broker = await backend.queue(), backend.rabbit, backend.broker()
     other = f"{rabbit.user}.c"
     await rabbit.put_user(other, "pw")
     theirs = AmqpBroker(f"amqp://{other}:pw@{rabbit.node.host}:{rabbit.node.port}")
@@ -255,22 +257,22 @@ async def test_a_copy_drops_the_user_id_of_somebody_else(place: Place, clock: Cl
     async with theirs.connect():
         assert await put(theirs, name, message_of(other.encode())) == [State.ACCEPTED]
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)):
-        await place.until_ready(dead, 1)  # else it may be on the wire in the session that ends now, and comes twice
+        await backend.until_ready(dead, 1)  # else it may be on the wire in the session that ends now, and comes twice
         with pytest.raises(LinkBroken, match=f"amqp:unauthorized-access: user_id property set to '{other}'"):
             await put(broker, name, message_of(other.encode()))
         assert await put(broker, name, message_of(rabbit.user.encode())) == [State.ACCEPTED]
-        await place.until_ready(dead, 2)
+        await backend.until_ready(dead, 2)
     async with broker.connect():
         found = [split(raw_of(delivery)).properties for delivery in await take(broker, dead, 2)]
     assert [(each.user_id, each.to) for each in found] == [(None, "t"), (rabbit.user.encode(), "t")]
 
 
 @rabbits
-async def test_a_copy_that_is_refused_waits_and_others_go_on(place: Place, clock: Clock | None) -> None:
+async def test_a_copy_that_is_refused_waits_and_others_go_on(backend: Backend, clock: Clock | None) -> None:
     """DESIGN 3.6: a dead letter that takes no more stops its own line alone, is tried again, and nothing is lost."""
-    assert isinstance(place, OnRabbitMQ)
-    full = await place.rabbit.queue({"x-max-length": 1, "x-overflow": "reject-publish"})
-    poisoned, healthy, broker = await place.queue(), await place.queue(), place.broker()
+    assert isinstance(backend, OnRabbitMQ)
+    full = await backend.rabbit.queue({"x-max-length": 1, "x-overflow": "reject-publish"})
+    poisoned, healthy, broker = await backend.queue(), await backend.queue(), backend.broker()
     handler, other, said = Handler({b"x": [Retry()] * 9}), Handler(), list[type[Event]]()
     policy = Policy(dead_letter=full)
 
@@ -288,9 +290,9 @@ async def test_a_copy_that_is_refused_waits_and_others_go_on(place: Place, clock
         await broker.publisher(healthy).publish(b"y")
         await other.has(b"y")
         assert runtime.ledger("poisoned").in_flight == 1
-        await place.rabbit.delete(full)
-        await place.rabbit.declare(full)
+        await backend.rabbit.delete(full)
+        await backend.rabbit.declare(full)
         await until(lambda: Recovered in said)
     assert handler.bodies == [b"x"]
     assert runtime.ledger("poisoned").dead_lettered == 1
-    await place.until_ready(full, 1)
+    await backend.until_ready(full, 1)

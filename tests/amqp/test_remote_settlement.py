@@ -23,7 +23,7 @@ from settlement.amqp import Accepted
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from tests.support.amqp_engine_pair import Pair, Transferred, answering
-from tests.support.amqp_fixtures import Place, places
+from tests.support.amqp_fixtures import Backend, backends
 from tests.support.amqp_trace import DISPOSITION, Seen
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
@@ -253,12 +253,12 @@ async def test_rabbitmqs_consumer_timeout_takes_a_delivery_back(rabbit: Rabbit) 
     await rabbit.until_depth(name, 0)
 
 
-@places("4.3-quorum")
-async def test_rabbitmq_hears_released_and_settled(place: Place, clock: trio.abc.Clock) -> None:
+@backends("4.3-quorum")
+async def test_rabbitmq_hears_released_and_settled(backend: Backend, clock: trio.abc.Clock) -> None:
     """Its word is answered by its own state, settled, and by nothing else."""
-    rabbit: Rabbit = place.rabbit  # type: ignore[attr-defined]
+    rabbit: Rabbit = backend.rabbit  # type: ignore[attr-defined]
     name = await rabbit.queue({"x-consumer-timeout": 1000})
-    broker = place.broker()
+    broker = backend.broker()
     with trio.fail_after(30):
         async with broker.connect():
             await broker.publisher(name).publish(b"a")
@@ -266,5 +266,5 @@ async def test_rabbitmq_hears_released_and_settled(place: Place, clock: trio.abc
             async with broker.queue(name).attach("s", lambda _received, _line: gone.set(), 5.0) as link:
                 await link.receive(1)
                 await gone.wait()
-    said: list[Seen] = [each for each in place.trace(DISPOSITION) if each.state and each.state[0] == RELEASED]
+    said: list[Seen] = [each for each in backend.trace(DISPOSITION) if each.state and each.state[0] == RELEASED]
     assert [(each.ours, bool(each.settled)) for each in said] == [(False, False), (True, True)]

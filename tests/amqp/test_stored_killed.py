@@ -77,7 +77,7 @@ async def fill(url: str, queue: str, bodies: list[str]) -> None:
 
 @pytest.mark.parametrize("point", range(1, len(POINTS) + 1), ids=[each.replace(" ", "-") for each in POINTS])
 async def test_kill_at_any_step_loses_nothing(
-    embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, tell: Callable[[str], None], point: int
+    embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, report_measurement: Callable[[str], None], point: int
 ) -> None:
     """A second consumer finishes the twelve messages that the killed one was working on."""
     server, url = embedded_server
@@ -100,12 +100,12 @@ async def test_kill_at_any_step_loses_nothing(
     assert {call.body for call in retries} == set(BODIES)
     # Only copies wait: the broker redelivers an original that was unsettled at the kill at once, as attempt 2.
     assert all(call.at - first[call.body] >= DELAY for call in retries if call.is_copy)
-    tell(f"kill point {POINTS[point - 1]!r}: {len(handled) - 24} duplicates in addition to 24 calls")
+    report_measurement(f"kill point {POINTS[point - 1]!r}: {len(handled) - 24} duplicates in addition to 24 calls")
 
 
 @pytest.mark.parametrize("kind", ["Stored", "Copies"])
 async def test_kill_with_two_hundred_waiting_messages(
-    embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, tell: Callable[[str], None], kind: str
+    embedded_server: tuple[EmbeddedBroker, str], tmp_path: Path, report_measurement: Callable[[str], None], kind: str
 ) -> None:
     """Check the figures in docs/amqp.md: `Stored` redelivers every message on time, and `Copies` redelivers none."""
     server, url = embedded_server
@@ -128,7 +128,7 @@ async def test_kill_with_two_hundred_waiting_messages(
         await until(lambda: bool(server.peers) and not row_count(tmp_path) and settled(), child)  # no work is left
     retries = child.calls()[200:]
     early = [call for call in retries if call.at < due]
-    tell(f"{kind}: {len({call.body for call in retries})} of 200 redelivered, {len(early)} of them early")
+    report_measurement(f"{kind}: {len({call.body for call in retries})} of 200 redelivered, {len(early)} of them early")
     assert sorted(call.body for call in retries) == (sorted(bodies) if stored else [])
     assert {call.attempt for call in retries} == ({2} if stored else set())
     assert early == []
@@ -162,7 +162,7 @@ async def test_another_process_relays_the_rows_of_a_killed_one(
 
 @any_broker
 async def test_stored_delays_survive_a_kill_on_rabbitmq(
-    rabbit: Rabbit, tmp_path: Path, tell: Callable[[str], None]
+    rabbit: Rabbit, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
     name = await rabbit.queue()
     await fill(rabbit.url, name, BODIES)
@@ -176,4 +176,4 @@ async def test_stored_delays_survive_a_kill_on_rabbitmq(
         await until(lambda: not row_count(tmp_path), child)
         await rabbit.until_depth(name, 0)
     assert all(call.at >= due for call in child.calls() if call.is_copy)
-    tell(f"{len(child.calls()) - 12} redelivered")
+    report_measurement(f"{len(child.calls()) - 12} redelivered")

@@ -12,9 +12,9 @@ from actors import Subscription, connected, open_runtime
 from links.amqp import Metadata
 from links.amqp.rabbitmq import Peer
 from settlement import Delivery, RetryAfter
-from tests.support.amqp_fixtures import Embedded, Handler, never_lost, places
+from tests.support.amqp_fixtures import Embedded, Handler, backends, never_lost
 
-pytestmark = [pytest.mark.amqp, places("embedded")]
+pytestmark = [pytest.mark.amqp, backends("embedded")]
 
 
 @pytest.fixture(autouse=True)
@@ -24,58 +24,58 @@ def unidentified(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_heartbeats_do_not_confirm_a_lost_disposition(
-    place: Embedded, clock: Clock, monkeypatch: pytest.MonkeyPatch
+    backend: Embedded, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def discard(_: bytes) -> None:
         await trio.lowlevel.checkpoint()
 
     async def handle(_: Delivery[bytes]) -> None:
-        monkeypatch.setattr(place.wires[0], "send_all", discard)
+        monkeypatch.setattr(backend.wires[0], "send_all", discard)
 
-    name, broker = await place.queue(), place.broker(heartbeat=2)
+    name, broker = await backend.queue(), backend.broker(heartbeat=2)
     async with open_runtime(Subscription(broker.queue(name), handle), grace=1) as runtime:
         await broker.publisher(name).publish(b"m")
         await trio.sleep(6)
     assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (0, 1)
 
 
-async def test_a_cancelled_confirmation_does_not_affect_the_next(place: Embedded, clock: Clock) -> None:
-    name, broker = await place.queue(), place.broker()
+async def test_a_cancelled_confirmation_does_not_affect_the_next(backend: Embedded, clock: Clock) -> None:
+    name, broker = await backend.queue(), backend.broker()
     async with connected(broker), broker.queue(name).attach("s", never_lost, 5.0) as link:
-        place.wires[0].deafen()
+        backend.wires[0].deafen()
         with trio.move_on_after(1) as scope:
             await link.proved()
         assert scope.cancelled_caught
-        place.wires[0].hear()
+        backend.wires[0].hear()
         with trio.fail_after(1):
             await link.proved()
 
 
 @pytest.mark.parametrize(("work", "latency", "acked", "unknown"), [(1, 0, 1, 0), (6, 0, 0, 1), (4, 2, 0, 1)])
 async def test_an_ack_is_recorded_only_within_the_lock(
-    place: Embedded, clock: Clock, *, work: int, latency: int, acked: int, unknown: int
+    backend: Embedded, clock: Clock, *, work: int, latency: int, acked: int, unknown: int
 ) -> None:
     finished = trio.Event()
 
     async def handle(_: Delivery[bytes]) -> None:
         await trio.sleep(work)
-        place.wires[0].deafen()
+        backend.wires[0].deafen()
         finished.set()
 
-    name, broker = await place.queue(), place.broker()
+    name, broker = await backend.queue(), backend.broker()
     with trio.fail_after(60):
         async with open_runtime(Subscription(broker.queue(name), handle), grace=0.5) as runtime:
             lock = Metadata(annotations={"x-opt-locked-until": int((trio.current_time() + 5) * 1000)})
             await broker.publisher(name).publish(b"m", metadata=lock)
             await finished.wait()
             await trio.sleep(latency)
-            place.wires[0].hear()
+            backend.wires[0].hear()
             await trio.sleep(1)
     assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (acked, unknown)
 
 
-async def test_a_delay_after_the_lock_requeues_the_original(place: Embedded, clock: Clock) -> None:
-    name, broker, handler = await place.queue(), place.broker(), Handler({b"m": [RetryAfter(1)]})
+async def test_a_delay_after_the_lock_requeues_the_original(backend: Embedded, clock: Clock) -> None:
+    name, broker, handler = await backend.queue(), backend.broker(), Handler({b"m": [RetryAfter(1)]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await broker.publisher(name).publish(b"m", metadata=Metadata(annotations={"x-opt-locked-until": 0}))
         await handler.has(b"m", b"m")

@@ -11,7 +11,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import BatchSubscription, Subscription, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from settlement import Copies, Delivery, Hold, Policy, RetryAfter
-from tests.support.amqp_fixtures import PATIENCE, Handler, until
+from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, until
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
 pytestmark = pytest.mark.amqp
@@ -150,7 +150,7 @@ async def test_a_password_that_was_changed_on_rabbitmq_is_named(rabbit: Rabbit) 
     broker = AmqpBroker(rabbit.url)
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await rabbit.put_user(rabbit.user, "another password")
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(WAIT_TIMEOUT):
             while not await rabbit.connections():  # it is not listed at once, and only then it can be closed
                 await trio.sleep(0.01)
         await rabbit.close_connections()

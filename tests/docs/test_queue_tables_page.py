@@ -12,7 +12,7 @@ from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, answering, made
-from tests.support.sqlite_fixtures import attached, say, until
+from tests.support.sqlite_fixtures import attached, settlement_for, until
 
 PAGE = Page("queue-tables")
 DIED_AT = {
@@ -62,7 +62,9 @@ async def test_publishing_and_purging(tables, dialect):
         policy = Policy(max_attempts=3, dead_letter="dead_orders")
         async with attached(broker.queue(names["ORDERS"]), policy=policy) as link:
             first, second = await link.receive(2)
-            assert await link.settle([say(first, Finish()), say(second, MoveToTable("dead_orders"))]) == [None, None]
+            assert await link.settle(
+                [settlement_for(first, Finish()), settlement_for(second, MoveToTable("dead_orders"))]
+            ) == [None, None]
         assert await names["clean_up"](broker) == 0
         assert tables.run("SELECT count(died_at) FROM dead_orders") == [(1,)]
         long_ago = "1000000000" if dialect == "sqlite" else "'2001-09-09'"

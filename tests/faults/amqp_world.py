@@ -19,7 +19,7 @@ from links.amqp.wire.values import LIST, compound, string
 from links.errors import ConnectionBroken
 from settlement import Copies, Hold, Native, OutgoingMessage, Scheduled
 from settlement.amqp import AT_LEAST_ONCE, AT_MOST_ONCE, Delays
-from tests.faults.amqp_story import AmqpHistory, AmqpRules, UncountedRules, WatchedBroker, is_sequence, watched_broker
+from tests.faults.amqp_history import AmqpHistory, AmqpRules, UncountedRules, WatchedBroker, is_sequence, watched_broker
 from tests.faults.cable import Cable
 from tests.faults.world import DEAD, QUEUE, World
 

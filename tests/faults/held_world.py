@@ -25,13 +25,13 @@ import trio
 
 from settlement import Policy, Retry
 from settlement.ledger import FinalStatus
-from settlement.sql import AdvisoryLock, ClaimForm, RowLock
+from settlement.sql import AdvisoryLock, ClaimStrategy, RowLock
 from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
 from tests.faults.table_world import Happened
 
 __all__ = ["FORMS", "HeldScenario", "HeldWorld", "draw"]
 
-FORMS: Mapping[str, ClaimForm] = {"row_lock": RowLock(), "advisory": AdvisoryLock("order-{lane}")}
+FORMS: Mapping[str, ClaimStrategy] = {"row_lock": RowLock(), "advisory": AdvisoryLock("order-{lane}")}
 """How rows are claimed."""
 _SETTLED = (FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 

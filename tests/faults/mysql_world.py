@@ -13,7 +13,7 @@ import pymysql
 import trio
 
 from links.sql import SqlBroker, SqlQueue
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.faults.mysql_faults import FAULTS, OURS, PINNED, Faults, audit, faulty_connections
 from tests.faults.schedule import same_schedule
 from tests.faults.server_world import ServerWorld
@@ -67,7 +67,7 @@ class MysqlWorld(ServerWorld):
         """What is made of tables and triggers of the test's own."""
         return audit(**shape)
 
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         """How rows are claimed."""
         raise NotImplementedError
 

@@ -16,7 +16,7 @@ from actors.settlement_retrier import SettlementRetrier
 from settlement.ledger import FinalStatus
 from tests.faults.runner import weather
 from tests.faults.scenario import draw
-from tests.faults.schedule import dice_of
+from tests.faults.schedule import seeded_rng
 from tests.faults.world import World
 
 __all__ = ["MISTAKES", "named", "noticed"]
@@ -28,7 +28,7 @@ def noticed(world: type[World], first: int) -> bool:
     """Return whether a seed below 200 fails. To save time, `first` is the one that is known to."""
     for seed in range(first, 200):
         try:
-            weather(world, seed, draw(dice_of(seed), world))
+            weather(world, seed, draw(seeded_rng(seed), world))
         except (AssertionError, ExceptionGroup):
             return True
     return False

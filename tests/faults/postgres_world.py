@@ -11,7 +11,7 @@ import psycopg
 import trio
 
 from links.sql import SqlBroker, SqlQueue
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.faults.postgres_faults import AUDIT, FAULTS, OURS, PINNED, Faults, faulty_connections
 from tests.faults.schedule import same_schedule
 from tests.faults.server_world import ServerWorld
@@ -45,7 +45,7 @@ class PostgresWorld(ServerWorld):
         """What is made of tables and triggers of the test's own."""
         return AUDIT
 
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         """How rows are claimed."""
         raise NotImplementedError
 

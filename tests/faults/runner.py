@@ -25,7 +25,7 @@ from settlement.plans import CapReached
 from tests.faults.history import Consumer, watched_places
 from tests.faults.invariants import Verdict, judge
 from tests.faults.scenario import Scenario, draw
-from tests.faults.schedule import dice_of, same_schedule
+from tests.faults.schedule import same_schedule, seeded_rng
 from tests.faults.world import ELSEWHERE, World
 
 __all__ = ["run_seed", "weather"]
@@ -359,7 +359,7 @@ def weather(world: type[World], seed: int, scenario: Scenario) -> tuple[Play, Ve
     """Play one, with a schedule that comes again."""
 
     async def play() -> tuple[Play, Verdict]:
-        rng = dice_of(seed)
+        rng = seeded_rng(seed)
         it = Play(scenario, world(scenario.options, rng), rng)  # type: ignore[call-arg]
         return it, await it()
 
@@ -369,7 +369,7 @@ def weather(world: type[World], seed: int, scenario: Scenario) -> tuple[Play, Ve
 
 def run_seed(world: type[World], seed: int) -> None:
     """Draw it, play it, and judge; its failure says how to repeat it."""
-    scenario = draw(dice_of(seed), world)
+    scenario = draw(seeded_rng(seed), world)
     try:
         play, verdict = weather(world, seed, scenario)
         if scenario.calm and not isinstance(scenario.on_error, FailFast):

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import trio
 
-__all__ = ["chosen", "covering_seeds", "dice_of", "same_schedule", "sized", "steps"]
+__all__ = ["chosen", "covering_seeds", "same_schedule", "seeded_rng", "sized", "steps"]
 
 SIZE: Literal["fast", "full", "long"] = os.environ.get("SETTLEMENT_TESTS", "full")  # type: ignore[assignment]
 
@@ -37,7 +37,7 @@ def covering_seeds(draw: Callable[[random.Random], Any], *, long: int, at_once: 
     """
     seeds = [*range(long)]
     if SIZE != "long":
-        scenarios = {seed: draw(dice_of(seed)) for seed in seeds}
+        scenarios = {seed: draw(seeded_rng(seed)) for seed in seeds}
         kinds = {seed: {name for at, name in each.faults if at < each.end_at} for seed, each in scenarios.items()}
         missing, seeds = set().union(*kinds.values()), []
         while missing or len(seeds) % at_once:
@@ -47,7 +47,7 @@ def covering_seeds(draw: Callable[[random.Random], Any], *, long: int, at_once: 
     return [selected[at : at + at_once] for at in range(0, len(selected), at_once)]
 
 
-def dice_of(seed: int | None) -> random.Random:
+def seeded_rng(seed: int | None) -> random.Random:
     """Dice of somebody's own."""
     return random.Random(seed)  # noqa: S311 -- not a secret
 

@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from links.sql import SqlQueue
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.faults.schedule import same_schedule
 from tests.faults.sqlite_faults import FAULTS, Faults, faulty_connections
 from tests.faults.table_world import Scenario, TableWorld, play
@@ -57,7 +57,7 @@ class SqliteWorld(TableWorld):
         """The file."""
         raise NotImplementedError
 
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         """How rows are claimed."""
         raise NotImplementedError
 

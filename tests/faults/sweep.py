@@ -24,7 +24,7 @@ from links.errors import LinkBroken, LinkRefused, NotConnected, PublishNotAccept
 from settlement import Ack, Delivery, Outcome, Policy
 from tests.faults.history import watched_places
 from tests.faults.invariants import judge
-from tests.faults.schedule import chosen, dice_of, same_schedule, steps
+from tests.faults.schedule import chosen, same_schedule, seeded_rng, steps
 from tests.faults.world import DEAD, ELSEWHERE, World
 
 __all__ = ["ACTION", "CAP", "Answer", "Case", "Sweep", "failing", "returning", "stubborn"]
@@ -87,7 +87,7 @@ class Run:
     def __init__(self, world: type[World], case: Case, action: str, at: int | None) -> None:
         self.case, self.action = case, action
         self.steps = steps(at, self.cut)
-        self.world = world(case.options, dice_of(at))  # type: ignore[call-arg]
+        self.world = world(case.options, seeded_rng(at))  # type: ignore[call-arg]
         self.story = self.world.story
         self.scope, self.blocking = trio.CancelScope(), trio.CancelScope()
         self.runtime: Runtime | None = None
@@ -242,12 +242,14 @@ class Sweep:
             self.run(name, action, at)
         return len(points)
 
-    def cancelled(self, every: int, part: int, parts: int, enough: int, tell: Callable[[str], None]) -> None:
+    def cancelled(
+        self, every: int, part: int, parts: int, enough: int, report_measurement: Callable[[str], None]
+    ) -> None:
         """Cancel a part of the scenarios, at not less than so many points."""
         points = {name: self.cut(name, "cancel", every) for name in self.names[part::parts]}
-        tell(f"cancelled at {sum(points.values())} points of {len(points)} scenarios: {points}")
+        report_measurement(f"cancelled at {sum(points.values())} points of {len(points)} scenarios: {points}")
         assert SCENARIO or sum(points.values()) >= enough
 
-    def struck(self, action: str, every: int, tell: Callable[[str], None]) -> None:
+    def struck(self, action: str, every: int, report_measurement: Callable[[str], None]) -> None:
         """Let something happen to each scenario."""
-        tell(f"{action} at {sum(self.cut(name, action, every) for name in self.names)} points")
+        report_measurement(f"{action} at {sum(self.cut(name, action, every) for name in self.names)} points")

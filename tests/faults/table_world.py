@@ -26,7 +26,7 @@ from settlement import Ack, Delivery, Drop, Ledger, Outcome, Policy, Retry, Retr
 from settlement.groups import leaves
 from settlement.ledger import Ended, Took
 from tests.faults.oracle import Rules, is_cut
-from tests.faults.schedule import dice_of
+from tests.faults.schedule import seeded_rng
 
 __all__ = ["LeasedScenario", "LeasedWorld", "Life", "Scenario", "TableWorld", "play"]
 
@@ -100,7 +100,7 @@ class TableWorld:
         self.faults: Any = faults
         self.said: Sequence[str] = ()
         """The warnings of all worlds."""
-        self.rng = dice_of(seed)
+        self.rng = seeded_rng(seed)
         self.group = "orders" if scenario.grouped else None
         self.begun = trio.Event()
         """Something was received."""

@@ -27,7 +27,7 @@ from links.errors import LinkBroken
 from settlement import Ack, Copies, Delivery, Hold, Native, Outcome, OutgoingMessage, RetryAfter
 from settlement.amqp import Delays
 from tests.faults import planted_bugs
-from tests.faults.amqp_story import virtual_wall
+from tests.faults.amqp_history import virtual_wall
 from tests.faults.amqp_world import AmqpWorld
 from tests.faults.runner import run_seed
 from tests.faults.schedule import chosen, sized
@@ -115,7 +115,7 @@ def credit_given_once(patch: pytest.MonkeyPatch) -> None:
 
 def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
     """What is in hand at the end is accepted, not left."""
-    on_arrived, say_goodbye = Receiver.on_arrived, AmqpLink.say_goodbye
+    on_arrived, close = Receiver.on_arrived, AmqpLink.close
 
     def arrived(receiver: Receiver, arrivals: Any) -> None:
         receiver.__dict__.setdefault("all", []).extend(arrivals)
@@ -124,10 +124,10 @@ def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
     async def saying(link: AmqpLink, close_timeout: float) -> None:
         for arrival in link._receiver.__dict__.get("all", ()):
             link._receiver.settle(arrival, ACCEPTED)
-        await say_goodbye(link, close_timeout)
+        await close(link, close_timeout)
 
     patch.setattr(Receiver, "on_arrived", arrived)
-    patch.setattr(AmqpLink, "say_goodbye", saying)
+    patch.setattr(AmqpLink, "close", saying)
 
 
 def copies_not_counted(patch: pytest.MonkeyPatch) -> None:

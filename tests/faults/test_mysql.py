@@ -20,7 +20,7 @@ from links.sql import Lease
 from tests.faults.each_fault import each_of
 from tests.faults.mysql_faults import FAULTS
 from tests.faults.mysql_world import MysqlWorld, run_worlds
-from tests.faults.schedule import covering_seeds, dice_of
+from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.table_world import LeasedWorld
 from tests.faults.test_postgres import BEHIND, draw
 from tests.servers.mysql import Kind
@@ -101,7 +101,7 @@ class World(MysqlWorld, LeasedWorld):
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_each_fault_happens(kind: Kind, mysqls: Mysqls) -> None:
     """In one life, one behind the other."""
-    scenario = attrs.evolve(draw(dice_of(0), WEATHER), messages=40, concurrency=1)
+    scenario = attrs.evolve(draw(seeded_rng(0), WEATHER), messages=40, concurrency=1)
     run_worlds(World, {0: scenario}, mysqls.url(kind), AGAIN, each_of(FAULTS))
 
 
@@ -114,4 +114,4 @@ def test_weather(kind: Kind, seeds: Sequence[int], mysqls: Mysqls) -> None:
 
     Five seeds at a time, each with a database of its own: most of their time they wait.
     """
-    run_worlds(World, {seed: draw(dice_of(seed), WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)
+    run_worlds(World, {seed: draw(seeded_rng(seed), WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)

@@ -20,13 +20,13 @@ import pytest
 
 from links.errors import TransactionUsageError
 from settlement import Delivery
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.faults.each_fault import each_of
 from tests.faults.held_world import FORMS, HeldWorld, draw
 from tests.faults.mysql_faults import PINNED, QUIET
 from tests.faults.mysql_world import MysqlWorld, run_worlds
 from tests.faults.pinned_world import Work
-from tests.faults.schedule import covering_seeds, dice_of
+from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.servers.mysql import Kind
 from tests.support.mysql_fixtures import Mysqls
 
@@ -63,7 +63,7 @@ class World(MysqlWorld, HeldWorld):
         """As of a world."""
         return QUIET if self.scenario.quiet else super().audit(shape)
 
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         """As of a world."""
         return FORMS[self.scenario.form]
 
@@ -158,7 +158,7 @@ class World(MysqlWorld, HeldWorld):
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_each_fault_happens(kind: Kind, form: str, mysqls: Mysqls) -> None:
     """Where there are triggers, and where there are none."""
-    drawn = attrs.evolve(draw(dice_of(0), form, WEATHER), messages=40, size=1)
+    drawn = attrs.evolve(draw(seeded_rng(0), form, WEATHER), messages=40, size=1)
     scenarios = {int(quiet): attrs.evolve(drawn, quiet=quiet) for quiet in (False, True)}
     run_worlds(World, scenarios, mysqls.url(kind), AGAIN, each_of(PINNED))
 
@@ -174,4 +174,4 @@ def test_each_fault_happens(kind: Kind, form: str, mysqls: Mysqls) -> None:
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_weather(kind: Kind, form: str, seeds: Sequence[int], mysqls: Mysqls) -> None:
     """Nothing is lost, done twice at once or said twice, whoever else is at the database; some seeds at a time."""
-    run_worlds(World, {seed: draw(dice_of(seed), form, WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)
+    run_worlds(World, {seed: draw(seeded_rng(seed), form, WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)

@@ -32,7 +32,7 @@ from settlement import Policy, Retry
 from tests.faults.each_fault import each_of
 from tests.faults.postgres_faults import FAULTS, OURS
 from tests.faults.postgres_world import PostgresWorld, run_worlds
-from tests.faults.schedule import covering_seeds, dice_of
+from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.table_world import LeasedScenario, LeasedWorld
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
@@ -125,7 +125,9 @@ class World(PostgresWorld, LeasedWorld):
 
 def test_each_fault_happens(postgres: str) -> None:
     """In one life, one behind the other."""
-    run_worlds(World, {0: attrs.evolve(draw(dice_of(0)), messages=40, concurrency=1)}, postgres, AGAIN, each_of(FAULTS))
+    run_worlds(
+        World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, postgres, AGAIN, each_of(FAULTS)
+    )
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=300), ids=lambda seeds: f"{seeds[0]}")
@@ -134,4 +136,4 @@ def test_weather(seeds: Sequence[int], postgres: str) -> None:
 
     Five seeds at a time, each with a database of its own: most of their time they wait.
     """
-    run_worlds(World, {seed: draw(dice_of(seed)) for seed in seeds}, postgres, AGAIN)
+    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, postgres, AGAIN)

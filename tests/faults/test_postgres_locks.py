@@ -19,13 +19,13 @@ import psycopg
 import pytest
 
 from settlement import Delivery
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.faults.each_fault import each_of
 from tests.faults.held_world import FORMS, HeldScenario, HeldWorld, draw
 from tests.faults.pinned_world import Work
 from tests.faults.postgres_faults import AUDIT, COMMITS, OURS, PINNED, QUIET
 from tests.faults.postgres_world import PostgresWorld, run_worlds
-from tests.faults.schedule import covering_seeds, dice_of
+from tests.faults.schedule import covering_seeds, seeded_rng
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -62,7 +62,7 @@ class World(PostgresWorld, HeldWorld):
         """As of a world."""
         return QUIET if self.scenario.quiet else AUDIT
 
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         """As of a world."""
         return FORMS[self.scenario.form]
 
@@ -147,7 +147,7 @@ class World(PostgresWorld, HeldWorld):
 @pytest.mark.parametrize("form", ["row_lock", "advisory"])
 def test_each_fault_happens(form: str, postgres: str) -> None:
     """Where there are triggers, and where there are none."""
-    drawn = attrs.evolve(draw(dice_of(0), form, WEATHER), messages=40, size=1)
+    drawn = attrs.evolve(draw(seeded_rng(0), form, WEATHER), messages=40, size=1)
     scenarios = {int(quiet): attrs.evolve(drawn, quiet=quiet) for quiet in (False, True)}
     run_worlds(World, scenarios, postgres, AGAIN, each_of(PINNED))
 
@@ -162,4 +162,4 @@ def test_each_fault_happens(form: str, postgres: str) -> None:
 )
 def test_weather(form: str, seeds: Sequence[int], postgres: str) -> None:
     """Nothing is lost, done twice at once or said twice, whoever else is at the database; some seeds at a time."""
-    run_worlds(World, {seed: draw(dice_of(seed), form, WEATHER) for seed in seeds}, postgres, AGAIN)
+    run_worlds(World, {seed: draw(seeded_rng(seed), form, WEATHER) for seed in seeds}, postgres, AGAIN)

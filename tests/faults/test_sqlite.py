@@ -30,7 +30,7 @@ import pytest
 from links.sql import Lease
 from settlement import Policy, Retry
 from tests.faults.each_fault import each_of
-from tests.faults.schedule import covering_seeds, dice_of
+from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.sqlite_faults import FAULTS, LEASED
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.faults.table_world import LeasedScenario, LeasedWorld
@@ -150,7 +150,9 @@ class World(SqliteWorld, LeasedWorld):
 
 def test_each_fault_happens(tmp_path: Path) -> None:
     """In one life, one behind the other."""
-    run_worlds(World, {0: attrs.evolve(draw(dice_of(0)), messages=40, concurrency=1)}, tmp_path, AGAIN, each_of(FAULTS))
+    run_worlds(
+        World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, tmp_path, AGAIN, each_of(FAULTS)
+    )
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=400), ids=lambda seeds: f"{seeds[0]}")
@@ -159,4 +161,4 @@ def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
 
     Five seeds at a time, each with a database of its own: most of their time they wait.
     """
-    run_worlds(World, {seed: draw(dice_of(seed)) for seed in seeds}, tmp_path, AGAIN)
+    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, AGAIN)

@@ -35,7 +35,7 @@ from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock
 from tests.faults.each_fault import each_of
 from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
-from tests.faults.schedule import covering_seeds, dice_of
+from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.sqlite_faults import COUNTED, FAULTS, UNTOLD
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.support.sqlite_fixtures import KEY, Foreigner, Unleased
@@ -237,10 +237,10 @@ class World(SqliteWorld, PinnedWorld):
 
 def test_each_fault_happens(tmp_path: Path) -> None:
     """In one life, one behind the other."""
-    run_worlds(World, {0: attrs.evolve(draw(dice_of(0)), messages=40)}, tmp_path, AGAIN, each_of(FAULTS))
+    run_worlds(World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40)}, tmp_path, AGAIN, each_of(FAULTS))
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=300, at_once=AT_ONCE), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
     """Nothing is lost, done twice at once or said twice, whoever else is at the file; some seeds at a time."""
-    run_worlds(World, {seed: draw(dice_of(seed)) for seed in seeds}, tmp_path, AGAIN)
+    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, AGAIN)

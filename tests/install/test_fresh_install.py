@@ -20,7 +20,7 @@ from uv import find_uv_bin
 
 from tests.install.job import table
 from tests.servers import packages
-from tests.servers.pubsub import an_emulator
+from tests.servers.pubsub import running_emulator
 from tests.support import mysql_fixtures
 from tests.support.availability import skip_if_unavailable
 from tests.support.rabbitmq_fixtures import shapes
@@ -125,7 +125,7 @@ def test_rabbitmq(environment, rabbit):
 
 @pytest.mark.pubsub
 def test_pubsub(environment):
-    with skip_if_unavailable("the Pub/Sub emulator"), an_emulator() as emulator:  # the example's names are fixed
+    with skip_if_unavailable("the Pub/Sub emulator"), running_emulator() as emulator:  # the example's names are fixed
         environment.install("pubsub")
         environment.check_job("pubsub", emulator)
         environment.check_example("pubsub_orders", "--emulator", emulator)

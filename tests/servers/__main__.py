@@ -27,19 +27,19 @@ INSTALLERS = {
 def serve(name):
     """Run a server and yield its addresses."""
     if name in RABBITMQ:
-        with rabbitmq.a_server(RABBITMQ[name]) as server:
+        with rabbitmq.running_server(RABBITMQ[name]) as server:
             yield [server.url, server.management_url]
     elif name in activemq.KINDS:
-        with activemq.a_server(name) as server:
+        with activemq.running_server(name) as server:
             yield [server.url, server.counts_url]
     elif name in mysql.KINDS:
-        with mysql.a_server(name) as server:
+        with mysql.running_server(name) as server:
             yield [server.url]
     elif name == "postgres":
         with postgres.server() as url:
             yield [url]
     else:
-        with pubsub.an_emulator(java_options=java.QUICK_START) as address:
+        with pubsub.running_emulator(java_options=java.QUICK_START) as address:
             yield [address]
 
 

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from urllib.request import urlopen
 
 from tests.servers import java, processes
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 
 KINDS = ("artemis", "activemq")
 VERSIONS = {"artemis": "2.57.0", "activemq": "6.2.10"}
@@ -69,10 +69,10 @@ class Server:
 
 
 @contextmanager
-def a_server(kind, *, java_options=java.QUICK_START):
+def running_server(kind, *, java_options=java.QUICK_START):
     """Run a `Server` until the block exits. Raises `Unavailable`."""
     command = install(kind, java_options)
-    with a_folder(kind) as folder:
+    with temporary_folder(kind) as folder:
         server = Server(folder, command)
         try:
             server.start()

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-__all__ = ["a_folder", "new_folder"]
+__all__ = ["new_folder", "temporary_folder"]
 
 _NAME: Final = "trio-settlement"
 
@@ -28,7 +28,7 @@ def new_folder(server: str, within: Path | None = None) -> Path:
 
 
 @contextmanager
-def a_folder(server: str) -> Generator[Path, None, None]:
+def temporary_folder(server: str) -> Generator[Path, None, None]:
     """Yield a `new_folder`, and remove it when the block exits."""
     folder = new_folder(server)
     try:

@@ -13,7 +13,7 @@ from typing import Literal
 import pymysql
 
 from tests.servers import packages, processes
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.processes import give_to_server, run_as
 
 Kind = Literal["mariadb", "mysql"]
@@ -57,7 +57,7 @@ def install(kind):
         initialize += ["--skip-name-resolve", "--auth-root-authentication-method=normal"]
 
     def build(template):
-        with a_folder("mysql") as folder:
+        with temporary_folder("mysql") as folder:
             give_to_server(folder)
             arguments = [*run_as("KILL"), *initialize, f"--datadir={folder}/data", f"--tmpdir={folder}"]
             done = subprocess.run(
@@ -113,9 +113,9 @@ class Server:
 
 
 @contextmanager
-def a_server(kind, **settings):
+def running_server(kind, **settings):
     """Run a `Server` until the block exits."""
-    with a_folder("mysql") as folder:
+    with temporary_folder("mysql") as folder:
         server = Server(folder, kind, **settings)
         try:
             server.start()

@@ -10,7 +10,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.servers import packages, processes
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.postgres import probe
 
 
@@ -29,7 +29,7 @@ def pgbouncer(url, **settings):
     The pooler accepts any user, and logs in to the server as the user of `url`.
     """
     program, environment = install()
-    with a_folder("pgbouncer") as folder:
+    with temporary_folder("pgbouncer") as folder:
         port = processes.free_port()
         to = {key: value for key, value in conninfo_to_dict(url).items() if key in {"host", "port", "user", "password"}}
         lines = {"listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": "", "auth_type": "any"}

@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 
 from tests.servers import packages, processes
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.processes import run_as
 
 
@@ -61,9 +61,9 @@ def probe(url):
 
 
 @contextmanager
-def a_server(binaries=None, **settings):
+def running_server(binaries=None, **settings):
     """Run a `Server` until the block exits."""
-    with a_folder("postgres") as folder:
+    with temporary_folder("postgres") as folder:
         cluster = Server(folder, binaries, **settings)
         try:
             cluster.start()
@@ -75,5 +75,5 @@ def a_server(binaries=None, **settings):
 @contextmanager
 def server(binaries=None, **settings):
     """Run a `Server` until the block exits, and yield its superuser's URL."""
-    with a_server(binaries, **settings) as cluster:
+    with running_server(binaries, **settings) as cluster:
         yield cluster.url

@@ -7,7 +7,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from tests.servers import processes
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.packages import Unavailable
 
 
@@ -24,14 +24,14 @@ def _jar():
 
 
 @contextmanager
-def an_emulator(port=None, *, java_options=()):
+def running_emulator(port=None, *, java_options=()):
     """Run an emulator until the block exits, and yield its `host:port`. Raises `Unavailable`."""
     jar, java, port = _jar(), shutil.which("java"), port or processes.free_port()
     if java is None:
         raise Unavailable("the Pub/Sub emulator needs Java; on Debian: apt-get install default-jre-headless")
     command = [*processes.run_as("KILL"), java, "-Xmx1g", *java_options, "-jar", jar]
     command += ["--host=127.0.0.1", f"--port={port}"]
-    with a_folder("pubsub") as folder:
+    with temporary_folder("pubsub") as folder:
         processes.give_to_server(folder)
         with processes.running(command, folder, lambda: urlopen(f"http://127.0.0.1:{port}/", timeout=2).close()):
             yield f"127.0.0.1:{port}"

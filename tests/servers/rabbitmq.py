@@ -12,7 +12,7 @@ from functools import partial
 from urllib.request import Request, urlopen
 
 from tests.servers import packages, processes
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.processes import check_port, free_port, run_as
 
 VERSIONS = ("4.3", "4.2", "4.0")
@@ -99,7 +99,7 @@ class Server:
 def a_cluster(version, size):
     """Run a list of clustered `Server`s, with their own port mapper, until the block exits. Raises `Unavailable`."""
     home, erlang = install(version)
-    with a_folder("rabbitmq") as folder, ExitStack() as stack:
+    with temporary_folder("rabbitmq") as folder, ExitStack() as stack:
         processes.give_to_server(folder)  # the first node writes the shared Erlang cookie here
         port = free_port()
         environment = {"PATH": f"{erlang}/bin:{os.defpath}", "HOME": str(folder), "LC_ALL": "C.UTF-8"}
@@ -116,7 +116,7 @@ def a_cluster(version, size):
 
 
 @contextmanager
-def a_server(version):
+def running_server(version):
     """Run a single `Server` until the block exits. Raises `Unavailable`."""
     with a_cluster(version, 1) as (server,):
         yield server

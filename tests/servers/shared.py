@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.packages import Unavailable, locked
 
 VARIABLE = "SETTLEMENT_SERVERS"
@@ -27,7 +27,7 @@ def sharing():
     if VARIABLE in os.environ:
         yield
         return
-    with a_folder("run") as folder:
+    with temporary_folder("run") as folder:
         os.environ[VARIABLE] = str(folder)
         try:
             with locked(folder / "running"):

@@ -29,7 +29,7 @@ class Queue(pytest.importorskip("proton.reactor").LinkOption):
 
 @pytest.mark.parametrize("kind", activemq.KINDS)
 def test_broker_checks_the_login_persists_and_dead_letters(kind):
-    with skip_if_unavailable(kind), activemq.a_server(kind) as server:
+    with skip_if_unavailable(kind), activemq.running_server(kind) as server:
         with pytest.raises(proton.ConnectionException, match="unauthorized"):
             utils.BlockingConnection(server.url.replace(":guest", ":wrong"))
         with closing(utils.BlockingConnection(server.url)) as connection:

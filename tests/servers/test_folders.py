@@ -7,11 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.servers.folders import a_folder, new_folder
+from tests.servers.folders import new_folder, temporary_folder
 
 
 def test_a_folder_and_its_contents_are_removed_on_exit() -> None:
-    with a_folder("test") as folder:
+    with temporary_folder("test") as folder:
         (folder / "data").mkdir()
         (folder / "data" / "file").write_text("some")
     assert not folder.exists()

@@ -20,9 +20,9 @@ from settlement import Delivery
 from settlement.ledger import Ended, FinalStatus, Took
 from tests.support.rabbitmq_fixtures import Rabbit
 
-__all__ = ["PATIENCE", "Log", "fill", "numbered", "often", "until", "until_more"]
+__all__ = ["WAIT_TIMEOUT", "Log", "fill", "numbered", "often", "until", "until_more"]
 
-PATIENCE: Final = 30.0
+WAIT_TIMEOUT: Final = 30.0
 """Seconds for anything that must happen."""
 
 
@@ -87,7 +87,7 @@ class Log:
             assert self.takes[body] - 1 <= again, f"{body!r} was taken {self.takes[body]} times: {lines}"
 
 
-async def until(condition: Callable[[], bool], within: float = PATIENCE) -> None:
+async def until(condition: Callable[[], bool], within: float = WAIT_TIMEOUT) -> None:
     """Wait for something that nobody tells of."""
     deadline = trio.current_time() + within
     while not condition():

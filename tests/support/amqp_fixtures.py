@@ -36,7 +36,7 @@ from settlement.ledger import FinalStatus
 from tests.support.amqp_trace import Trace, Wire
 from tests.support.rabbitmq_fixtures import GIVEN, LONG_VERSION, Rabbit, count_ready, node
 
-PATIENCE: Final = 20.0
+WAIT_TIMEOUT: Final = 20.0
 """Seconds for anything that must happen."""
 
 
@@ -86,7 +86,7 @@ _RABBITS: Final = tuple(name for name in SHAPES if not name.startswith("embedded
 
 
 @attrs.define
-class Place:
+class Backend:
     """One broker, and one kind of queue there."""
 
     shape: str
@@ -142,14 +142,14 @@ class Place:
 
     async def until_ready(self, name: str, count: int) -> None:
         """Wait until a queue has so many."""
-        deadline = trio.current_time() + PATIENCE
+        deadline = trio.current_time() + WAIT_TIMEOUT
         while (ready := await self.ready(name)) != count:
             assert trio.current_time() < deadline, f"{name} has {ready} messages ready, not {count}"
             await trio.sleep(0.05 if self.is_rabbitmq else 0.005)  # each question to RabbitMQ opens a connection
 
 
 @attrs.define
-class Embedded(Place):
+class Embedded(Backend):
     server: EmbeddedBroker = attrs.field(factory=EmbeddedBroker)
     port: int = 0
     """0: memory streams."""
@@ -177,7 +177,7 @@ class Embedded(Place):
 
 
 @attrs.define
-class OnRabbitMQ(Place):
+class OnRabbitMQ(Backend):
     rabbit: Rabbit = attrs.field(kw_only=True)
 
     @property
@@ -222,7 +222,7 @@ def never_lost(received: Received[Any], line: FinalStatus) -> None:
 async def take(broker: AmqpBroker, name: str, count: int) -> list[Delivery[bytes]]:
     """The next messages of a queue; they go back when they were looked at."""
     found: list[Delivery[bytes]] = []
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(WAIT_TIMEOUT):
         async with broker.queue(name).attach("take", never_lost, 5.0) as link:
             while len(found) < count:
                 found += [each.delivery for each in await link.receive(count - len(found))]
@@ -267,7 +267,7 @@ class Handler:
 
     async def has(self, *bodies: bytes) -> None:
         """Wait until each was handled, as often as it stands here."""
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(WAIT_TIMEOUT):
             while Counter(bodies) - Counter(self.bodies):
                 await self._changed.wait()
             return
@@ -297,7 +297,7 @@ async def dropped(*subscriptions: Subscription[Any]) -> AsyncGenerator[Runtime, 
 
 async def until(condition: Callable[[], bool]) -> None:
     """Wait for something that nobody tells of."""
-    deadline = trio.current_time() + PATIENCE
+    deadline = trio.current_time() + WAIT_TIMEOUT
     while not condition():
         assert trio.current_time() < deadline, "it did not happen"
         await trio.sleep(0.005)
@@ -306,7 +306,7 @@ async def until(condition: Callable[[], bool]) -> None:
 # --- for pytest
 
 
-def places(*shapes: str) -> pytest.MarkDecorator:
+def backends(*shapes: str) -> pytest.MarkDecorator:
     """The shapes that a test is for."""
     return pytest.mark.parametrize("shape", [_param(shape) for shape in shapes], indirect=True)
 
@@ -316,7 +316,7 @@ def _param(shape: str) -> Any:
     return pytest.param(shape, marks=[pytest.mark.servers, *long] if shape in _RABBITS else [])
 
 
-rabbits = places(*_RABBITS)
+rabbits = backends(*_RABBITS)
 """RabbitMQ alone."""
 
 
@@ -338,14 +338,14 @@ def clock(shape: str) -> Clock | None:
 
 
 @pytest.fixture
-async def place(shape: str) -> AsyncGenerator[Place, None]:
+async def backend(shape: str) -> AsyncGenerator[Backend, None]:
     """The broker under test; what it made is deleted at the end."""
-    async with _opened(shape) as place:
-        yield place
+    async with _opened(shape) as backend:
+        yield backend
 
 
 @asynccontextmanager
-async def _opened(shape: str) -> AsyncGenerator[Place, None]:
+async def _opened(shape: str) -> AsyncGenerator[Backend, None]:
     if shape in _RABBITS:
         version, _, kind = shape.partition("-")
         rabbit = Rabbit(node(version), kind)
@@ -355,11 +355,11 @@ async def _opened(shape: str) -> AsyncGenerator[Place, None]:
         finally:
             rabbit.leave()
         return
-    place = Embedded(shape)
+    backend = Embedded(shape)
     if shape == "embedded":
-        async with place.server.running():
-            yield place
+        async with backend.server.running():
+            yield backend
     else:
-        async with place.server.serve() as url:
-            place.port = int(url.rpartition(":")[2])
-            yield place
+        async with backend.server.serve() as url:
+            backend.port = int(url.rpartition(":")[2])
+            yield backend

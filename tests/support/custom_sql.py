@@ -17,7 +17,7 @@ from links.abc import Link, Received
 from links.sql import Lease, RowLock, SqlBroker, SqlQueue, Table
 from settlement import Policy
 from settlement.ledger import FinalStatus
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
 
 _COLUMNS = (
@@ -37,7 +37,7 @@ class World:
 
     name: str
     url: str
-    form: ClaimForm
+    form: ClaimStrategy
     run: Callable[..., list[Any]]
     told: list[str] = attrs.Factory(list[str])
     """What a link has told as degraded."""
@@ -127,7 +127,7 @@ def on_sqlite(path: Path) -> World:
     return World("sqlite", f"sqlite:///{path}", Lease(30.0), run)
 
 
-def on_postgres(url: str, form: ClaimForm) -> World:
+def on_postgres(url: str, form: ClaimStrategy) -> World:
     run = PostgresTables(url).run
     lock = "locked_until timestamptz, " if isinstance(form, Lease) else ""
     columns = _COLUMNS.format(bytes="bytea", time="timestamptz")

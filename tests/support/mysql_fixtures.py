@@ -22,7 +22,7 @@ import pymysql
 import pytest
 
 from tests.servers import shared
-from tests.servers.mysql import KINDS, Kind, Server, a_server
+from tests.servers.mysql import KINDS, Kind, Server, running_server
 from tests.support.availability import skip_if_unavailable
 
 __all__ = ["a_database", "connect", "mariadb_database", "mysql_database", "mysql_databases", "mysqls", "run"]
@@ -67,7 +67,7 @@ class Mysqls:
 @contextmanager
 def own_server(kind: Kind, **settings: str) -> Generator[Server, None, None]:
     """Run a private server. Skip the test if it cannot be installed."""
-    with skip_if_unavailable(kind), a_server(kind, **settings) as server:
+    with skip_if_unavailable(kind), running_server(kind, **settings) as server:
         yield server
 
 

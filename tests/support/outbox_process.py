@@ -62,7 +62,7 @@ class Story:
         outbox._ask = outbox._tracking._ask = numbered
         return outbox
 
-    async def tell(self) -> None:
+    async def report_measurement(self) -> None:
         """The service, from its beginning or where the one before it died."""
         carrier = SqlBroker(f"sqlite:///{self.folder / 'carrier.db'}", poll_interval=0.01)
         outbox = self.outbox()
@@ -137,12 +137,12 @@ class Numbered(Publisher):
         self._point()
 
 
-def forked(tell: Callable[[], Awaitable[None]]) -> int:
+def forked(report_measurement: Callable[[], Awaitable[None]]) -> int:
     """Run it in a process of its own; how that ended."""
     process = os.fork()
     if process == 0:
         try:
-            trio.run(tell)
+            trio.run(report_measurement)
         except BaseException:  # noqa: BLE001 -- it ends here
             traceback.print_exc()
             os._exit(1)
@@ -164,11 +164,11 @@ def a_line(url: str, folder: Path, fatal: int) -> dict[str, Any]:
     tables = RecordTables(url)
     tables.run("DROP TABLE IF EXISTS outbox", "DROP TABLE IF EXISTS sales", "CREATE TABLE sales (number text)")
     tables.create()
-    died = forked(Story(url, folder, fatal).tell)
+    died = forked(Story(url, folder, fatal).report_measurement)
     # what the killed one had leased is free when its lease is over; nobody waits for that here
     with closing(sqlite3.connect(folder / "carrier.db")) as connection, connection:
         connection.execute("UPDATE orders SET locked_until = NULL")
-    went_on = forked(Story(url, folder, NEVER).tell)
+    went_on = forked(Story(url, folder, NEVER).report_measurement)
     return {
         "point": fatal,
         "died": died,

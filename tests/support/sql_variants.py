@@ -17,13 +17,13 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from links.sql.passed_over import PassedOver
 from settlement import Delivery, Outcome, Policy
 from settlement.ledger import Ledger
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import Database
 
-__all__ = ["FORMS", "ON_MYSQL", "ON_POSTGRES", "Place", "serving", "shorten_retry_delays"]
+__all__ = ["FORMS", "ON_MYSQL", "ON_POSTGRES", "Backend", "serving", "shorten_retry_delays"]
 
 Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 
@@ -47,7 +47,7 @@ FORMS = [
 
 
 @attrs.define
-class Place:
+class Backend:
     """A database with the tables `jobs` and `dead` of one form.
 
     `size`: 1 for single deliveries, else how many a batch has.
@@ -58,7 +58,7 @@ class Place:
     tables: PostgresTables | MysqlTables | Database
 
     @classmethod
-    def of(cls, name: str, size: int, request: pytest.FixtureRequest, **shape: Any) -> Place:
+    def of(cls, name: str, size: int, request: pytest.FixtureRequest, **shape: Any) -> Backend:
         """An empty one."""
         if name.startswith("postgres"):
             return cls(name, size, PostgresTables(request.getfixturevalue("database"), leased="lease" in name, **shape))
@@ -89,7 +89,7 @@ class Place:
         return self.tables.url
 
     @property
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         match self.name.partition(" ")[2]:
             case "lease":
                 return Lease(30.0)
@@ -98,7 +98,7 @@ class Place:
             case _:
                 return AdvisoryLock("job-{id}")
 
-    def create(self) -> Place:
+    def create(self) -> Backend:
         self.tables.create()
         if isinstance(self.tables, Database) and not self.leased:
             for name in ("jobs", "dead"):
@@ -169,20 +169,24 @@ def shorten_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def serving(
-    place: Place, handler: Handler, policy: Policy = Policy(), queue: SqlQueue[Any] | None = None, concurrency: int = 1
+    backend: Backend,
+    handler: Handler,
+    policy: Policy = Policy(),
+    queue: SqlQueue[Any] | None = None,
+    concurrency: int = 1,
 ) -> AsyncGenerator[tuple[Runtime, Callable[[], Ledger]], None]:
     """A runtime that serves the queue as "billing", with its books as they stand; of a batch each one is handled."""
 
     async def batch(deliveries: Sequence[Delivery[Any]]) -> Sequence[Outcome | None]:
         return [await handler(delivery) for delivery in deliveries]
 
-    source = place.queue() if queue is None else queue
+    source = backend.queue() if queue is None else queue
     subscription: Any
-    if place.size == 1:
+    if backend.size == 1:
         subscription = Subscription(source, handler, policy=policy, name="billing", concurrency=concurrency)
     else:
         subscription = BatchSubscription(
-            source, batch, size=place.size, policy=policy, name="billing", concurrency=concurrency
+            source, batch, size=backend.size, policy=policy, name="billing", concurrency=concurrency
         )
     async with open_runtime(subscription, close_timeout=30.0) as runtime:  # machines are slow now and then
         yield runtime, lambda: runtime.ledger("billing")

@@ -24,7 +24,7 @@ from settlement import Policy
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from settlement.policy import Ending
-from settlement.sql import AdvisoryLock, ClaimForm, Finish, Verb
+from settlement.sql import AdvisoryLock, ClaimStrategy, Finish, Verb
 
 KEY = AdvisoryLock("order-{lane}")
 
@@ -108,7 +108,7 @@ class Database:
 
     def queue(
         self,
-        claim: ClaimForm | None = None,
+        claim: ClaimStrategy | None = None,
         group: str | None = None,
         *,
         table: Table[Any] | None = None,
@@ -160,7 +160,7 @@ class Unleased(Database):
         for payload in payloads:
             self.run("INSERT INTO jobs (payload, lane) VALUES (?, ?)", payload, lane)
 
-    def queue(self, claim: ClaimForm | None = KEY, group: str | None = None, **how: Any) -> SqlQueue[Any]:
+    def queue(self, claim: ClaimStrategy | None = KEY, group: str | None = None, **how: Any) -> SqlQueue[Any]:
         return super().queue(claim, group, **how)
 
 
@@ -203,7 +203,7 @@ def order(queue: SqlQueue[Any], received: Received[Any], outcome: Ending, policy
     return Settlement(received, queue.decide(outcome, received.delivery, policy or Policy()))
 
 
-def say(received: Received[Any], verb: Verb) -> Settlement:
+def settlement_for(received: Received[Any], verb: Verb) -> Settlement:
     """As the runtime orders: a handler was called."""
     received.started = True
     return Settlement(received, Plan(FinalStatus.ACKED, verb))
@@ -237,7 +237,7 @@ def now() -> float:
 
 
 def finish(received: Sequence[Received[Any]]) -> list[Any]:
-    return [say(each, Finish()) for each in received]
+    return [settlement_for(each, Finish()) for each in received]
 
 
 class Gate:

@@ -141,7 +141,7 @@ class Driver:
                 engine.receive_eof()
             if not self._opened:
                 self.hurry()  # protocol headers and SASL produce output without an event
-            self._tell()
+            self._dispatch_events()
             if engine.blocked:
                 self.kick()
             if not data and self.close_reason is None:
@@ -162,7 +162,7 @@ class Driver:
             self._writing, self._written = self._written, trio.Event()
             data = engine.data_to_send()
             self.pulls += 1
-            self._tell()
+            self._dispatch_events()
             if data:
                 try:
                     await stream.send_all(data)
@@ -181,7 +181,7 @@ class Driver:
     async def _tick(self) -> None:
         while True:
             deadline = self.engine.tick(trio.current_time())
-            self._tell()
+            self._dispatch_events()
             self.kick()
             self._timer_reset = trio.Event()
             with trio.move_on_at(float("inf") if deadline is None else deadline):
@@ -189,7 +189,7 @@ class Driver:
 
     # --- events
 
-    def _tell(self) -> None:
+    def _dispatch_events(self) -> None:
         engine = self.engine
         for event in engine.events():
             if not isinstance(event, _QUIET):

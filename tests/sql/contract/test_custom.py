@@ -20,7 +20,7 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from links.sql.custom import check_custom, for_psycopg
 from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
 from settlement.policy import DeadLetter, Ending
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
@@ -98,7 +98,7 @@ class Own:
 
     queue: SqlQueue[bytes]
     run: Any
-    form: ClaimForm
+    form: ClaimStrategy
 
     @property
     def row(self) -> tuple[Any, ...]:
@@ -106,7 +106,7 @@ class Own:
         return tuple(found)
 
 
-def on_sqlite(path: Path, claim: ClaimForm, statements: dict[str, str] | None = None) -> Own:
+def on_sqlite(path: Path, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> Own:
     def run(text: str) -> list[Any]:
         with closing(sqlite3.connect(path, isolation_level=None)) as connection:
             return connection.execute(text).fetchall()
@@ -119,7 +119,7 @@ def on_sqlite(path: Path, claim: ClaimForm, statements: dict[str, str] | None = 
     return Own(queue_at(f"sqlite:///{path}", claim, statements), run, claim)
 
 
-def queue_at(url: str, claim: ClaimForm, statements: dict[str, str] | None) -> SqlQueue[bytes]:
+def queue_at(url: str, claim: ClaimStrategy, statements: dict[str, str] | None) -> SqlQueue[bytes]:
     leased = isinstance(claim, Lease)
     lock = "locked_until" if leased else None
     table = Table("jobs", id="id", payload="payload", attempt="attempt", locked_until=lock, processed_at="done")
@@ -127,7 +127,7 @@ def queue_at(url: str, claim: ClaimForm, statements: dict[str, str] | None) -> S
     return SqlBroker(url, poll_interval=0.05).queue(table, claim=claim, custom=own)
 
 
-def on_postgres(url: str, claim: ClaimForm, statements: dict[str, str] | None = None) -> Own:
+def on_postgres(url: str, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> Own:
     run = PostgresTables(url).run
     run(
         "CREATE TABLE jobs (id bigint PRIMARY KEY, payload bytea, attempt int NOT NULL DEFAULT 1, "
@@ -137,7 +137,7 @@ def on_postgres(url: str, claim: ClaimForm, statements: dict[str, str] | None = 
     return Own(queue_at(url, claim, statements), run, claim)
 
 
-def on_mysql(url: str, claim: ClaimForm, statements: dict[str, str] | None = None) -> Own:
+def on_mysql(url: str, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> Own:
     run = MysqlTables(url).run
     run(
         "CREATE TABLE jobs (id bigint PRIMARY KEY, payload longblob, attempt int NOT NULL DEFAULT 1, "

@@ -11,7 +11,7 @@ from links.errors import OperationFailed
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from links.sql.custom import check_custom, fetched, for_psycopg, ids_of, ours_of, yes
 from links.sql.jobs import Passing
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 
 pytestmark = pytest.mark.sqlite
 
@@ -78,7 +78,7 @@ KEY = AdvisoryLock("{id}")
         ),
     ],
 )
-def test_what_does_not_go_together(custom: dict[str, str], claim: ClaimForm, why: str) -> None:
+def test_what_does_not_go_together(custom: dict[str, str], claim: ClaimStrategy, why: str) -> None:
     """S-10.3."""
     with pytest.raises(ValueError, match=re.escape(why)):
         check_custom(custom, claim, JOBS)

@@ -23,7 +23,7 @@ from links.sql.sqlite.schema import read_schema
 from settlement import Policy
 from settlement.sql import AdvisoryLock, Finish, MoveToTable
 from tests.faults.schedule import sized
-from tests.support.sqlite_fixtures import Database, attached, bodies, broker_of, finish, open_link, say
+from tests.support.sqlite_fixtures import Database, attached, bodies, broker_of, finish, open_link, settlement_for
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -76,7 +76,10 @@ async def test_what_it_gives_attaches_without_a_word(
         received = await link.receive(2)
         assert (bodies(received), [each.delivery.attempt for each in received]) == ([b"a", b"b"], [1, 1])
         verb = Finish() if group else MoveToTable("dead_jobs")
-        assert await link.settle([say(received[0], Finish()), say(received[1], verb)]) == [None, None]
+        assert await link.settle([settlement_for(received[0], Finish()), settlement_for(received[1], verb)]) == [
+            None,
+            None,
+        ]
     assert caplog.records == []
 
 

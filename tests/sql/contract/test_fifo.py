@@ -16,7 +16,7 @@ from settlement.sql import Finish
 from tests.servers.mysql import KINDS
 from tests.support.fifo_tables import FORMS, FifoTable, linked, nothing, some, whoever
 from tests.support.sql_variants import shorten_retry_delays
-from tests.support.sqlite_fixtures import finish, order, say, until
+from tests.support.sqlite_fixtures import finish, order, settlement_for, until
 
 SERVER = [pytest.mark.postgres, pytest.mark.servers]
 MARKS: dict[str, list[pytest.MarkDecorator]] = {
@@ -205,7 +205,7 @@ async def test_what_this_process_still_holds_blocks_its_group_here(fifo: FifoTab
         fifo.add(b"urgent", rank=0)
         await fifo.until_over()
         await nothing(link)
-        assert await link.settle([say(received, Finish())]) == [None]
+        assert await link.settle([settlement_for(received, Finish())]) == [None]
         assert (await some(link)).delivery.body == b"urgent"
 
 

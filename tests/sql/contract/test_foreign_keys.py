@@ -17,7 +17,7 @@ from links.memory import MemoryBroker
 from links.sql import RowLock, SqlBroker, SqlQueue, Table
 from links.sql.foreign_keys import ForeignKey, review
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from tests.support.sql_variants import FORMS, ON_POSTGRES, Place, serving
+from tests.support.sql_variants import FORMS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import attached, order, until
 
 ON_MYSQL = [
@@ -29,16 +29,16 @@ on_postgres = pytest.mark.parametrize("form", ON_POSTGRES[1:2])
 MOVE = Policy(max_attempts=1, dead_letter="dead")
 
 
-def filled(form: str, request: pytest.FixtureRequest, **shape: Any) -> Place:
-    place = Place.of(form, 1, request, **shape).create()
-    place.add(b"bad", b"good")
-    return place
+def filled(form: str, request: pytest.FixtureRequest, **shape: Any) -> Backend:
+    backend = Backend.of(form, 1, request, **shape).create()
+    backend.add(b"bad", b"good")
+    return backend
 
 
-def refer(place: Place, action: str, child: str = "notes", parent: str = "jobs") -> None:
+def refer(backend: Backend, action: str, child: str = "notes", parent: str = "jobs") -> None:
     """Create a table with one row that refers to row 1."""
-    place.run(f"CREATE TABLE {child} (job bigint, FOREIGN KEY (job) REFERENCES {parent} (id) ON DELETE {action})")
-    place.run(f"INSERT INTO {child} VALUES (1)")
+    backend.run(f"CREATE TABLE {child} (job bigint, FOREIGN KEY (job) REFERENCES {parent} (id) ON DELETE {action})")
+    backend.run(f"INSERT INTO {child} VALUES (1)")
 
 
 async def start(queue: SqlQueue[Any], policy: Policy = MOVE) -> None:
@@ -53,16 +53,16 @@ async def fail_bad(delivery: Delivery[bytes]) -> Outcome:
 @dialects
 async def test_a_move_that_would_damage_referring_rows_is_refused(form: str, request: pytest.FixtureRequest) -> None:
     """One error names every referring table, the queue's own included, and the remedy."""
-    place = filled(form, request, marks=True)
-    refer(place, "CASCADE")
-    refer(place, "SET NULL", "tags")
-    place.run("ALTER TABLE dead ADD parent bigint")
-    constraint = ", ADD FOREIGN KEY (parent)" if place.mysql else ""
-    place.run(f"ALTER TABLE jobs ADD parent bigint{constraint} REFERENCES jobs (id) ON DELETE CASCADE")
+    backend = filled(form, request, marks=True)
+    refer(backend, "CASCADE")
+    refer(backend, "SET NULL", "tags")
+    backend.run("ALTER TABLE dead ADD parent bigint")
+    constraint = ", ADD FOREIGN KEY (parent)" if backend.mysql else ""
+    backend.run(f"ALTER TABLE jobs ADD parent bigint{constraint} REFERENCES jobs (id) ON DELETE CASCADE")
     with pytest.raises(LinkRefused, match=r"jobs' \(ON DELETE CASCADE.*notes' .*tags' \(ON DELETE SET NULL.*group="):
-        async with serving(place, fail_bad, MOVE):
+        async with serving(backend, fail_bad, MOVE):
             pass
-    assert place.payloads() == [b"bad", b"good"]
+    assert backend.payloads() == [b"bad", b"good"]
 
 
 @dialects
@@ -70,23 +70,23 @@ async def test_a_move_that_would_damage_referring_rows_is_refused(form: str, req
 async def test_a_dead_letter_can_stay_in_place(
     form: str, remedy: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = filled(form, request, marks=True)
-    refer(place, "CASCADE")
-    refer(place, "RESTRICT", "tags")
-    place.run("ALTER TABLE jobs ADD state varchar(20) NOT NULL DEFAULT 'live'")
-    place.run("CREATE INDEX by_state ON jobs (state, processed_at, retry_after, id)")
+    backend = filled(form, request, marks=True)
+    refer(backend, "CASCADE")
+    refer(backend, "RESTRICT", "tags")
+    backend.run("ALTER TABLE jobs ADD state varchar(20) NOT NULL DEFAULT 'live'")
+    backend.run("CREATE INDEX by_state ON jobs (state, processed_at, retry_after, id)")
     memory, policy = MemoryBroker(), MOVE
     if remedy == "group":
-        queue = place.queue(place.table(group="state"), "live")
+        queue = backend.queue(backend.table(group="state"), "live")
     elif remedy == "custom":
         mark = "UPDATE jobs SET state = 'dead', processed_at = :now, locked_until = NULL WHERE id = :id"
-        queue = place.broker().queue(place.table(), custom={"dead_letter": mark})
+        queue = backend.broker().queue(backend.table(), custom={"dead_letter": mark})
     else:
-        queue, policy = place.queue(), Policy(max_attempts=1, dead_letter=memory.publisher("dead"))
-    async with connected(memory), serving(place, fail_bad, policy, queue) as (_, ledger):
+        queue, policy = backend.queue(), Policy(max_attempts=1, dead_letter=memory.publisher("dead"))
+    async with connected(memory), serving(backend, fail_bad, policy, queue) as (_, ledger):
         await until(lambda: ledger().acked == ledger().dead_lettered == 1, 30)
-    assert [row["state"] for row in place.rows()] == ["live" if remedy == "publisher" else "dead", "live"]
-    assert place.run("SELECT job FROM notes") == [(1,)]
+    assert [row["state"] for row in backend.rows()] == ["live" if remedy == "publisher" else "dead", "live"]
+    assert backend.run("SELECT job FROM notes") == [(1,)]
     assert "foreign key" not in caplog.text
 
 
@@ -94,88 +94,88 @@ async def test_a_dead_letter_can_stay_in_place(
 async def test_a_restricting_key_warns_and_keeps_only_the_referenced_row(
     form: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = filled(form, request, marks=True)
-    refer(place, "NO ACTION")
-    queue = place.queue()
+    backend = filled(form, request, marks=True)
+    refer(backend, "NO ACTION")
+    queue = backend.queue()
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
         (warning,) = [line for line in caplog.messages if "notes'" in line]
         assert "group=" in warning
         blocked, moved = await link.settle([order(queue, each, Retry(), MOVE) for each in await link.receive(2)])
     assert "notes" in str(blocked)
     assert moved is None
-    assert (place.payloads(), place.payloads("dead")) == ([b"bad"], [b"good"])
+    assert (backend.payloads(), backend.payloads("dead")) == ([b"bad"], [b"good"])
 
 
 @pytest.mark.parametrize("form", [*(each for each in FORMS if each.id != "mysql lease"), ON_MYSQL[1]])
 async def test_a_key_added_while_running_stops_the_move(form: str, request: pytest.FixtureRequest) -> None:
-    place = filled(form, request, marks=True)
-    place.run("UPDATE jobs SET processed_at = retry_after")
-    queue = place.queue()
+    backend = filled(form, request, marks=True)
+    backend.run("UPDATE jobs SET processed_at = retry_after")
+    queue = backend.queue()
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
-        await trio.to_thread.run_sync(refer, place, "CASCADE")
-        await place.alter("UPDATE jobs SET processed_at = NULL WHERE id = 1")
+        await trio.to_thread.run_sync(refer, backend, "CASCADE")
+        await backend.alter("UPDATE jobs SET processed_at = NULL WHERE id = 1")
         (received,) = await link.receive(1)
         (verdict,) = await link.settle([order(queue, received, Retry(), MOVE)])
     assert "notes' (ON DELETE CASCADE)" in str(verdict)
-    assert (place.payloads(), place.payloads("dead")) == ([b"bad", b"good"], [])
-    assert place.run("SELECT job FROM notes") == [(1,)]
+    assert (backend.payloads(), backend.payloads("dead")) == ([b"bad", b"good"], [])
+    assert backend.run("SELECT job FROM notes") == [(1,)]
 
 
 @on_postgres
 async def test_a_key_newer_than_the_snapshot_of_the_claim(form: str, request: pytest.FixtureRequest) -> None:
-    place = filled(form, request, marks=True)
-    place.run("CREATE TABLE notes AS SELECT 1::bigint AS job")
-    queue = place.broker().queue(place.table(), claim=RowLock("repeatable read"))
+    backend = filled(form, request, marks=True)
+    backend.run("CREATE TABLE notes AS SELECT 1::bigint AS job")
+    queue = backend.broker().queue(backend.table(), claim=RowLock("repeatable read"))
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
         (received,) = await link.receive(1)
-        await place.alter("ALTER TABLE notes ADD FOREIGN KEY (job) REFERENCES jobs ON DELETE CASCADE")
+        await backend.alter("ALTER TABLE notes ADD FOREIGN KEY (job) REFERENCES jobs ON DELETE CASCADE")
         (verdict,) = await link.settle([order(queue, received, Retry(), MOVE)])
     assert "'notes' (ON DELETE CASCADE)" in str(verdict)
-    assert place.run("SELECT job FROM notes") == [(1,)]
+    assert backend.run("SELECT job FROM notes") == [(1,)]
 
 
 @pytest.mark.parametrize("form", SERVERS)
 async def test_keys_in_another_schema(form: str, request: pytest.FixtureRequest) -> None:
     """They count if they refer to the queue, and not if they refer to another table of the same name."""
-    place = filled(form, request, marks=True)
+    backend = filled(form, request, marks=True)
     own, other = "public", "other"
-    if place.mysql:
-        ((own,),) = place.run("SELECT DATABASE()")
+    if backend.mysql:
+        ((own,),) = backend.run("SELECT DATABASE()")
         other = request.getfixturevalue("mysql_databases")(form.split(maxsplit=1)[0]).rpartition("/")[2]
     else:
-        place.run("CREATE SCHEMA other")
-    place.run(f"CREATE TABLE {other}.jobs (id bigint PRIMARY KEY)")
-    place.run(f"INSERT INTO {other}.jobs VALUES (1)")
-    refer(place, "CASCADE", f"{other}.tags", f"{other}.jobs")
-    await start(place.queue())
-    refer(place, "CASCADE", f"{other}.notes", f"{own}.jobs")
+        backend.run("CREATE SCHEMA other")
+    backend.run(f"CREATE TABLE {other}.jobs (id bigint PRIMARY KEY)")
+    backend.run(f"INSERT INTO {other}.jobs VALUES (1)")
+    refer(backend, "CASCADE", f"{other}.tags", f"{other}.jobs")
+    await start(backend.queue())
+    refer(backend, "CASCADE", f"{other}.notes", f"{own}.jobs")
     with pytest.raises(LinkRefused, match=f"{other}.notes"):
-        await start(place.queue())
+        await start(backend.queue())
 
 
 @on_postgres
 async def test_a_key_that_refers_to_one_partition(form: str, request: pytest.FixtureRequest) -> None:
-    place = filled(form, request)
-    place.run("CREATE TABLE parted (LIKE jobs INCLUDING ALL) PARTITION BY RANGE (id)")
-    place.run("CREATE TABLE part PARTITION OF parted DEFAULT")
-    place.run("CREATE TABLE notes (job bigint REFERENCES part ON DELETE SET DEFAULT)")
+    backend = filled(form, request)
+    backend.run("CREATE TABLE parted (LIKE jobs INCLUDING ALL) PARTITION BY RANGE (id)")
+    backend.run("CREATE TABLE part PARTITION OF parted DEFAULT")
+    backend.run("CREATE TABLE notes (job bigint REFERENCES part ON DELETE SET DEFAULT)")
     with pytest.raises(LinkRefused, match=r"'notes' \(ON DELETE SET DEFAULT\)"):
-        await start(place.queue(place.table("parted")))
+        await start(backend.queue(backend.table("parted")))
 
 
 @dialects
 async def test_a_table_whose_finished_rows_are_deleted(
     form: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = filled(form, request)
-    refer(place, "CASCADE")
-    refer(place, "RESTRICT", "tags")
-    await start(place.queue(), Policy())
+    backend = filled(form, request)
+    refer(backend, "CASCADE")
+    refer(backend, "RESTRICT", "tags")
+    await start(backend.queue(), Policy())
     (warning,) = [line for line in caplog.messages if "processed_at=" in line]
     assert "tags'" in warning
     assert ("notes'" in warning) == ("sqlite" in form), "a server cascades, as the schema asks"
     with pytest.raises(LinkRefused, match=r"publishing a dead letter.*notes'.*processed_at="):
-        await start(place.queue(), Policy(max_attempts=1, dead_letter=MemoryBroker().publisher("dead")))
+        await start(backend.queue(), Policy(max_attempts=1, dead_letter=MemoryBroker().publisher("dead")))
 
 
 def test_custom_statements_are_not_checked() -> None:
@@ -188,17 +188,17 @@ def test_custom_statements_are_not_checked() -> None:
 async def test_purge_obeys_a_restricting_key(
     form: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = filled(form, request, marks=True)
-    place.run("UPDATE jobs SET processed_at = " + ("1e9" if "sqlite" in form else "'2001-01-01'"))
-    refer(place, "CASCADE")
-    refer(place, "RESTRICT", "tags")
-    broker = place.broker()
+    backend = filled(form, request, marks=True)
+    backend.run("UPDATE jobs SET processed_at = " + ("1e9" if "sqlite" in form else "'2001-01-01'"))
+    refer(backend, "CASCADE")
+    refer(backend, "RESTRICT", "tags")
+    broker = backend.broker()
     async with broker.connect():
         with pytest.raises(OperationFailed, match="tags"):
-            await broker.purge(place.table(), older_than=1)
-        await place.alter("DELETE FROM tags")
-        assert await broker.purge(place.table(), older_than=1) == 2
-    assert ("orphans" in caplog.text) == bool(place.run("SELECT job FROM notes")) == ("sqlite" in form)
+            await broker.purge(backend.table(), older_than=1)
+        await backend.alter("DELETE FROM tags")
+        assert await broker.purge(backend.table(), older_than=1) == 2
+    assert ("orphans" in caplog.text) == bool(backend.run("SELECT job FROM notes")) == ("sqlite" in form)
 
 
 @pytest.mark.sqlite
@@ -213,31 +213,31 @@ async def test_purge_obeys_a_restricting_key(
 )
 async def test_which_rows_count_as_referring_on_sqlite(key: str, blocks: bool, request: pytest.FixtureRequest) -> None:
     """Implicit and composite keys count; references among the deleted rows do not."""
-    place = filled("sqlite lease", request, marks=True)
-    place.run("ALTER TABLE jobs ADD parent INTEGER REFERENCES jobs")
-    place.run("UPDATE jobs SET processed_at = 1e9, parent = 1")
-    place.run(f"CREATE TABLE notes (a, b, c, FOREIGN KEY {key})")
-    place.run("INSERT INTO notes VALUES (2, 1, 7)")
-    broker = place.broker()
+    backend = filled("sqlite lease", request, marks=True)
+    backend.run("ALTER TABLE jobs ADD parent INTEGER REFERENCES jobs")
+    backend.run("UPDATE jobs SET processed_at = 1e9, parent = 1")
+    backend.run(f"CREATE TABLE notes (a, b, c, FOREIGN KEY {key})")
+    backend.run("INSERT INTO notes VALUES (2, 1, 7)")
+    broker = backend.broker()
     async with broker.connect():
         with pytest.raises(OperationFailed, match="notes") if blocks else nullcontext():
-            await broker.purge(place.table(), older_than=1)
-    assert len(place.rows()) == (2 if blocks else 0)
+            await broker.purge(backend.table(), older_than=1)
+    assert len(backend.rows()) == (2 if blocks else 0)
 
 
 @pytest.mark.parametrize("form", ON_MYSQL)
 async def test_a_user_with_privileges_on_single_tables(form: str, request: pytest.FixtureRequest) -> None:
-    place = filled(form, request)
-    refer(place, "CASCADE")
-    refer(place, "CASCADE", "tags")
-    url = urlsplit(place.tables.url)
+    backend = filled(form, request)
+    refer(backend, "CASCADE")
+    refer(backend, "CASCADE", "tags")
+    url = urlsplit(backend.tables.url)
     user = url.path[1:]
-    place.run(f"CREATE USER {user} IDENTIFIED BY 'hush'")
+    backend.run(f"CREATE USER {user} IDENTIFIED BY 'hush'")
     try:
         for grant in ("ALL ON jobs", "ALL ON dead", "SELECT ON notes", "SELECT (job) ON tags"):
-            place.run(f"GRANT {grant} TO {user}")
+            backend.run(f"GRANT {grant} TO {user}")
         broker = SqlBroker(url._replace(netloc=f"{user}:hush@{url.hostname}:{url.port}").geturl())
         with pytest.raises(LinkRefused, match=r"notes' \(ON DELETE CASCADE\)"):
-            await start(broker.queue(place.table()))
+            await start(broker.queue(backend.table()))
     finally:
-        place.run(f"DROP USER {user}")
+        backend.run(f"DROP USER {user}")

@@ -22,7 +22,9 @@ LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
 @pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.parametrize("dialect", [*BOTH[:3], pytest.param("mysql", marks=[pytest.mark.mysql, pytest.mark.long])])
-async def test_killed_at_every_point(dialect: str, tmp_path: Path, request: pytest.FixtureRequest, tell: Any) -> None:
+async def test_killed_at_every_point(
+    dialect: str, tmp_path: Path, request: pytest.FixtureRequest, report_measurement: Any
+) -> None:
     """What was committed is handled, at least once, and marked; what was not is never heard of; twice is counted."""
     given = [made(dialect, tmp_path, request).url] if dialect != "sqlite" else []
     step = 1 if LONG else 3 if dialect == "sqlite" else 9  # neighbouring points mostly leave the same state
@@ -62,4 +64,6 @@ async def test_killed_at_every_point(dialect: str, tmp_path: Path, request: pyte
         twice += again
     assert step > 1 or twice > 0
     assert twice < 10
-    tell(f"outbox on {dialect}: killed at {len(killed)} points; {twice} handlers ran twice, no record without message")
+    report_measurement(
+        f"outbox on {dialect}: killed at {len(killed)} points; {twice} handlers ran twice, no record without message"
+    )

@@ -11,21 +11,21 @@ from actors import Subscription, open_runtime
 from links.sql import Outbox, transaction
 from settlement import Ack, Delivery, Drop, Outcome, Retry
 from tests.support.outbox_fixtures import RECORDS, RecordTables
-from tests.support.sql_variants import FORMS, Place, serving
+from tests.support.sql_variants import FORMS, Backend, serving
 from tests.support.sqlite_fixtures import Database, until
 
 
 class Shop:
     """A queue table, an outbox that feeds it and a table of shipments, all in one database."""
 
-    def __init__(self, place: Place) -> None:
-        self.place, self.broker = place, place.broker()
-        url = f"sqlite:///{place.tables.path}" if isinstance(place.tables, Database) else place.tables.url
+    def __init__(self, backend: Backend) -> None:
+        self.backend, self.broker = backend, backend.broker()
+        url = f"sqlite:///{backend.tables.path}" if isinstance(backend.tables, Database) else backend.tables.url
         self.tables = RecordTables(url).create()
-        place.run("CREATE TABLE shipments (n integer)")
-        self.queue = self.broker.queue(place.table(), claim=place.claim)
+        backend.run("CREATE TABLE shipments (n integer)")
+        self.queue = self.broker.queue(backend.table(), claim=backend.claim)
         self.outbox = Outbox(RECORDS, self.broker, min_age=0)
-        self.orders = self.outbox.register("jobs", self.broker.publisher(place.table()))
+        self.orders = self.outbox.register("jobs", self.broker.publisher(backend.table()))
 
     async def order(self, *, duplicates: int = 0) -> None:
         async with self.broker.connect():
@@ -35,12 +35,12 @@ class Shop:
 
     def state(self) -> tuple[int, bool]:
         """Return the number of shipments, and whether the record is marked."""
-        return len(self.place.run("SELECT n FROM shipments")), self.tables.rows()[0][3]
+        return len(self.backend.run("SELECT n FROM shipments")), self.tables.rows()[0][3]
 
 
 @pytest.fixture(params=FORMS)
 def shop(request: pytest.FixtureRequest) -> Shop:
-    return Shop(Place.of(request.param, 1, request).create())
+    return Shop(Backend.of(request.param, 1, request).create())
 
 
 async def ship(delivery: Delivery[bytes]) -> Outcome:
@@ -58,7 +58,7 @@ async def test_only_a_commit_marks_and_the_duplicate_is_skipped(shop: Shop) -> N
         states.append(shop.state())
         return Retry() if len(states) == 1 else outcome
 
-    async with serving(shop.place, overrules_the_first_ack, queue=shop.queue) as (_, ledger):
+    async with serving(shop.backend, overrules_the_first_ack, queue=shop.queue) as (_, ledger):
         await until(lambda: ledger().acked == 2, 30)
     assert states == [(0, False), (0, False), (1, True)]
     assert shop.state() == (1, True)
@@ -66,29 +66,31 @@ async def test_only_a_commit_marks_and_the_duplicate_is_skipped(shop: Shop) -> N
 
 async def test_a_failed_commit_leaves_the_record_open(shop: Shop) -> None:
     await shop.order()
-    place, calls = shop.place, list[int]()
-    place.run("CREATE TABLE once (n integer UNIQUE" + (" DEFERRABLE INITIALLY DEFERRED)" if place.postgres else ")"))
+    backend, calls = shop.backend, list[int]()
+    backend.run(
+        "CREATE TABLE once (n integer UNIQUE" + (" DEFERRABLE INITIALLY DEFERRED)" if backend.postgres else ")")
+    )
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         calls.append(delivery.attempt)
         await ship(delivery)
         if len(calls) == 1:
             async with transaction(delivery) as connection:
-                if place.postgres:
+                if backend.postgres:
                     await connection.execute("INSERT INTO once VALUES (1), (1)")
-                elif place.mysql:
+                elif backend.mysql:
                     ((session,),) = await connection.execute("SELECT CONNECTION_ID()")
-                    place.run(f"KILL {session}")
+                    backend.run(f"KILL {session}")
                 else:
                     with pytest.raises(Exception, match="UNIQUE"):
                         await connection.execute("INSERT OR ROLLBACK INTO once VALUES (1), (1)")
             runtime.drain()
         return Ack()
 
-    async with serving(place, shop.outbox.tracked(handler), queue=shop.queue) as (runtime, ledger):
+    async with serving(backend, shop.outbox.tracked(handler), queue=shop.queue) as (runtime, ledger):
         await runtime.finished()
     assert (ledger().acked, shop.state()) == (0, (0, False))
-    async with serving(place, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
+    async with serving(backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
         await until(lambda: ledger().acked == 1, 30)
     assert shop.state() == (1, True)
 
@@ -100,7 +102,7 @@ async def test_a_drop_marks_after_the_rollback(shop: Shop) -> None:
         await ship(delivery)
         return Drop()
 
-    async with serving(shop.place, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
+    async with serving(shop.backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
         await until(lambda: ledger().dropped == 1, 30)
     assert shop.state() == (0, True)
 
@@ -110,7 +112,7 @@ async def test_a_drop_marks_after_the_rollback(shop: Shop) -> None:
 async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    shop = Shop(Place.of("sqlite lease", 1, request).create())
+    shop = Shop(Backend.of("sqlite lease", 1, request).create())
     await shop.order()
 
     async def cancel_and_hang(*_: Any) -> None:

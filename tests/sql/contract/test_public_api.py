@@ -16,7 +16,7 @@ import links.sql
 from actors import connected
 from links.sql import OutboxTable, SqlBroker, Table
 from settlement import Delivery, OutgoingMessage
-from tests.support.sql_variants import FORMS, Place, serving
+from tests.support.sql_variants import FORMS, Backend, serving
 from tests.support.sqlite_fixtures import until
 
 JOBS = Table("jobs", id="id", payload="payload", locked_until="locked_until")
@@ -24,8 +24,8 @@ RECORDS = OutboxTable("records", id="id", name="name", payload="payload", sent_a
 
 
 @pytest.fixture
-def sqlite(request: pytest.FixtureRequest) -> Place:
-    return Place.of("sqlite lease", 1, request).create()
+def sqlite(request: pytest.FixtureRequest) -> Backend:
+    return Backend.of("sqlite lease", 1, request).create()
 
 
 @pytest.mark.sqlite
@@ -37,7 +37,7 @@ def test_help_lists_the_public_classes() -> None:
 
 @pytest.mark.sqlite
 @pytest.mark.parametrize("keyword", ["message", "letter"])
-async def test_publishers_accept_current_and_released_keywords(sqlite: Place, keyword: str) -> None:
+async def test_publishers_accept_current_and_released_keywords(sqlite: Backend, keyword: str) -> None:
     broker = sqlite.broker()
     outbox = links.sql.Outbox(RECORDS, broker)
     for statement in outbox.ddl().split(";"):
@@ -74,7 +74,7 @@ async def acknowledge(_: Delivery[Any]) -> None:
 async def test_log_records_name_the_subscription(
     variant: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    database = Place.of(variant, 1, request).create()
+    database = Backend.of(variant, 1, request).create()
     database.run("INSERT INTO jobs (payload, headers) VALUES (?, ?)", b"body", "[1]")
     async with serving(database, acknowledge):
         await until(lambda: "cannot be claimed" in caplog.text, 30)
@@ -92,7 +92,7 @@ def test_poll_intervals_accept_timedelta() -> None:
 
 
 @pytest.mark.sqlite
-async def test_close_timeouts_accept_timedelta(sqlite: Place) -> None:
+async def test_close_timeouts_accept_timedelta(sqlite: Backend) -> None:
     sqlite.add(b"a")
     queue, timeout = sqlite.queue(), timedelta(seconds=30)
     assert isinstance(queue.broker, SqlBroker)
@@ -106,7 +106,7 @@ async def test_close_timeouts_accept_timedelta(sqlite: Place) -> None:
 
 
 @pytest.mark.sqlite
-async def test_outbox_durations_accept_timedelta(sqlite: Place) -> None:
+async def test_outbox_durations_accept_timedelta(sqlite: Backend) -> None:
     broker = sqlite.broker()
     outbox = links.sql.Outbox(RECORDS, broker, min_age=timedelta(0))
     for statement in outbox.ddl().split(";"):
@@ -125,7 +125,7 @@ async def test_outbox_durations_accept_timedelta(sqlite: Place) -> None:
 async def test_custom_claim_accepts_both_names_of_the_limit(
     variant: str, parameter: str, request: pytest.FixtureRequest
 ) -> None:
-    database = Place.of(variant, 1, request).create()
+    database = Backend.of(variant, 1, request).create()
     database.add(b"a", b"b", b"c")
     newest = f"ORDER BY id DESC LIMIT {parameter}"
     lease = "UPDATE jobs SET locked_until = :until WHERE"

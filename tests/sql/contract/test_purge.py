@@ -21,7 +21,7 @@ from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import TIMES, Database, Gate, now, open_link, say, stored, until
+from tests.support.sqlite_fixtures import TIMES, Database, Gate, now, open_link, settlement_for, stored, until
 
 DAY = 86400.0
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
@@ -131,12 +131,12 @@ async def test_what_a_queue_has_finished_is_purged(make: Make) -> None:
         world.add(payload=body)
     async with open_link(world.kit.broker().queue(world.kit.table())) as link:
         first, second = await link.receive(2)
-        assert await link.settle([say(first, Finish())]) == [None]
+        assert await link.settle([settlement_for(first, Finish())]) == [None]
         async with opened(world) as broker:
             await trio.sleep(0.01)
             assert await broker.purge(world.kit.table(), older_than=0.0) == 1
         assert payloads(world) == [b"b"]
-        assert await link.settle([say(second, Finish())]) == [None]
+        assert await link.settle([settlement_for(second, Finish())]) == [None]
 
 
 async def test_a_group_or_all_of_them(make: Make) -> None:

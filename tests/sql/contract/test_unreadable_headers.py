@@ -13,7 +13,7 @@ from links.memory import MemoryBroker
 from links.sql import lease_link, pinned_link, rows
 from links.sql.passed_over import PassedOver
 from settlement import Ack, Delivery, Drop, Outcome, Policy
-from tests.support.sql_variants import FORMS, ON_POSTGRES, Place, serving
+from tests.support.sql_variants import FORMS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
@@ -23,11 +23,11 @@ on_sqlite = pytest.mark.parametrize("form", [each for each in FORMS if "sqlite" 
 BAD = "[1]"
 
 
-def filled(form: str, request: pytest.FixtureRequest, *headers: str, size: int = 1, **shape: Any) -> Place:
-    place = Place.of(form, size, request, **shape).create()
+def filled(form: str, request: pytest.FixtureRequest, *headers: str, size: int = 1, **shape: Any) -> Backend:
+    backend = Backend.of(form, size, request, **shape).create()
     for each in headers:
-        place.run("INSERT INTO jobs (payload, headers) VALUES (?, ?)", b"body", each)
-    return place
+        backend.run("INSERT INTO jobs (payload, headers) VALUES (?, ?)", b"body", each)
+    return backend
 
 
 def skip_with(monkeypatch: pytest.MonkeyPatch, **settings: Any) -> None:
@@ -60,16 +60,16 @@ async def test_the_row_stays_unchanged_and_the_queue_goes_on(
     form: str, size: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=600)
-    place = filled(form, request, BAD, BAD, BAD, "null", BAD, "[]", " [ ] ", size=size)
-    place.run("UPDATE jobs SET payload = NULL WHERE id = 2")  # a second defect must not get the row dropped
-    before = [row for row in place.rows() if row["id"] in {1, 2, 3, 5}]
-    queue = place.tables.broker(600).queue(
-        place.table(retry_after="retry_after" if place.mysql else None), claim=place.claim
+    backend = filled(form, request, BAD, BAD, BAD, "null", BAD, "[]", " [ ] ", size=size)
+    backend.run("UPDATE jobs SET payload = NULL WHERE id = 2")  # a second defect must not get the row dropped
+    before = [row for row in backend.rows() if row["id"] in {1, 2, 3, 5}]
+    queue = backend.tables.broker(600).queue(
+        backend.table(retry_after="retry_after" if backend.mysql else None), claim=backend.claim
     )
-    async with serving(place, ack, queue=queue) as (runtime, ledger):
+    async with serving(backend, ack, queue=queue) as (runtime, ledger):
         await until(lambda: ledger().acked == 3, 30)
         assert "row 1 and 3 more skipped: its headers cannot be parsed" in repr(runtime.statistics())
-    assert place.rows() == before
+    assert backend.rows() == before
     assert reads.count(BAD) == 4
     assert ledger().dropped == 0
     assert ledger().balanced
@@ -80,15 +80,15 @@ async def test_a_repaired_row_is_delivered(
     form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=0.01, longest=0.01)
-    place = filled(form, request, BAD)
+    backend = filled(form, request, BAD)
     attempts: list[int] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         attempts.append(delivery.attempt)
 
-    async with serving(place, handler, concurrency=2) as (runtime, ledger):
+    async with serving(backend, handler, concurrency=2) as (runtime, ledger):
         await until(lambda: len(reads) > 1, 30)
-        await place.alter("UPDATE jobs SET headers = NULL")
+        await backend.alter("UPDATE jobs SET headers = NULL")
         await until(lambda: ledger().acked == 1, 30)
         assert "skipped" not in repr(runtime.statistics())
     assert attempts == [1]
@@ -98,32 +98,34 @@ async def test_a_repaired_row_is_delivered(
 @pytest.mark.parametrize(("choice", "left", "dead"), [("drop", 0, 0), ("table", 0, 1), ("publisher", 1, 0)])
 async def test_the_policy_decides(form: str, choice: str, left: int, dead: int, request: pytest.FixtureRequest) -> None:
     """A dead-letter table gets the row whole. A publisher would lose the headers, so the row stays."""
-    place = filled(form, request, "{broken", "null")
+    backend = filled(form, request, "{broken", "null")
     policy = {
         "drop": Policy(on_undecodable=Drop()),
         "table": Policy(max_attempts=1, dead_letter="dead"),
         "publisher": Policy(max_attempts=1, dead_letter=MemoryBroker().publisher("dead")),
     }[choice]
-    async with serving(place, ack, policy) as (_, ledger):
+    async with serving(backend, ack, policy) as (_, ledger):
         await until(lambda: ledger().acked == 1, 30)
-    assert [row["headers"] for row in place.rows()] == ["{broken"] * left
-    assert [row["headers"] for row in place.rows("dead")] == ["{broken"] * dead
+    assert [row["headers"] for row in backend.rows()] == ["{broken"] * left
+    assert [row["headers"] for row in backend.rows("dead")] == ["{broken"] * dead
 
 
 @pytest.mark.parametrize("form", [*ON_POSTGRES[:2], pytest.param("sqlite lease", marks=pytest.mark.sqlite)])
 async def test_with_custom_claim_and_fetch(form: str, request: pytest.FixtureRequest) -> None:
     """A custom claim has no list of rows to skip, and a custom fetch gives jsonb already parsed."""
-    place = filled(form, request, BAD, "[]", "{}")
+    backend = filled(form, request, BAD, "[]", "{}")
     claim = (
         "UPDATE jobs SET locked_until = :until, attempt = attempt + 1 WHERE id IN (SELECT id FROM jobs WHERE "
         "locked_until IS NULL OR locked_until <= :now ORDER BY id LIMIT :limit) RETURNING id"
-        if place.leased
+        if backend.leased
         else "SELECT id FROM jobs ORDER BY id LIMIT :limit FOR UPDATE SKIP LOCKED"
     )
-    queue = place.broker().queue(place.table(), custom={"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"})
-    async with serving(place, ack, queue=queue) as (_, ledger):
+    queue = backend.broker().queue(
+        backend.table(), custom={"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"}
+    )
+    async with serving(backend, ack, queue=queue) as (_, ledger):
         await until(lambda: ledger().acked == 2, 20)
-    assert [row["id"] for row in place.rows()] == [1]
+    assert [row["id"] for row in backend.rows()] == [1]
 
 
 @on_sqlite
@@ -131,12 +133,12 @@ async def test_more_rows_than_can_be_tracked_do_not_spin(
     form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=600, most=1)
-    place = filled(form, request, BAD, BAD)
-    async with serving(place, ack, queue=place.tables.broker(600).queue(place.table(), claim=place.claim)):
+    backend = filled(form, request, BAD, BAD)
+    async with serving(backend, ack, queue=backend.tables.broker(600).queue(backend.table(), claim=backend.claim)):
         await until(lambda: len(reads) >= 2, 30)
         with trio.fail_after(20):
             await trio.testing.wait_all_tasks_blocked(0.03)
-    assert len(reads) == len(place.rows()) == 2
+    assert len(reads) == len(backend.rows()) == 2
 
 
 @pytest.mark.parametrize("form", [each for each in FORMS if "advisory" not in str(each.id)])
@@ -144,15 +146,15 @@ async def test_a_fifo_group_keeps_its_order(
     form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=0.01, longest=0.01)
-    place = filled(form, request, BAD, "null", grouped=True)
-    place.run("UPDATE jobs SET grp = 'g'")
+    backend = filled(form, request, BAD, "null", grouped=True)
+    backend.run("UPDATE jobs SET grp = 'g'")
     handled: list[str | None] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         handled.append(delivery.id)
 
-    async with serving(place, handler, queue=place.queue(place.table(fifo=True), "g")) as (_, ledger):
+    async with serving(backend, handler, queue=backend.queue(backend.table(fifo=True), "g")) as (_, ledger):
         await until(lambda: len(reads) > 1, 30)
-        await place.alter("UPDATE jobs SET headers = NULL WHERE id = 1")
+        await backend.alter("UPDATE jobs SET headers = NULL WHERE id = 1")
         await until(lambda: ledger().acked == 2, 30)
     assert handled == ["1", "2"]

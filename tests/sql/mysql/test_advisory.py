@@ -61,11 +61,11 @@ async def settled(tables: MysqlTables, link: Link[bytes], received: Received[byt
 async def test_one_look_serves_many_claims(mysql_database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """DESIGN 7: a claim does not sort the table's due rows anew for each row."""
     looks: list[str] = []
-    say = MysqlSession.say
+    execute = MysqlSession.say
 
     def counted(self: MysqlSession, *texts: str) -> list[Answer]:
         looks.extend(text for text in texts if "IS_FREE_LOCK" in text and "EXPLAIN" not in text)
-        return say(self, *texts)
+        return execute(self, *texts)
 
     tables = made(mysql_database, *(f"lane {number}" for number in range(40)))
     seen: list[bytes] = []
@@ -137,14 +137,14 @@ async def test_a_connection_that_breaks_amid_the_claim_of_a_batch(
     """S-2.7: the server has released what was locked by then, so this process may have it, too."""
     tables = made(mysql_database, *(["first"] if behind else ["a", "b"]))
     queue = tables.broker().queue(tables.table(), claim=KEY)
-    say, locks, found = MysqlSession.say, list[str](), list[bytes]()
+    execute, locks, found = MysqlSession.say, list[str](), list[bytes]()
 
     def breaking(self: MysqlSession, *texts: str) -> list[Answer]:
         if texts[0].startswith("SET @won = GET_LOCK"):
             locks.append(texts[0])
             if len(locks) == 2 + behind:
                 self.close()
-        return say(self, *texts)
+        return execute(self, *texts)
 
     monkeypatch.setattr(MysqlSession, "say", breaking)
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=2, size=2) as link:

@@ -25,10 +25,10 @@ from links.sql.mysql.session import _OURS, MysqlSession
 from links.sql.mysql.url import parse
 from links.sql.rows import Token
 from settlement import Delivery, Outcome, Policy, Retry
-from settlement.sql import ClaimForm, Finish
+from settlement.sql import ClaimStrategy, Finish
 from tests.support.mysql_fixtures import Mysqls, connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import bodies, broker_of, open_link, say, until
+from tests.support.sqlite_fixtures import bodies, broker_of, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -57,7 +57,7 @@ async def test_a_lease_outlives_its_connections(mysql_database: str) -> None:
         assert kill(tables) >= 2
         assert list(await link.extend(received)) == []
         assert kill(tables) > 0
-        assert list(await link.settle([say(each, Finish()) for each in received])) == [None, None]
+        assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None, None]
         assert kill(tables) > 0
         await broker_of(queue).publisher(tables.table()).publish(b"c")
         with trio.fail_after(30):
@@ -65,7 +65,7 @@ async def test_a_lease_outlives_its_connections(mysql_database: str) -> None:
 
 
 @forms
-async def test_a_service_whose_connections_are_killed(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_service_whose_connections_are_killed(claim: ClaimStrategy, mysql_database: str) -> None:
     """In each form: while handlers run; the rows come again, and all are handled."""
     tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
     tables.add(*[b"%d" % number for number in range(6)])
@@ -105,7 +105,7 @@ async def test_a_short_wait_timeout(
 
 
 @forms
-async def test_a_row_that_somebody_has_locked(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_row_that_somebody_has_locked(claim: ClaimStrategy, mysql_database: str) -> None:
     """It is passed over, and waits for nobody; the others are handled meanwhile."""
     tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
     tables.add(b"locked", *[b"%d" % number for number in range(5)])
@@ -139,12 +139,12 @@ async def test_a_settlement_and_a_renewal_beside_a_locked_row(
         with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
             cursor.execute("SELECT * FROM jobs WHERE id = 2 FOR UPDATE")
             assert list(await link.extend(received)) == []
-            verdicts = list(await link.settle([say(each, Finish()) for each in received]))
+            verdicts = list(await link.settle([settlement_for(each, Finish()) for each in received]))
             assert [verdicts[0], verdicts[2]] == [None, None]
             assert isinstance(verdicts[1], NotApplied)
             assert "another transaction has locked the row" in str(verdicts[1])
             other.rollback()
-        assert list(await link.settle([say(received[1], Finish())])) == [None]
+        assert list(await link.settle([settlement_for(received[1], Finish())])) == [None]
     assert tables.rows() == []
 
 
@@ -156,7 +156,7 @@ async def test_a_lease_that_somebody_else_has_now(mysql_database: str) -> None:
         received = await link.receive(1)
         tables.run("UPDATE jobs SET locked_until = UTC_TIMESTAMP(6) + INTERVAL 1 HOUR, attempt = 3")
         before = tables.row()
-        (verdict,) = await link.settle([say(received[0], Finish())])
+        (verdict,) = await link.settle([settlement_for(received[0], Finish())])
         assert isinstance(verdict, LeaseLost)
         assert tables.row() == before
 
@@ -186,7 +186,7 @@ async def test_an_advisory_claim_that_fails_keeps_no_lock(
 
 
 @pytest.mark.parametrize("claim", FORMS[:2], ids=["lease", "row lock"])
-async def test_a_move_while_the_tables_are_altered(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_move_while_the_tables_are_altered(claim: ClaimStrategy, mysql_database: str) -> None:
     """DESIGN 6: a column that has come since the last look goes with the row, and the look costs no claim."""
     tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
     tables.add(b"a")
@@ -219,7 +219,7 @@ async def test_a_process_with_many_files(mariadb_database: str) -> None:
             stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
         async with open_link(tables.broker().queue(tables.table())) as link:
             received = await link.receive(1)
-            assert list(await link.settle([say(received[0], Finish())])) == [None]
+            assert list(await link.settle([settlement_for(received[0], Finish())])) == [None]
     assert len(tables.rows()) == 1
 
 
@@ -289,10 +289,10 @@ async def test_somebody_else_had_the_row_before_it_was_locked_again(
     monkeypatch.setattr(RowLockPin, "_roll_back", rolled_back)
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
-        (verdict,) = await link.settle([say(received, Finish())])
+        (verdict,) = await link.settle([settlement_for(received, Finish())])
         assert type(verdict) is NotApplied  # nobody came
         between.append("UPDATE jobs SET attempt = attempt + 1")
-        (verdict,) = await link.settle([say(received, Finish())])
+        (verdict,) = await link.settle([settlement_for(received, Finish())])
         assert type(verdict) is LeaseLost
         assert "the row could not be locked again" in str(verdict)
     assert tables.row()["attempt"] == 2

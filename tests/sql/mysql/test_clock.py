@@ -19,7 +19,7 @@ from settlement import Ack, Delivery, Outcome, RetryAfter
 from settlement.sql import Delay
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import open_link, say, until
+from tests.support.sqlite_fixtures import open_link, settlement_for, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -177,4 +177,4 @@ async def test_a_delay_in_whole_seconds_needs_no_poll(mariadb_database: str) -> 
         with trio.fail_after(20):
             for _ in range(2):
                 (received,) = await link.receive(2)
-                assert list(await link.settle([say(received, Delay(0.1, count=False))])) == [None]
+                assert list(await link.settle([settlement_for(received, Delay(0.1, count=False))])) == [None]

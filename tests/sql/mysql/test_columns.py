@@ -17,7 +17,7 @@ from links.sql import Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sql_variants import ON_MYSQL, Place
+from tests.support.sql_variants import ON_MYSQL, Backend
 from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
@@ -25,17 +25,17 @@ pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 forms = pytest.mark.parametrize("form", ON_MYSQL)
 
 
-def empty(form: str, request: pytest.FixtureRequest) -> Place:
+def empty(form: str, request: pytest.FixtureRequest) -> Backend:
     """Without tables."""
-    return Place.of(form, 1, request)
+    return Backend.of(form, 1, request)
 
 
-def lease_of(place: Place) -> str:
-    return "lock_ DATETIME(6) NULL, " if place.leased else ""
+def lease_of(backend: Backend) -> str:
+    return "lock_ DATETIME(6) NULL, " if backend.leased else ""
 
 
-def lock_of(place: Place) -> str | None:
-    return "lock_" if place.leased else None
+def lock_of(backend: Backend) -> str | None:
+    return "lock_" if backend.leased else None
 
 
 class Judge:
@@ -64,25 +64,25 @@ KINDS_OF_COLUMNS = {
 }  # fmt: skip
 
 
-def of_every_column(place: Place) -> None:
+def of_every_column(backend: Backend) -> None:
     """`jobs` with one row, and `dead`."""
     columns = ", ".join(f"{name} {kind}" for name, (kind, _) in KINDS_OF_COLUMNS.items())
     for name in ("jobs", "dead"):
-        place.run(
-            f"CREATE TABLE {name} (id INT PRIMARY KEY, {lease_of(place)}attempt INT NOT NULL DEFAULT 1, {columns})"
+        backend.run(
+            f"CREATE TABLE {name} (id INT PRIMARY KEY, {lease_of(backend)}attempt INT NOT NULL DEFAULT 1, {columns})"
         )
     values = ", ".join(value for _, value in KINDS_OF_COLUMNS.values())
-    assert isinstance(place.tables, MysqlTables)
-    with connect(place.tables.url, init_command="SET sql_mode = ''") as connection, connection.cursor() as cursor:
+    assert isinstance(backend.tables, MysqlTables)
+    with connect(backend.tables.url, init_command="SET sql_mode = ''") as connection, connection.cursor() as cursor:
         cursor.execute(f"INSERT INTO jobs (id, {', '.join(KINDS_OF_COLUMNS)}) VALUES (1, {values})")
 
 
 @forms
 async def test_every_type_of_column_in_row_mode(form: str, request: pytest.FixtureRequest) -> None:
     """S-1.2: a `dict` of the driver's values, as before the claim; the move leaves nothing behind: zero dates, too."""
-    place = empty(form, request)
-    of_every_column(place)
-    (before,) = place.rows()
+    backend = empty(form, request)
+    of_every_column(backend)
+    (before,) = backend.rows()
     before["hidden"] = 7  # SELECT * does not show it
     seen: list[Any] = []
 
@@ -90,15 +90,15 @@ async def test_every_type_of_column_in_row_mode(form: str, request: pytest.Fixtu
         seen.append(delivery.message)
         return Retry()
 
-    table: Table[Any] = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(place))
+    table: Table[Any] = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(backend))
     policy = Policy(max_attempts=1, dead_letter="dead")
-    async with open_runtime(Subscription(place.queue(table), handler, policy=policy, name="billing")) as runtime:
+    async with open_runtime(Subscription(backend.queue(table), handler, policy=policy, name="billing")) as runtime:
         await until(lambda: runtime.ledger("billing").dead_lettered == 1, 20)
     assert seen == [before]
-    (after,) = place.rows("dead")
+    (after,) = backend.rows("dead")
     assert {**after, "hidden": 7} == {**before, "attempt": after["attempt"]}
-    assert place.run("SELECT hidden FROM dead") == [(7,)]
-    assert place.rows() == []
+    assert backend.run("SELECT hidden FROM dead") == [(7,)]
+    assert backend.rows() == []
 
 
 @attrs.frozen
@@ -120,17 +120,17 @@ class Order:
 @forms
 async def test_a_row_as_an_instance(form: str, request: pytest.FixtureRequest) -> None:
     """S-1.2, S-4.9: by the names of the columns; a value that does not fit fails its row alone."""
-    place = empty(form, request)
-    of_every_column(place)
-    place.run("INSERT INTO jobs (id, exact, at, hidden) VALUES (2, NULL, NULL, 1), (3, 2, '2020-01-02 03:04:05', 1)")
+    backend = empty(form, request)
+    of_every_column(backend)
+    backend.run("INSERT INTO jobs (id, exact, at, hidden) VALUES (2, NULL, NULL, 1), (3, 2, '2020-01-02 03:04:05', 1)")
     seen: list[Order] = []
 
     async def handler(delivery: Delivery[Order]) -> None:
         seen.append(delivery.message)
 
-    table = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(place), row=Order)
+    table = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(backend), row=Order)
     subscription = Subscription(
-        place.queue(table), handler, policy=Policy(on_undecodable=Drop()), name="billing", concurrency=3
+        backend.queue(table), handler, policy=Policy(on_undecodable=Drop()), name="billing", concurrency=3
     )
     async with open_runtime(subscription) as runtime:
         await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dropped == 1, 20)
@@ -139,16 +139,16 @@ async def test_a_row_as_an_instance(form: str, request: pytest.FixtureRequest) -
     assert attrs.astuple(one)[:-3] == (1, Decimal("1.5"), away, '{"a": [1]}', 7, 510, None)
     assert attrs.astuple(one)[-3:] == (1, b"\x00\xff'", "a default")
     assert three.at == dt.datetime(2020, 1, 2, 3, 4, 5)  # noqa: DTZ001 -- as a column holds it
-    assert place.rows() == []
+    assert backend.rows() == []
 
 
 @forms
 async def test_a_field_without_a_column_is_refused(form: str, request: pytest.FixtureRequest) -> None:
     """S-12.3: at start-up, by name."""
-    place = empty(form, request)
-    of_every_column(place)
-    place.run("ALTER TABLE jobs DROP COLUMN doc")
-    queue = place.queue(Table("jobs", id="id", locked_until=lock_of(place), row=Order))
+    backend = empty(form, request)
+    of_every_column(backend)
+    backend.run("ALTER TABLE jobs DROP COLUMN doc")
+    queue = backend.queue(Table("jobs", id="id", locked_until=lock_of(backend), row=Order))
     with pytest.raises(LinkRefused, match="there is no column 'doc' for the required field of that name in Order"):
         async with open_runtime(Subscription(queue, Judge(), name="billing")):
             pass
@@ -164,16 +164,18 @@ async def test_a_field_without_a_column_is_refused(form: str, request: pytest.Fi
 )
 async def test_attempts_of_each_type(kind: str, form: str, request: pytest.FixtureRequest) -> None:
     """S-4.9, DESIGN 6: a whole number in each; NULL is the first delivery, and the next one is the second."""
-    place = empty(form, request).create()
+    backend = empty(form, request).create()
     for name in ("jobs", "dead"):
-        place.run(f"ALTER TABLE {name} MODIFY attempt {kind}")
-    place.add(b"good", b"bad")
+        backend.run(f"ALTER TABLE {name} MODIFY attempt {kind}")
+    backend.add(b"good", b"bad")
     judge = Judge()
-    subscription = Subscription(place.queue(), judge, policy=Policy(max_attempts=3, dead_letter="dead"), name="billing")
+    subscription = Subscription(
+        backend.queue(), judge, policy=Policy(max_attempts=3, dead_letter="dead"), name="billing"
+    )
     async with open_runtime(subscription) as runtime:
         await until(lambda: runtime.ledger("billing").acked == runtime.ledger("billing").dead_lettered == 1, 20)
     assert sorted(judge.calls) == [(b"bad", 1), (b"bad", 2), (b"bad", 3), (b"good", 1), (b"good", 2)]
-    assert place.rows() == []
+    assert backend.rows() == []
 
 
 # --- tables
@@ -208,28 +210,28 @@ async def test_a_table_of_another_shape(shape: str, form: str, request: pytest.F
     """Through the runtime: each row is handled twice, and is gone; one that is refused has moved whole."""
     if shape in ONLY_MARIADB and not form.startswith("mariadb"):
         return
-    place = empty(form, request)
-    declared = {**SHAPES, **ONLY_MARIADB}[shape].format(lock=lease_of(place))
+    backend = empty(form, request)
+    declared = {**SHAPES, **ONLY_MARIADB}[shape].format(lock=lease_of(backend))
     for name in ("jobs", "dead"):
-        place.run(f"CREATE TABLE {name} {declared}")
+        backend.run(f"CREATE TABLE {name} {declared}")
     for number, body in enumerate((b"good", b"bad", b"fine"), 1):
         if shape == "uuid":
-            place.run("INSERT INTO jobs (body) VALUES (?)", body)
+            backend.run("INSERT INTO jobs (body) VALUES (?)", body)
         else:
-            place.run("INSERT INTO jobs (id, body) VALUES (?, ?)", number, body)
+            backend.run("INSERT INTO jobs (id, body) VALUES (?, ?)", number, body)
     if shape == "invisible columns":
-        place.run("UPDATE jobs SET note = 'seen'")
+        backend.run("UPDATE jobs SET note = 'seen'")
     columns = "*, note" if shape == "invisible columns" else "*"
-    before = place.run(f"SELECT {columns}, id FROM jobs WHERE body = 'bad'")
+    before = backend.run(f"SELECT {columns}, id FROM jobs WHERE body = 'bad'")
     judge = Judge()
-    table: Table[Any] = Table("jobs", id="id", payload="body", attempt="tries", locked_until=lock_of(place))
+    table: Table[Any] = Table("jobs", id="id", payload="body", attempt="tries", locked_until=lock_of(backend))
     policy = Policy(max_attempts=2, dead_letter="dead")
     async with open_runtime(
-        Subscription(place.queue(table), judge, policy=policy, name="billing", concurrency=2)
+        Subscription(backend.queue(table), judge, policy=policy, name="billing", concurrency=2)
     ) as runtime:
         await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dead_lettered == 1, 20)
     assert sorted(judge.calls) == [(body, attempt) for body in (b"bad", b"fine", b"good") for attempt in (1, 2)]
-    assert place.run("SELECT COUNT(*) FROM jobs") == [(0,)]
-    assert place.run("SELECT tries FROM dead") == [(2 if "row lock" in form else 3,)]
-    place.run("UPDATE dead SET tries = 1")
-    assert place.run(f"SELECT {columns}, id FROM dead") == before
+    assert backend.run("SELECT COUNT(*) FROM jobs") == [(0,)]
+    assert backend.run("SELECT tries FROM dead") == [(2 if "row lock" in form else 3,)]
+    backend.run("UPDATE dead SET tries = 1")
+    assert backend.run(f"SELECT {columns}, id FROM dead") == before

@@ -14,7 +14,7 @@ from links.sql import Lease, RowLock, SqlBroker, Table
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
 from tests.support.mysql_fixtures import connect, run
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, say
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, settlement_for
 
 ON_SERVERS = [pytest.mark.mysql, pytest.mark.servers]
 OPTIONAL = {"group": "group", "priority": "rank", "retry_after": "due", "processed_at": "done"}
@@ -101,7 +101,7 @@ class TestServers:
                 for body, what in ((b"a\xff", Finish()), (b"b\x00", verb)):
                     (received,) = await link.receive(1)
                     assert (received.delivery.body, received.delivery.attempt) == (body, 1)
-                    assert await link.settle([say(received, what)]) == [None]
+                    assert await link.settle([settlement_for(received, what)]) == [None]
         if not group:
             assert run(mysql_database, "SELECT body FROM dead_jobs") == [(b"b\x00",)]
         assert [record.message for record in caplog.records] == []

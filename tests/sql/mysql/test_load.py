@@ -44,7 +44,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     mysqls: Mysqls,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
-    tell: Callable[[str], None],
+    report_measurement: Callable[[str], None],
 ) -> None:
     """S-2.11: no row is in work twice, rows in = rows out, and nobody hears of a deadlock or the like."""
     with a_database(mysqls.url(kind)) as url:
@@ -77,7 +77,9 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
         assert names <= {*counts} <= {*names, *sent.unknown}
         assert counts == {name: 1 + len(asked(name)) for name in counts}
         assert (total["acked"], total["superseded"], total["unknown"]) == (len(counts), 0, 0)
-        tell(f"{len(counts)} rows by {CLAIMERS} claimers in {seconds:g} s on {kind}, {total['received']} deliveries")
+        report_measurement(
+            f"{len(counts)} rows by {CLAIMERS} claimers in {seconds:g} s on {kind}, {total['received']} deliveries"
+        )
 
 
 @FORMS
@@ -89,7 +91,7 @@ async def test_connections_are_killed_in_turn_under_load(  # noqa: PLR0917 -- pa
     lease: float | str | None,
     mysqls: Mysqls,
     tmp_path: Path,
-    tell: Callable[[str], None],
+    report_measurement: Callable[[str], None],
 ) -> None:
     """DESIGN 4: a claimer's, the writer's, a publisher's: each is had again, nothing is lost, and the books balance."""
     with a_database(mysqls.url(kind)) as url:
@@ -125,4 +127,6 @@ async def test_connections_are_killed_in_turn_under_load(  # noqa: PLR0917 -- pa
         assert "eadlock" not in complaints
         assert ended["sleeping"]
         assert ended["any"]
-        tell(f"{len(counts)} rows, {sum(ended.values())} connections killed, {len(sent.unknown)} publishings unknown")
+        report_measurement(
+            f"{len(counts)} rows, {sum(ended.values())} connections killed, {len(sent.unknown)} publishings unknown"
+        )

@@ -16,7 +16,7 @@ from actors import Subscription, open_runtime
 from links.abc import Received
 from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import run
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sqlite_fixtures import broker_of, nothing_lost, order, until
@@ -60,7 +60,7 @@ async def served(queue: SqlQueue[Any], table: Table[Any], dead: str | None) -> N
 
 
 @forms
-async def test_odd_names(claim: ClaimForm, mysql_database: str) -> None:
+async def test_odd_names(claim: ClaimStrategy, mysql_database: str) -> None:
     """S-1.5: backticks, signs of a format, spaces, upper case, 64 characters; in another database than the URL's."""
     other = f"{mysql_database.rpartition('/')[2]}_o`d%s"
     quoted = other.replace("`", "``")
@@ -112,7 +112,7 @@ KEYS: dict[str, tuple[str, Sequence[Any]]] = {
 
 @forms
 @pytest.mark.parametrize("kind", KEYS)
-async def test_ids_of_each_type(claim: ClaimForm, kind: str, mariadb_database: str) -> None:
+async def test_ids_of_each_type(claim: ClaimStrategy, kind: str, mariadb_database: str) -> None:
     """Found again as it was read: retried, renewed or counted, moved with its id, and finished."""
     await ids(claim, kind, mariadb_database)
 
@@ -120,12 +120,12 @@ async def test_ids_of_each_type(claim: ClaimForm, kind: str, mariadb_database: s
 @forms
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.long
-async def test_ids_of_each_type_on_mysql(claim: ClaimForm, kind: str, mysql_databases: Any) -> None:
+async def test_ids_of_each_type_on_mysql(claim: ClaimStrategy, kind: str, mysql_databases: Any) -> None:
     """The same."""
     await ids(claim, kind, mysql_databases("mysql"))
 
 
-async def ids(claim: ClaimForm, kind: str, url: str) -> None:
+async def ids(claim: ClaimStrategy, kind: str, url: str) -> None:
     declared, values = KEYS[kind]
     lock = "locked_until DATETIME(6), " if isinstance(claim, Lease) else ""
     tables = MysqlTables(url, leased=bool(lock))
@@ -183,7 +183,7 @@ def mode(request: pytest.FixtureRequest, server_default: Callable[[str], None]) 
     "mode", [*MODES, *OF_MARIADB], ids=["none", "quotes", "traditional", "oracle", "empty"], indirect=True
 )
 @pytest.mark.usefixtures("mode")
-async def test_sql_modes(claim: ClaimForm, mariadb_database: str) -> None:
+async def test_sql_modes(claim: ClaimStrategy, mariadb_database: str) -> None:
     """Bad input: a claim and a settlement mean the same in each, and an empty text is one."""
     await in_mode(claim, mariadb_database)
 
@@ -192,12 +192,12 @@ async def test_sql_modes(claim: ClaimForm, mariadb_database: str) -> None:
 @pytest.mark.parametrize("mode", MODES, ids=["none", "quotes", "traditional"], indirect=True)
 @pytest.mark.usefixtures("mode")
 @pytest.mark.long
-async def test_sql_modes_on_mysql(claim: ClaimForm, mysql_databases: Any) -> None:
+async def test_sql_modes_on_mysql(claim: ClaimStrategy, mysql_databases: Any) -> None:
     """The same."""
     await in_mode(claim, mysql_databases("mysql"))
 
 
-async def in_mode(claim: ClaimForm, url: str) -> None:
+async def in_mode(claim: ClaimStrategy, url: str) -> None:
     tables = MysqlTables(url, leased=isinstance(claim, Lease), grouped=True).create()
     table = tables.table()
     if isinstance(claim, AdvisoryLock):

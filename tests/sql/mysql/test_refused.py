@@ -16,7 +16,7 @@ import trio
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import Policy
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sqlite_fixtures import attached, nothing_lost
@@ -58,7 +58,7 @@ def create(
     run(url, f"CREATE TABLE {name} ({', '.join(filter(None, [*given, index, *more]))}) ENGINE={engine}")
 
 
-async def refusal(url: str, which: Table[bytes], claim: ClaimForm | None = None, dead: str | None = None) -> str:
+async def refusal(url: str, which: Table[bytes], claim: ClaimStrategy | None = None, dead: str | None = None) -> str:
     policy = Policy() if dead is None else Policy(max_attempts=2, dead_letter=dead)
     group = "a" if which.group else None
     queue = SqlBroker(url).queue(which, group=group, claim=claim)
@@ -141,7 +141,7 @@ async def test_other_tables_are_refused(mysql_database: str) -> None:
 
 
 @pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("k-{id}")], ids=str)
-async def test_a_claim_without_its_index_is_refused(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_claim_without_its_index_is_refused(claim: ClaimStrategy, mysql_database: str) -> None:
     """DESIGN 6: it would sort; with the index that the error names it attaches, and one that is hidden is none."""
     create(mysql_database, index="")
     which = table() if isinstance(claim, Lease) else Table("jobs", id="id", payload="payload", retry_after="due")

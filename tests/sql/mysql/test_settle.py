@@ -14,7 +14,7 @@ from links.errors import LeaseLost
 from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue
 from settlement import Ack, Drop, Policy, Retry, RetryAfter
 from settlement.policy import Ending
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import Mysqls, a_database
 from tests.support.mysql_tables import MysqlTables
@@ -23,7 +23,7 @@ from tests.support.sqlite_fixtures import nothing_lost, open_link, order
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
 BEGINNING = datetime(2000, 1, 1)  # noqa: DTZ001 -- as a column holds it
-CLAIMS: dict[str, ClaimForm] = {"lease": Lease(30.0), "row lock": RowLock(), "advisory": AdvisoryLock("job-{id}")}
+CLAIMS: dict[str, ClaimStrategy] = {"lease": Lease(30.0), "row lock": RowLock(), "advisory": AdvisoryLock("job-{id}")}
 
 
 @attrs.frozen
@@ -55,7 +55,7 @@ class World:
     tables: MysqlTables
 
     @property
-    def claim(self) -> ClaimForm:
+    def claim(self) -> ClaimStrategy:
         return CLAIMS[self.form]
 
     @property

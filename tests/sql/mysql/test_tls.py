@@ -14,7 +14,7 @@ import trustme
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql import SqlBroker
 from links.sql.mysql.tls import peek_greeting
-from tests.servers.folders import a_folder
+from tests.servers.folders import temporary_folder
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import own_server, run
 
@@ -58,7 +58,7 @@ async def connect(url):
 @pytest.fixture
 def certificates(monkeypatch):
     """A working directory with certificates, which the server's user can read."""
-    with a_folder("tls") as folder:
+    with temporary_folder("tls") as folder:
         authority = trustme.CA()
         authority.cert_pem.write_to_path(folder / "ca.pem")
         trustme.CA().cert_pem.write_to_path(folder / "other.pem")

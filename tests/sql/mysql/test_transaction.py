@@ -14,7 +14,7 @@ from links.errors import TransactionUsageError
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
 from links.sql.mysql.session import MysqlSession
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import a_database, connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sqlite_fixtures import until
@@ -26,14 +26,14 @@ forms = pytest.mark.parametrize("claim", FORMS, ids=["lease", "row lock", "advis
 CAPPED = Policy(max_attempts=2, dead_letter="dead")
 
 
-def made(url: str, claim: ClaimForm, **shape: Any) -> MysqlTables:
+def made(url: str, claim: ClaimStrategy, **shape: Any) -> MysqlTables:
     tables = MysqlTables(url, leased=isinstance(claim, Lease), **shape).create()
     tables.run("CREATE TABLE notes (what VARCHAR(100), n INT)")
     tables.add(b"a")
     return tables
 
 
-def serving(tables: MysqlTables, claim: ClaimForm, handler: Any, policy: Policy = Policy(), **more: Any) -> Any:
+def serving(tables: MysqlTables, claim: ClaimStrategy, handler: Any, policy: Policy = Policy(), **more: Any) -> Any:
     queue = tables.broker().queue(tables.table(), claim=claim)
     return open_runtime(Subscription(queue, handler, policy=policy, name="billing", **more), close_timeout=10.0)
 
@@ -56,7 +56,7 @@ async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:
 
 
 @forms
-async def test_it_stands_with_an_ack(claim: ClaimForm, mysql_database: str) -> None:
+async def test_it_stands_with_an_ack(claim: ClaimStrategy, mysql_database: str) -> None:
     """S-8.1: until then nobody sees it; with it the row goes."""
     tables = made(mysql_database, claim)
 
@@ -74,7 +74,7 @@ async def test_it_stands_with_an_ack(claim: ClaimForm, mysql_database: str) -> N
 
 @pytest.mark.parametrize("claim", FORMS[1:], ids=["row lock", "advisory"])
 async def test_a_connection_that_is_killed_behind_its_commit(
-    claim: ClaimForm, mysql_database: str, monkeypatch: pytest.MonkeyPatch
+    claim: ClaimStrategy, mysql_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What the server has committed is *acked*, whatever becomes of what came by the same message."""
     tables = made(mysql_database, claim)
@@ -109,7 +109,7 @@ OTHERS = [Retry(), RetryAfter(0.05), Drop("no"), ValueError("no")]
 
 @forms
 @pytest.mark.parametrize("outcome", OTHERS, ids=["retry", "retry after", "drop", "error"])
-async def test_it_is_undone_by_the_others(claim: ClaimForm, outcome: Any, mariadb_database: str) -> None:
+async def test_it_is_undone_by_the_others(claim: ClaimStrategy, outcome: Any, mariadb_database: str) -> None:
     """S-8.2: first undone, then settled; the dead row has the attempts that it had."""
     tables = made(mariadb_database, claim)
 
@@ -130,7 +130,7 @@ async def test_it_is_undone_by_the_others(claim: ClaimForm, outcome: Any, mariad
 
 
 @forms
-async def test_ddl_ends_it(claim: ClaimForm, mysql_database: str) -> None:
+async def test_ddl_ends_it(claim: ClaimStrategy, mysql_database: str) -> None:
     """The server commits by itself: *unknown*, and the row comes again. What ends it by its name is refused."""
     tables = made(mysql_database, claim)
     calls: list[int] = []
@@ -156,7 +156,7 @@ async def test_ddl_ends_it(claim: ClaimForm, mysql_database: str) -> None:
 
 
 @forms
-async def test_a_deadlock_takes_everything_back(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_deadlock_takes_everything_back(claim: ClaimStrategy, mysql_database: str) -> None:
     """1213 is the handler's; nothing that it writes behind it is committed, and the row comes again."""
     tables = made(mysql_database, claim)
     tables.run("INSERT INTO notes VALUES ('x', 0), ('y', 0)")
@@ -194,7 +194,7 @@ async def test_a_deadlock_takes_everything_back(claim: ClaimForm, mysql_database
 
 
 @forms
-async def test_its_session_is_the_users_own(claim: ClaimForm, mysqls: Any, mysql_database: str) -> None:
+async def test_its_session_is_the_users_own(claim: ClaimStrategy, mysqls: Any, mysql_database: str) -> None:
     """Time zone, SQL mode and lock wait are as in a connection of the user's; behind it they are ours again."""
     del mysqls
     tables = made(mysql_database, claim)
@@ -218,7 +218,7 @@ async def test_its_session_is_the_users_own(claim: ClaimForm, mysqls: Any, mysql
 
 
 @forms
-async def test_a_connection_that_is_killed_within_it(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_connection_that_is_killed_within_it(claim: ClaimStrategy, mysql_database: str) -> None:
     """Nothing of it stands, and the row comes again."""
     tables = made(mysql_database, claim)
     calls: list[int] = []
@@ -239,7 +239,7 @@ async def test_a_connection_that_is_killed_within_it(claim: ClaimForm, mysql_dat
 
 
 @forms
-async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimForm, mysql_database: str) -> None:
+async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimStrategy, mysql_database: str) -> None:
     """The server does not go on with it; the row is free at once, but for a lease's connection, which holds none."""
     tables = made(mysql_database, claim)
     asleep = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO = 'SELECT SLEEP(60)'"
@@ -261,7 +261,7 @@ async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimForm, mysql_
 
 
 @forms
-async def test_it_is_of_no_use_behind_the_block(claim: ClaimForm, mariadb_database: str) -> None:
+async def test_it_is_of_no_use_behind_the_block(claim: ClaimStrategy, mariadb_database: str) -> None:
     """S-8.4: nor a second time at once."""
     tables = made(mariadb_database, claim)
     kept: list[Any] = []
@@ -286,7 +286,9 @@ async def test_it_is_of_no_use_behind_the_block(claim: ClaimForm, mariadb_databa
 
 
 @forms
-async def test_a_handler_that_goes_to_another_database(claim: ClaimForm, mysqls: Any, mariadb_database: str) -> None:
+async def test_a_handler_that_goes_to_another_database(
+    claim: ClaimStrategy, mysqls: Any, mariadb_database: str
+) -> None:
     """`USE` outlives its statement: the settlement is of the row in the queue's own database all the same."""
     tables = made(mariadb_database, claim)
     with a_database(mysqls.url("mariadb")) as elsewhere:
@@ -311,7 +313,7 @@ async def test_a_handler_that_goes_to_another_database(claim: ClaimForm, mysqls:
 @forms
 @pytest.mark.parametrize("outcome", [Ack(), RetryAfter(3600.0)], ids=["ack", "retry after"])
 async def test_a_refused_settlement_behind_a_handlers_writes(
-    claim: ClaimForm, outcome: Outcome, mariadb_database: str
+    claim: ClaimStrategy, outcome: Outcome, mariadb_database: str
 ) -> None:
     """DESIGN 3.8: it is said again until it is applied, with what was written or without, and the books say so."""
     tables = made(mariadb_database, claim)

@@ -19,7 +19,7 @@ from links.sql import SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, say, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -103,12 +103,12 @@ async def test_a_renamed_key_is_missed(database: str) -> None:
         before = tables.run("SELECT * FROM jobs")
         with pytest.raises(LinkRefused, match="there is no column 'id' for the role id"):
             await link.receive(3)
-        (verdict,) = await link.settle([say(received, Finish())])
+        (verdict,) = await link.settle([settlement_for(received, Finish())])
         assert isinstance(verdict, NotApplied)
         assert "there is no column 'id' for the role id" in str(verdict)
         assert tables.run("SELECT * FROM jobs") == before
         tables.run("ALTER TABLE jobs RENAME COLUMN number TO id")
-        assert await link.settle([say(received, Finish())]) == [None]
+        assert await link.settle([settlement_for(received, Finish())]) == [None]
 
 
 @pytest.mark.parametrize("verb", [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")])
@@ -120,14 +120,14 @@ async def test_a_verb_on_an_altered_table_is_not_applied(verb: Verb, column: str
         received = await one(link)
         tables.run(f"ALTER TABLE jobs RENAME COLUMN {column} TO other")
         before = (tables.rows(), tables.rows("dead"))
-        (verdict,) = await link.settle([say(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, verb)])
         assert isinstance(verdict, NotApplied)
         assert f"there is no column '{column}'" in str(verdict)
         with pytest.raises(OperationFailed, match="there is no column"):
             await link.extend([received])
         assert (tables.rows(), tables.rows("dead")) == before
         tables.run(f"ALTER TABLE jobs RENAME COLUMN other TO {column}")
-        assert await link.settle([say(received, verb)]) == [None]
+        assert await link.settle([settlement_for(received, verb)]) == [None]
 
 
 async def test_an_added_column_moves_too(database: str) -> None:
@@ -187,7 +187,7 @@ async def test_what_no_longer_fits_is_refused_before_a_message_needs_it(
     async with at_work(database) as (tables, queue, link):
         tables.run("INSERT INTO jobs (body) SELECT 'x' FROM generate_series(1, 8)")
         for _ in range(8):  # so that the statements are prepared
-            assert await link.settle([say(await one(link), Finish())]) == [None]
+            assert await link.settle([settlement_for(await one(link), Finish())]) == [None]
         tables.run(text)
         name = "work" if text.endswith("work") else "jobs"
         tables.run(f"INSERT INTO {name} (body, heads) SELECT 'y', '{{}}' FROM generate_series(1, 2000)")
@@ -230,10 +230,10 @@ async def test_a_table_that_is_made_again(database: str) -> None:
         tables.run("INSERT INTO jobs (id, body) VALUES (1, 'new'), (2, 'newer')")
         newer = await one(link)  # the other one has an id that is held here, until that has ended
         assert newer.delivery.body == b"newer"
-        verdicts = await link.settle([say(old, Finish()), say(newer, Finish())])
+        verdicts = await link.settle([settlement_for(old, Finish()), settlement_for(newer, Finish())])
         assert (type(verdicts[0]).__name__, verdicts[1]) == ("LeaseLost", None)
         new = await one(link)
-        assert await link.settle([say(new, Delay(3600.0, count=False))]) == [None]
+        assert await link.settle([settlement_for(new, Delay(3600.0, count=False))]) == [None]
         assert tables.run("SELECT id, done IS NULL, due > now() + interval '59 minutes' FROM jobs ORDER BY id") == [
             (1, True, True),
             (2, False, False),
@@ -291,7 +291,7 @@ async def test_a_lock_that_alter_table_holds_is_waited_for(database: str) -> Non
         done: list[Any] = []
 
         async def settle() -> None:
-            done.extend(await link.settle([say(received, Finish())]))
+            done.extend(await link.settle([settlement_for(received, Finish())]))
 
         async def publish() -> None:
             await broker_of(queue).publisher(described("jobs", "group")).publish(b"c")
@@ -324,9 +324,9 @@ async def test_a_lock_timeout_is_weather(database: str) -> None:
                     connection.execute("LOCK TABLE jobs")
                     with pytest.raises(OperationFailed, match="lock timeout"):
                         await impatient.receive(1)
-                    (verdict,) = await impatient.settle([say(received, Finish())])
+                    (verdict,) = await impatient.settle([settlement_for(received, Finish())])
                     assert isinstance(verdict, NotApplied)
-                assert await impatient.settle([say(received, Finish())]) == [None]
+                assert await impatient.settle([settlement_for(received, Finish())]) == [None]
             with psycopg.connect(database) as connection:
                 connection.execute("LOCK TABLE jobs")
                 with pytest.raises(LinkBroken, match="lock timeout"):

@@ -23,25 +23,25 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 AHEAD = 600.0
 
 
-async def one_that_is_ahead(child: Child, tell: Callable[[str], None]) -> None:
+async def one_that_is_ahead(child: Child, report_measurement: Callable[[str], None]) -> None:
     """Is its clock what the test says?"""
     _, by_time, by_datetime, _ = await child.until("ready")
     assert by_time - time.time() > AHEAD - 60
     if FAKETIME.exists():
         assert by_datetime - time.time() > AHEAD - 60
     else:
-        tell("libfaketime is not installed: the clock of Python's time module alone was ahead")
+        report_measurement("libfaketime is not installed: the clock of Python's time module alone was ahead")
 
 
 @pytest.mark.parametrize("lease", [30.0, None], ids=["lease", "row lock"])
 async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
-    lease: float | None, database: str, tmp_path: Path, tell: Callable[[str], None]
+    lease: float | None, database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
     """DESIGN 6, SQL: due times and leases are compared by the server's clock."""
     tables = PostgresTables(database, leased=lease is not None).create()
     later = "INSERT INTO jobs (payload, retry_after) VALUES (%s, clock_timestamp() + interval '0.5 s')"
     async with a_child(tmp_path, ahead=AHEAD, lease=lease, url=database, concurrency=4) as child:
-        await one_that_is_ahead(child, tell)
+        await one_that_is_ahead(child, report_measurement)
         began = time.monotonic()
         tables.run(later, message("later"))
         tables.add(message("now"), message("delayed", outcomes=("after",)))
@@ -55,7 +55,7 @@ async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
 
 
 async def test_a_clock_ten_minutes_ahead_steals_no_lease(
-    database: str, tmp_path: Path, tell: Callable[[str], None]
+    database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
     """A lease that ends within these ten minutes by the server's clock has not ended."""
     tables = PostgresTables(database).create()
@@ -64,7 +64,7 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
         async with a_child(tmp_path, ahead=AHEAD, lease=30.0, url=database, concurrency=4) as child:
-            await one_that_is_ahead(child, tell)
+            await one_that_is_ahead(child, report_measurement)
             tables.add(message("theirs"))
             await child.until("ended", "theirs")
             assert await link.extend([received]) == []
@@ -76,12 +76,14 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
             assert (books["acked"], books["superseded"]) == (2, 0)
 
 
-async def test_one_that_is_ahead_keeps_its_lease(database: str, tmp_path: Path, tell: Callable[[str], None]) -> None:
+async def test_one_that_is_ahead_keeps_its_lease(
+    database: str, tmp_path: Path, report_measurement: Callable[[str], None]
+) -> None:
     """The other way round: it renews by its own clock, which counts seconds as any other, and writes the server's."""
     tables = PostgresTables(database).create()
     tables.add(message("theirs", hold=3600.0))
     async with a_child(tmp_path, ahead=AHEAD, lease=6.0, url=database) as child:
-        await one_that_is_ahead(child, tell)
+        await one_that_is_ahead(child, report_measurement)
         await child.until("began", "theirs")
         first = tables.row()["locked_until"]
         await until(lambda: tables.row()["locked_until"] != first, 30)

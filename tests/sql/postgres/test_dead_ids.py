@@ -12,7 +12,7 @@ from links.sql import SqlBroker, Table
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import MoveToTable
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, open_link, say, until
+from tests.support.sqlite_fixtures import attached, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -34,7 +34,7 @@ def made(url: str, jobs: str, dead: str, also: str = "") -> PostgresTables:
 async def moved(tables: PostgresTables) -> list[Any]:
     """The verdicts of moving all that is claimed."""
     async with open_link(tables.broker().queue(described())) as link:
-        return [*await link.settle([say(each, MOVE) for each in await link.receive(10)])]
+        return [*await link.settle([settlement_for(each, MOVE) for each in await link.receive(10)])]
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ async def test_an_identity_that_is_behind_fills_again(database: str) -> None:
     async with open_link(tables.broker().queue(described())) as link:
         (received,) = await link.receive(1)
         for _ in range(3):
-            (verdict,) = await link.settle([say(received, MOVE)])
+            (verdict,) = await link.settle([settlement_for(received, MOVE)])
             if verdict is None:
                 break
             assert isinstance(verdict, NotApplied)
@@ -132,11 +132,11 @@ async def test_a_row_that_a_trigger_does_not_let_move_does_not_vanish(when: str,
     async with open_link(tables.broker().queue(described())) as link:
         received = await link.receive(1)
         if (when, what) != ("AFTER INSERT ON dead", "RETURN NULL"):  # there nobody looks at it
-            (verdict,) = await link.settle([say(received[0], MOVE)])
+            (verdict,) = await link.settle([settlement_for(received[0], MOVE)])
             assert isinstance(verdict, NotApplied)
             assert (len(tables.rows()), tables.rows("dead")) == (1, [])
             tables.run(f"DROP TRIGGER no ON {when.rpartition(' ')[2]}")
-        assert await link.settle([say(received[0], MOVE)]) == [None]
+        assert await link.settle([settlement_for(received[0], MOVE)]) == [None]
     assert (tables.rows(), [row["body"] for row in tables.rows("dead")]) == ([], ["x"])
 
 
@@ -167,7 +167,7 @@ async def test_many_moves_leave_the_connection_as_it_was(database: str) -> None:
         for _ in range(30):
             (received,) = await link.receive(1)
             assert await link.extend([received]) == []
-            assert await link.settle([say(received, MOVE)]) == [None]
+            assert await link.settle([settlement_for(received, MOVE)]) == [None]
     assert (tables.rows(), len(tables.rows("dead"))) == ([], 30)
 
 

@@ -116,7 +116,7 @@ def assert_bounded(small: dict[str, int], large: dict[str, int]) -> None:
 @FORMS
 @MANY
 async def test_ready_finished_and_delayed_rows(
-    many: int, leased: bool, database: str, tell: Callable[[str], None]
+    many: int, leased: bool, database: str, report_measurement: Callable[[str], None]
 ) -> None:
     """A thousand ready rows, then many more; and beside those as many that are finished, and that are not due yet."""
     queue = table(leased=leased)
@@ -132,13 +132,15 @@ async def test_ready_finished_and_delayed_rows(
         fill(tables, many, **columns)
         tidy(tables)
         large = await measured(database, queue)
-        tell(f"{many:,} {name} more: pages {small} -> {large}")
+        report_measurement(f"{many:,} {name} more: pages {small} -> {large}")
         assert_bounded(small, large)
 
 
 @FORMS
 @MANY
-async def test_deletions_without_a_vacuum(many: int, leased: bool, database: str, tell: Callable[[str], None]) -> None:
+async def test_deletions_without_a_vacuum(
+    many: int, leased: bool, database: str, report_measurement: Callable[[str], None]
+) -> None:
     """Dead rows stand at the head of the queue: the first claim meets them all and marks them, the next does not.
 
     The first reads so many pages of the index, and told is how many; after a VACUUM all is as it was.
@@ -151,7 +153,7 @@ async def test_deletions_without_a_vacuum(many: int, leased: bool, database: str
     tables.run("DELETE FROM jobs WHERE id <= %s", many)
     first = await measured(database, queue)
     second = await measured(database, queue)
-    tell(f"after {many:,} deletions: pages {small} -> {first}, then {second}")
+    report_measurement(f"after {many:,} deletions: pages {small} -> {first}, then {second}")
     assert first["claim of 1"] > second["claim of 1"]
     assert second["claim of 1"] < many / 100, "an entry of the index that is marked costs no row"
     tidy(tables)

@@ -41,7 +41,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     database: str,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
-    tell: Callable[[str], None],
+    report_measurement: Callable[[str], None],
 ) -> None:
     """S-2.11: no row is in work twice, rows in = rows out, and nobody hears of a deadlock or the like."""
     tables = PostgresTables(database, leased=isinstance(lease, float)).create()
@@ -79,13 +79,13 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     assert names <= {*counts} <= {*names, *sent.unknown}
     assert counts == {name: 1 + len(asked(name)) for name in counts}
     assert (total["acked"], total["superseded"], total["unknown"]) == (len(counts), 0, 0)
-    tell(f"{len(counts)} rows by {CLAIMERS} claimers, {total['received']} deliveries")
+    report_measurement(f"{len(counts)} rows by {CLAIMERS} claimers, {total['received']} deliveries")
 
 
 @FORMS
 @pytest.mark.parametrize("seconds", SECONDS)
 async def test_connections_are_ended_in_turn_under_load(
-    seconds: float, lease: float | str | None, database: str, tmp_path: Path, tell: Callable[[str], None]
+    seconds: float, lease: float | str | None, database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
     """DESIGN 4: a claimer's, the writer's, a publisher's: each is had again, nothing is lost, and the books balance."""
     tables = PostgresTables(database, leased=isinstance(lease, float)).create()
@@ -125,4 +125,6 @@ async def test_connections_are_ended_in_turn_under_load(
     assert sent.confirmed <= {*counts} <= {*sent.confirmed, *sent.unknown}, "what was confirmed was handled"
     assert "Traceback" not in complaints
     assert "deadlock" not in complaints
-    tell(f"{len(counts)} rows, {sum(ended.values())} connections ended, {len(sent.unknown)} publishings unknown")
+    report_measurement(
+        f"{len(counts)} rows, {sum(ended.values())} connections ended, {len(sent.unknown)} publishings unknown"
+    )

@@ -21,8 +21,8 @@ from links.sql.postgres import advisory, looked
 from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.ledger import FinalStatus
-from settlement.sql import ClaimForm
-from tests.faults.schedule import dice_of, sized
+from settlement.sql import ClaimStrategy
+from tests.faults.schedule import seeded_rng, sized
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import order, until
 
@@ -188,7 +188,7 @@ async def test_an_advisory_claim_whose_transaction_has_failed(database: str) -> 
     assert tables.rows() == []
 
 
-FORMS: dict[str, ClaimForm] = {"row_lock": RowLock(), "advisory": AdvisoryLock("one-{id}")}
+FORMS: dict[str, ClaimStrategy] = {"row_lock": RowLock(), "advisory": AdvisoryLock("one-{id}")}
 HELD = """SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database
     WHERE datname = current_database() AND locktype = 'advisory' UNION ALL
     SELECT pid FROM pg_stat_activity WHERE application_name = 'trio-settlement'
@@ -207,7 +207,7 @@ async def free(tables: PostgresTables) -> None:
 async def test_cancelled_at_random_moments(database: str, form: str, size: int) -> None:
     """DESIGN 4: nothing is held, nothing is lost, and what was said to be done is done."""
     tables = tables_of(database, 400)
-    dice = dice_of(8)
+    dice = seeded_rng(8)
     queue = tables.broker().queue(tables.table(), claim=FORMS[form])
     done: set[bytes] = set()
     unknown: set[bytes] = set()

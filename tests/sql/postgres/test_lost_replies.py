@@ -14,7 +14,7 @@ from links.sql import Lease
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.faults.postgres_faults import Faults, faulty_connections
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, say
+from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -36,7 +36,7 @@ async def test_what_was_said_and_not_answered_is_unknown(verb: Any, faults: Faul
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         faults.order("lose_answer")
-        (verdict,) = await link.settle([say(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, verb)])
         assert isinstance(verdict, SettlementUnknown)
     assert faults.happened == ["lose_answer"]
     left = [row["locked_until"] for name in ("jobs", "dead") for row in tables.rows(name)]
@@ -51,7 +51,7 @@ async def test_what_may_have_been_put_back_needs_no_poll(verb: Any, faults: Faul
     async with open_link(tables.broker(poll_interval=3600.0).queue(tables.table())) as link:
         (received,) = await link.receive(2)
         faults.order("lose_answer")
-        (verdict,) = await link.settle([say(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, verb)])
         assert isinstance(verdict, SettlementUnknown)
         with trio.fail_after(20):
             assert bodies(await link.receive(2)) == [b"a"]
@@ -64,7 +64,7 @@ async def test_a_move_that_was_not_committed_was_not_done(faults: Faults, databa
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         faults.order("lose_answer")
-        assert list(await link.settle([say(received, MoveToTable("dead"))])) == [None]
+        assert list(await link.settle([settlement_for(received, MoveToTable("dead"))])) == [None]
     assert faults.happened == ["lose_answer"]
     assert (tables.rows(), [row["locked_until"] for row in tables.rows("dead")]) == ([], [None])
 
@@ -77,7 +77,7 @@ async def test_what_was_not_said_is_said_on_another_connection(verb: Any, faults
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         faults.order("sever")
-        assert list(await link.settle([say(received, verb)])) == [None]
+        assert list(await link.settle([settlement_for(received, verb)])) == [None]
     assert faults.happened == ["sever"]
 
 
@@ -90,7 +90,11 @@ async def test_of_several_statements_only_one_is_unknown(faults: Faults, databas
         tables.run("UPDATE jobs SET attempt = 9 WHERE payload = 'lost'")
         faults.order("lose_answer")
         verdicts = await link.settle(
-            [say(first, Finish()), say(second, PutBack(count=False)), say(lost, PutBack(count=False))]
+            [
+                settlement_for(first, Finish()),
+                settlement_for(second, PutBack(count=False)),
+                settlement_for(lost, PutBack(count=False)),
+            ]
         )
         assert [type(verdict) for verdict in verdicts] == [SettlementUnknown, type(None), LeaseLost]
     assert [row["payload"] for row in tables.rows()] == [b"b", b"lost"]

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 import trio
 
-from tests.servers.postgres import Server, a_server
+from tests.servers.postgres import Server, running_server
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import Child, a_child, message
 from tests.support.sqlite_fixtures import until
@@ -27,7 +27,7 @@ BACK = 45.0
 @pytest.fixture(scope="module")
 def own() -> Generator[Server, None, None]:
     """A server that nobody else uses."""
-    with a_server(max_connections="50", fsync="off", full_page_writes="off") as made:
+    with running_server(max_connections="50", fsync="off", full_page_writes="off") as made:
         yield made
 
 
@@ -60,7 +60,7 @@ async def test_a_server_that_goes_away(  # noqa: PLR0917 -- parameters
     own: Server,
     tables: PostgresTables,
     tmp_path: Path,
-    tell: Callable[[str], None],
+    report_measurement: Callable[[str], None],
 ) -> None:
     """DESIGN 4, Weather: it waits without spending the machine, and goes on with what was there and what is new."""
     before = {f"before {number}" for number in range(20)}
@@ -81,7 +81,7 @@ async def test_a_server_that_goes_away(  # noqa: PLR0917 -- parameters
         (books,) = await child.books()
     assert books["balanced"]
     assert spent < 0.1 + 0.1 * down, "seconds of CPU"
-    tell(f"{spent / down:.1%} of a CPU in {down:g} s without a server")
+    report_measurement(f"{spent / down:.1%} of a CPU in {down:g} s without a server")
 
 
 @FORMS

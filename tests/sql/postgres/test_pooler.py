@@ -25,7 +25,7 @@ from tests.servers.pgbouncer import pgbouncer
 from tests.support.postgres_fixtures import a_database
 from tests.support.postgres_harness import SHAPES
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order, say, until
+from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -112,9 +112,9 @@ async def test_nothing_is_prepared(pooled: str, caplog: pytest.LogCaptureFixture
             (received,) = await link.receive(1)
             assert (received.delivery.body, received.delivery.attempt) == (b"%d" % number, 1)
             assert list(await link.extend([received])) == []
-            assert list(await link.settle([say(received, PutBack(count=False))])) == [None]
+            assert list(await link.settle([settlement_for(received, PutBack(count=False))])) == [None]
             (received,) = await link.receive(1)
-            assert list(await link.settle([say(received, Finish())])) == [None]
+            assert list(await link.settle([settlement_for(received, Finish())])) == [None]
         counts = await each_session(pooled, "SELECT count(*) FROM pg_prepared_statements")
     assert {*counts.values()} <= {0, 10}  # 0: of a session that was made since
     assert tables.rows() == []
@@ -270,5 +270,5 @@ async def test_advisory_locks_need_a_session(database: str, pooled: str) -> None
         with trio.fail_after(10):
             (received,) = await link.receive(1)
         assert tables.run("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'") == [(1,)]
-        assert await link.settle([say(received, Finish())]) == [None]
+        assert await link.settle([settlement_for(received, Finish())]) == [None]
     assert tables.rows() == []

@@ -14,7 +14,7 @@ from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Delivery
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import broker_of, open_link, say, until
+from tests.support.sqlite_fixtures import broker_of, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -33,7 +33,7 @@ async def test_a_dead_letter_takes_no_prepared_statement_away(database: str) -> 
                 (received,) = await link.receive(1)
                 verb = Finish() if number else MoveToTable("dead")
                 assert list(await link.extend([received])) == []
-                assert list(await link.settle([say(received, verb)])) == [None]
+                assert list(await link.settle([settlement_for(received, verb)])) == [None]
     assert tables.rows() == []
     assert len(tables.rows("dead")) == 3
 
@@ -53,7 +53,7 @@ async def test_a_column_of_another_type_breaks_no_claim(whole: bool, database: s
                 (received,) = await link.receive(1)
                 assert received.unreadable is None
                 assert list(await link.extend([received])) == []
-                assert list(await link.settle([say(received, PutBack(count=False))])) == [None]
+                assert list(await link.settle([settlement_for(received, PutBack(count=False))])) == [None]
             tables.run(f"ALTER TABLE jobs ALTER lane TYPE {kind}")
         (received,) = await link.receive(1)
         assert received.delivery.key == "k"
@@ -71,7 +71,7 @@ async def test_who_takes_prepared_statements_away_breaks_nothing(database: str) 
                 await publisher.publish(b"body")
                 (received,) = await link.receive(1)
                 assert list(await link.extend([received])) == []
-                assert list(await link.settle([say(received, Finish())])) == [None]
+                assert list(await link.settle([settlement_for(received, Finish())])) == [None]
                 assert received.delivery.attempt == 1, number
             for writer in (life.queues, life.publishing):
                 writer._connection.pgconn.exec_(b"DEALLOCATE ALL")
@@ -87,7 +87,7 @@ async def test_a_claim_is_not_planned_each_time(database: str) -> None:
     async with open_link(tables.broker().queue(tables.table())) as link:
         for _ in range(2 * OFTEN):
             received = await link.receive(3)
-            assert list(await link.settle([say(each, Finish()) for each in received])) == [None] * 3
+            assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None] * 3
         asked = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE statement LIKE '%due AS MAT%'"
         connection: TrioConnection = cast("Any", link)._writer._connection
         ((anew, kept),) = await (await connection.execute(asked.encode())).fetchall()

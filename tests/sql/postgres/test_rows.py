@@ -14,7 +14,7 @@ from links.sql import SqlBroker, Table
 from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import finish, open_link, order, say
+from tests.support.sqlite_fixtures import finish, open_link, order, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -128,7 +128,9 @@ async def test_json_that_python_cannot_read_harms_no_neighbour(odd: str, databas
         first, strange, last = [each.delivery for each in received]
         assert [strictly(each.body)["data"] for each in (first, last)] == [1, 2]
         assert strange.id == "2"
-        verdicts = await link.settle([say(received[1], MoveToTable("dead")), *finish([received[0], received[2]])])
+        verdicts = await link.settle(
+            [settlement_for(received[1], MoveToTable("dead")), *finish([received[0], received[2]])]
+        )
         assert list(verdicts) == [None, None, None]
     assert tables.rows() == []
     assert tables.run(f"SELECT data = {ODD[odd]}::jsonb FROM dead") == [(True,)]  # noqa: S608
@@ -152,7 +154,7 @@ async def test_a_text_that_is_no_utf_8_harms_no_neighbour(
         async with open_link(SqlBroker(url).queue(table)) as link:
             received = await link.receive(3)
             assert [each.delivery.id for each in received] == ["1", "3"]
-            assert list(await link.settle([say(each, Finish()) for each in received])) == [None, None]
+            assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None, None]
         assert tables.run("SELECT id, tries, lock FROM jobs") == [(2, 1, None)]
     finally:
         PostgresTables(database).run(f"DROP DATABASE {ascii_name} WITH (FORCE)")

@@ -21,7 +21,7 @@ from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, 
 from settlement.policy import Ending
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, finish, now, open_link, order, say, until
+from tests.support.sqlite_fixtures import attached, bodies, finish, now, open_link, order, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -283,11 +283,11 @@ async def test_a_late_holder_changes_nothing(name: str, verb: Any, database: str
         with trio.fail_after(5):
             (kept,) = await other.receive(1)
         before = tables.row()
-        (verdict,) = await link.settle([say(lost, verb)])
+        (verdict,) = await link.settle([settlement_for(lost, verb)])
         assert isinstance(verdict, LeaseLost)
         assert (tables.row(), tables.rows("dead")) == (before, [])
         assert kept.delivery.attempt == (2 if shape.counts else 1)
-        assert list(await other.settle([say(kept, Finish())])) == [None]
+        assert list(await other.settle([settlement_for(kept, Finish())])) == [None]
     assert [row["processed_at"] is None for row in tables.rows()] == [False] * shape.marks
 
 
@@ -332,7 +332,7 @@ async def test_a_lease_that_passed_and_was_not_taken_still_settles(database: str
     async with open_link(queue_of(tables, Shape(), 0.02)) as link:
         (received,) = await link.receive(1)
         await until(lambda: tables.run("SELECT 1 FROM jobs WHERE locked_until < clock_timestamp()"))
-        assert list(await link.settle([say(received, Finish())])) == [None]
+        assert list(await link.settle([settlement_for(received, Finish())])) == [None]
     assert tables.rows() == []
 
 
@@ -343,7 +343,7 @@ async def test_the_verdict_says_whose_row_it_was(database: str) -> None:
     async with open_link(queue_of(tables, Shape())) as link:
         (received,) = await link.receive(1)
         tables.run("DELETE FROM jobs")
-        (verdict,) = await link.settle([say(received, Finish())])
+        (verdict,) = await link.settle([settlement_for(received, Finish())])
     assert "Finish of row 1 of 'jobs', table 'jobs'" in str(verdict)
 
 
@@ -359,7 +359,7 @@ async def test_one_order_that_fails_harms_no_other(database: str) -> None:
         tables.run("INSERT INTO jobs (payload, lane) VALUES ('x', %s)", lane)
     async with open_link(queue_of(tables, Shape())) as link:
         received = await link.receive(3)
-        verdicts = await link.settle([say(each, MoveToTable("dead")) for each in received])
+        verdicts = await link.settle([settlement_for(each, MoveToTable("dead")) for each in received])
         assert [type(verdict) for verdict in verdicts] == [type(None), NotApplied, type(None)]
         assert isinstance(verdicts[1], NotApplied)
         assert isinstance(verdicts[1].__cause__, psycopg.errors.UniqueViolation)
@@ -374,7 +374,7 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(database:
     tables.add(b"bad", b"good")
     async with open_link(queue_of(tables, Shape())) as link:
         (bad,) = await link.receive(1)
-        (verdict,) = await link.settle([say(bad, MoveToTable("nowhere"))])
+        (verdict,) = await link.settle([settlement_for(bad, MoveToTable("nowhere"))])
         assert isinstance(verdict, NotApplied)
         assert bodies(await link.receive(5)) == [b"good"]
         expiry = tables.rows()[0]["locked_until"]
@@ -384,7 +384,7 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(database:
         assert bodies(await link.receive(5)) == [b"later"]
         assert tables.rows()[0]["attempt"] == 2
         tables.run("CREATE TABLE nowhere AS SELECT * FROM dead")
-        assert list(await link.settle([say(bad, MoveToTable("nowhere"))])) == [None]
+        assert list(await link.settle([settlement_for(bad, MoveToTable("nowhere"))])) == [None]
     assert tables.run("SELECT payload FROM nowhere") == [(b"bad",)]
 
 
@@ -399,10 +399,10 @@ async def test_a_row_that_another_transaction_has_locked_is_not_waited_for(verb:
             stranger.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
             before = tables.rows()[0]
             with trio.fail_after(10):
-                verdicts = await link.settle([say(each, verb) for each in received])
+                verdicts = await link.settle([settlement_for(each, verb) for each in received])
             assert [type(verdict) for verdict in verdicts] == [NotApplied, type(None)]
             assert tables.rows()[0] == before
-        assert list(await link.settle([say(received[0], verb)])) == [None]
+        assert list(await link.settle([settlement_for(received[0], verb)])) == [None]
     assert [row["locked_until"] for row in tables.rows()] in ([], [None, None])
 
 
@@ -436,7 +436,9 @@ async def test_a_lock_that_is_left_at_once_costs_nothing(
                 assert [row["locked_until"] for row in tables.rows()] == [None] * 4
             else:
                 verb = Finish() if verb == "settle and claim" else verb
-                assert list(await link.settle([say(each, verb) for each in received])) == [None] * len(received)
+                assert list(await link.settle([settlement_for(each, verb) for each in received])) == [None] * len(
+                    received
+                )
     assert looked == 1, "somebody had locked it"
 
 
@@ -447,7 +449,7 @@ async def test_a_move_is_whole_or_not_at_all(database: str) -> None:
     tables.run("CREATE TRIGGER keep AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION kept()")
     tables.add(b"a")
     async with open_link(queue_of(tables, Shape())) as link:
-        (verdict,) = await link.settle([say(each, MoveToTable("dead")) for each in await link.receive(1)])
+        (verdict,) = await link.settle([settlement_for(each, MoveToTable("dead")) for each in await link.receive(1)])
         assert isinstance(verdict, NotApplied)
     assert (tables.row()["payload"], tables.rows("dead")) == (b"a", [])
 

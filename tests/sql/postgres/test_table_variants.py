@@ -15,7 +15,7 @@ from actors import Runtime, Subscription, open_runtime
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import until
 
@@ -285,7 +285,7 @@ async def test_a_parent_with_rows_in_its_children_is_refused(database: str) -> N
 
 
 @pytest.mark.parametrize("claim", [RowLock(), AdvisoryLock("{id}"), Lease(9.0)], ids=["row lock", "advisory", "lease"])
-async def test_more_places_than_connections_are_refused(claim: ClaimForm, database: str, role: str) -> None:
+async def test_more_places_than_connections_are_refused(claim: ClaimStrategy, database: str, role: str) -> None:
     """S-12.6: named with the numbers, at start-up; one less is enough, and a lease needs one for all."""
     leased = isinstance(claim, Lease)
     tables = PostgresTables(database, leased=leased).create()

@@ -17,7 +17,7 @@ from links.sql import Table
 from settlement import Drop, Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, say
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -130,7 +130,7 @@ async def test_a_key_of_any_type(kind: str, database: str) -> None:
             assert [each.delivery.body.decode() for each in received] == [row[0] for row in expected]
             assert len({each.delivery.id for each in received}) == count
             assert await link.extend(received) == []
-            assert await link.settle([say(each, verb) for each in received]) == [None] * count
+            assert await link.settle([settlement_for(each, verb) for each in received]) == [None] * count
     assert tables.run("SELECT count(*) FROM jobs") == [(0,)]
     assert tables.run("SELECT body FROM dead WHERE id::text = body ORDER BY dead.id") == expected
 
@@ -174,7 +174,7 @@ async def test_a_key_that_something_fills(declared: str, database: str) -> None:
     async with queue.broker.connect(), attached(queue, policy=Policy()) as link:
         await broker_of(queue).publisher(PLAIN).publish(b"x")
         (received,) = await link.receive(2)
-        assert await link.settle([say(received, MoveToTable("dead"))]) == [None]
+        assert await link.settle([settlement_for(received, MoveToTable("dead"))]) == [None]
     assert tables.rows() == []
     assert [str(row["id"]) for row in tables.rows("dead")] == [received.delivery.id]
 
@@ -435,7 +435,9 @@ async def test_reserved_words_and_quotes_as_names(database: str) -> None:
             await broker_of(queue).publisher(table).publish(letter, key="k")
         received = await link.receive(2)
         assert ([each.delivery.key for each in received], await link.extend(received)) == (["k", "k"], [])
-        verdicts = await link.settle([say(received[0], Finish()), order(queue, received[1], Retry(), policy)])
+        verdicts = await link.settle(
+            [settlement_for(received[0], Finish()), order(queue, received[1], Retry(), policy)]
+        )
         assert verdicts == [None, None]
     assert tables.run('SELECT "order", "%(id)s" IS NULL FROM "the ""%s"""."user"') == [(1, False)]
     assert tables.run('SELECT "order", "it\'s" FROM "the ""%s"""."table"') == [(2, b"b")]
@@ -516,7 +518,10 @@ async def test_a_partitioned_table_is_a_queue(database: str) -> None:
         assert bodies(received) == [str(n).encode() for n in range(1, 10)]
         assert await link.extend(received) == []
         verbs = [MoveToTable("dead") if number % 2 else Finish() for number in range(9)]
-        assert await link.settle([say(each, verb) for each, verb in zip(received, verbs, strict=True)]) == [None] * 9
+        assert (
+            await link.settle([settlement_for(each, verb) for each, verb in zip(received, verbs, strict=True)])
+            == [None] * 9
+        )
     assert tables.rows() == []
     assert [row["id"] for row in tables.rows("dead")] == [2, 4, 6, 8]
 
@@ -581,7 +586,9 @@ async def test_rows_that_row_level_security_hides_are_not_there(database: str, r
     async with open_link(queue) as link:
         received = await link.receive(4)
         assert bodies(received) == [b"mine", b"mine too"]
-        assert await link.settle([say(received[0], Finish()), say(received[1], MoveToTable("dead"))]) == [None, None]
+        assert await link.settle(
+            [settlement_for(received[0], Finish()), settlement_for(received[1], MoveToTable("dead"))]
+        ) == [None, None]
         with pytest.raises(PublishNotAccepted, match="row-level security"):
             await broker_of(queue).publisher(DUE).publish(b"theirs")
     assert [row["body"] for row in tables.rows()] == [b"theirs", b"theirs"]

@@ -18,7 +18,7 @@ from settlement.delivery import OutgoingMessage
 from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, say, until
+from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -200,12 +200,12 @@ async def test_what_a_trigger_does_not_let_be_settled_is_not_applied(kind: str, 
         received = await link.receive(3)
         trigger(tables, event, body)
         before = [row for row in tables.rows() if row["payload"] == b"bad"]
-        verdicts = await link.settle([say(each, verb) for each in received])
+        verdicts = await link.settle([settlement_for(each, verb) for each in received])
         assert [type(each) for each in verdicts] == [type(None), NotApplied, type(None)]
         assert [row for row in tables.rows() if row["payload"] == b"bad"] == before
         assert len([row for row in tables.rows("dead") if row["payload"] == b"bad"]) == 0
         tables.run("DROP TRIGGER no ON jobs")
-        assert await link.settle([say(received[1], verb)]) == [None]
+        assert await link.settle([settlement_for(received[1], verb)]) == [None]
 
 
 async def test_a_mark_that_a_trigger_undoes_is_not_booked(database: str) -> None:
@@ -229,7 +229,7 @@ async def test_a_delay_beyond_all_time_is_said(seconds: float, database: str) ->
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
         received = await link.receive(1)
-        assert await link.settle([say(received[0], Delay(seconds, count=True))]) == [None]
+        assert await link.settle([settlement_for(received[0], Delay(seconds, count=True))]) == [None]
     assert tables.run("SELECT locked_until IS NULL, retry_after > now() + interval '1000 years' FROM jobs") == [
         (True, True)
     ]
@@ -421,7 +421,7 @@ async def test_a_large_payload_comes_whole(database: str) -> None:
             (received,) = await link.receive(1)
         assert received.delivery.body == body
         assert await link.extend([received]) == []
-        assert await link.settle([say(received, MoveToTable("dead"))]) == [None]
+        assert await link.settle([settlement_for(received, MoveToTable("dead"))]) == [None]
     assert tables.run("SELECT length(payload) FROM dead") == [(len(body),)]
 
 

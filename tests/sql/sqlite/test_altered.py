@@ -25,7 +25,7 @@ from tests.support.sqlite_fixtures import (
     now,
     open_link,
     order,
-    say,
+    settlement_for,
     since,
     until,
 )
@@ -95,7 +95,7 @@ async def test_a_renamed_key_is_missed(tmp_path: Path) -> None:
         before = database.run("SELECT * FROM jobs")
         with pytest.raises(LinkRefused, match="there is no column 'id' for the role id"):
             await link.receive(3)
-        (verdict,) = await link.settle([say(received, Finish())])
+        (verdict,) = await link.settle([settlement_for(received, Finish())])
         assert isinstance(verdict, NotApplied)
         assert "there is no column 'id' for the role id" in str(verdict)
         assert database.run("SELECT * FROM jobs") == before
@@ -110,7 +110,7 @@ async def test_a_verb_on_an_altered_table_is_not_applied(verb: Verb, column: str
         (received,) = await link.receive(1)
         database.run(f"ALTER TABLE jobs RENAME COLUMN {column} TO other")
         before = (database.rows(), database.rows("dead"))
-        (verdict,) = await link.settle([say(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, verb)])
         assert isinstance(verdict, NotApplied)
         assert f"there is no column '{column}'" in str(verdict)
         with pytest.raises(LinkRefused, match="there is no column"):
@@ -186,11 +186,11 @@ async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
         database.run("INSERT INTO jobs (body) VALUES ('new'), ('newer')")
         (newer,) = await link.receive(2)  # the other one has an id that is held here, until that has ended
         assert since(started, newer.token[1] / 1e6 - 30)
-        verdicts = await link.settle([say(old, Finish()), say(newer, Finish())])
+        verdicts = await link.settle([settlement_for(old, Finish()), settlement_for(newer, Finish())])
         assert (type(verdicts[0]).__name__, verdicts[1:]) == ("LeaseLost", [None])
         (new,) = await link.receive(2)
         before = now()
-        assert await link.settle([say(new, Delay(7.0, count=False))]) == [None]
+        assert await link.settle([settlement_for(new, Delay(7.0, count=False))]) == [None]
         (due,), (done,) = database.run("SELECT due FROM jobs WHERE id = 1") + database.run(
             "SELECT done FROM jobs WHERE id = 2"
         )

@@ -21,7 +21,7 @@ from tests.support.sqlite_fixtures import (
     attached,
     bodies,
     open_link,
-    say,
+    settlement_for,
 )
 from tests.support.virtual_clock import VirtualClock
 
@@ -141,7 +141,7 @@ async def taken_away(database: Database) -> None:
         for path in database.path.parent.iterdir():
             path.unlink()
         with pytest.raises(ConnectionBroken, match="a database file is no longer accessible"):
-            await link.settle([say(received[0], Finish())])
+            await link.settle([settlement_for(received[0], Finish())])
         with pytest.raises(ConnectionBroken):
             await link.extend(received)
         await trio.sleep_forever()
@@ -245,7 +245,7 @@ async def test_a_key_may_be_declared_in_any_way(columns: str, tmp_path: Path) ->
     database.run("INSERT INTO jobs VALUES ('7', 'x', NULL)")
     async with open_link(database.broker().queue(minimal())) as link:
         (received,) = await link.receive(1)
-        assert await link.settle([say(received, Finish())]) == [None]
+        assert await link.settle([settlement_for(received, Finish())]) == [None]
     assert received.delivery.id == "7"
 
 
@@ -315,7 +315,7 @@ async def test_names_are_quoted(tmp_path: Path) -> None:
         await broker.publisher(table).publish(b"x", key="k")
         (received,) = await link.receive(1)
         assert (received.delivery.key, await link.extend([received])) == ("k", [])
-        assert await link.settle([say(received, MoveToTable('de"ad'))]) == [None]
+        assert await link.settle([settlement_for(received, MoveToTable('de"ad'))]) == [None]
     assert database.run('SELECT "group" FROM "de""ad"') == [("k",)]
 
 

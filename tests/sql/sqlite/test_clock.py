@@ -10,7 +10,7 @@ from links.errors import LeaseLost
 from links.sql import Lease
 from links.sql.sqlite import times
 from settlement.sql import Delay, PutBack
-from tests.support.sqlite_fixtures import Database, bodies, finish, open_link, say
+from tests.support.sqlite_fixtures import Database, bodies, finish, open_link, settlement_for
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
@@ -84,10 +84,10 @@ async def test_a_step_back_delays_and_loses_nothing(
     database.add(b"a", b"b", b"c")
     async with open_link(database.broker(0.02).queue(database.table(), claim=Lease(5.0))) as link:
         one, two, three = await link.receive(3)
-        assert await link.settle([say(two, Delay(0.01, count=False))]) == [None]
+        assert await link.settle([settlement_for(two, Delay(0.01, count=False))]) == [None]
         step(-3600)
         assert await link.extend([one, three]) == []
-        assert await link.settle([say(one, PutBack(count=False)), *finish([three])]) == [None, None]
+        assert await link.settle([settlement_for(one, PutBack(count=False)), *finish([three])]) == [None, None]
         (again,) = await link.receive(3)
         assert (again.delivery.body, again.delivery.attempt) == (b"a", 2)
         with trio.move_on_after(0.2):

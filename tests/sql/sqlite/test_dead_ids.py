@@ -13,7 +13,7 @@ from links.errors import NotApplied
 from links.sql import SqlBroker, Table
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import MoveToTable
-from tests.support.sqlite_fixtures import Database, open_link, say, until
+from tests.support.sqlite_fixtures import Database, open_link, settlement_for, until
 
 pytestmark = pytest.mark.sqlite
 
@@ -35,7 +35,7 @@ def made(path: Path, jobs: str, dead: str) -> Database:
 async def moved(database: Database) -> list[Any]:
     """The verdicts of moving all that is claimed."""
     async with open_link(database.broker().queue(described())) as link:
-        return [*await link.settle([say(each, MOVE) for each in await link.receive(10)])]
+        return [*await link.settle([settlement_for(each, MOVE) for each in await link.receive(10)])]
 
 
 @pytest.mark.parametrize("key", ["INTEGER PRIMARY KEY", "INTEGER PRIMARY KEY AUTOINCREMENT"])

@@ -26,7 +26,7 @@ from tests.support.sqlite_fixtures import (
     finish,
     now,
     open_link,
-    say,
+    settlement_for,
     since,
     until,
 )
@@ -456,5 +456,5 @@ async def test_no_delay_is_too_long(tmp_path: Path) -> None:
     database.add(b"a")
     async with open_link(database.broker().queue(database.table())) as link:
         (received,) = await link.receive(1)
-        assert await link.settle([say(received, Delay(math.nextafter(math.inf, 0), count=False))]) == [None]
+        assert await link.settle([settlement_for(received, Delay(math.nextafter(math.inf, 0), count=False))]) == [None]
     assert database.row()["retry_after"] == "9999-12-31T23:59:59.999999Z"

@@ -19,8 +19,8 @@ from tests.support.sqlite_fixtures import (
     finish,
     now,
     open_link,
-    say,
     seconds,
+    settlement_for,
     since,
     stored,
     until,
@@ -167,10 +167,10 @@ async def test_what_is_put_back_or_delayed_wakes_when_it_is_due(virtual_clock: V
     async with open_link(database.broker(poll_interval=3600.0).queue(database.table())) as link:
         with trio.fail_after(10):
             (first,) = await link.receive(2)
-            await link.settle([say(first, PutBack(count=False))])
+            await link.settle([settlement_for(first, PutBack(count=False))])
             (second,) = await link.receive(2)
             started = trio.current_time()
-            await link.settle([say(second, Delay(0.2, count=False))])
+            await link.settle([settlement_for(second, Delay(0.2, count=False))])
             (third,) = await link.receive(2)
             assert trio.current_time() >= started + 0.2
     assert [each.delivery.attempt for each in (first, second, third)] == [1, 2, 3]
@@ -190,7 +190,7 @@ async def test_an_earlier_due_time_shortens_a_wait_under_way(virtual_clock: Virt
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive, link)
                 await trio.sleep(0.1)
-                await link.settle([say(first, Delay(0.1, count=False))])
+                await link.settle([settlement_for(first, Delay(0.1, count=False))])
     assert bodies(found) == [b"body"]
 
 
@@ -200,7 +200,7 @@ async def test_what_was_delayed_wakes_the_next_link(tmp_path: Path) -> None:
     database.add(b"body")
     queue = database.broker(poll_interval=3600.0).queue(database.table())
     async with open_link(queue) as link:
-        assert await link.settle([say((await link.receive(2))[0], Delay(0.5, count=False))]) == [None]
+        assert await link.settle([settlement_for((await link.receive(2))[0], Delay(0.5, count=False))]) == [None]
     async with open_link(queue) as link:
         with trio.fail_after(20):
             assert bodies(await link.receive(2)) == [b"body"]

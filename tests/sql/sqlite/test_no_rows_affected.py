@@ -9,7 +9,7 @@ import trio
 from links.errors import LeaseLost, NotApplied, OperationFailed, PublishNotAccepted
 from links.sql import Lease
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack
-from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, say, until
+from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -39,13 +39,13 @@ async def test_a_verb_that_is_ignored_is_not_applied(verb: Any, what: str, tmp_p
         one, other = await link.receive(2)
         ignore(database, what, when="OLD.id = 1")
         before = database.rows()
-        verdicts = await link.settle([say(one, verb), say(other, Finish())])
+        verdicts = await link.settle([settlement_for(one, verb), settlement_for(other, Finish())])
         assert isinstance(verdicts[0], NotApplied)
         assert "a trigger suppressed" in str(verdicts[0])
         assert verdicts[1] is None
         assert (database.rows(), database.rows("dead")) == (before[:1], [])
         database.run("DROP TRIGGER deaf")
-        assert await link.settle([say(one, verb)]) == [None]
+        assert await link.settle([settlement_for(one, verb)]) == [None]
 
 
 async def test_a_marking_and_a_regrouping_that_are_ignored(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ async def test_a_marking_and_a_regrouping_that_are_ignored(tmp_path: Path) -> No
     async with open_link(database.broker().queue(database.table(), group="mail")) as link:
         one, other = await link.receive(2)
         ignore(database, "UPDATE")
-        verdicts = await link.settle([say(one, Finish()), say(other, MoveToGroup("dead"))])
+        verdicts = await link.settle([settlement_for(one, Finish()), settlement_for(other, MoveToGroup("dead"))])
         assert [type(each) for each in verdicts] == [NotApplied, NotApplied]
         assert [row["grp"] for row in database.rows()] == ["mail", "mail"]
 
@@ -67,7 +67,7 @@ async def test_a_dead_letter_of_nothing_leaves_the_original(tmp_path: Path) -> N
     ignore(database, "INSERT", "dead")
     async with open_link(database.broker().queue(database.table())) as link:
         (received,) = await link.receive(1)
-        (verdict,) = await link.settle([say(received, MoveToTable("dead"))])
+        (verdict,) = await link.settle([settlement_for(received, MoveToTable("dead"))])
         assert isinstance(verdict, NotApplied)
     assert (database.row()["payload"], database.rows("dead")) == (b"a", [])
 
@@ -105,7 +105,7 @@ async def test_what_somebody_changed_is_lost(change: str, tmp_path: Path) -> Non
         database.run(change)
         before = database.rows()
         for verb in (Finish(), PutBack(count=False), MoveToTable("dead")):
-            (verdict,) = await link.settle([say(received[0], verb)])
+            (verdict,) = await link.settle([settlement_for(received[0], verb)])
             assert isinstance(verdict, LeaseLost)
             assert "changed by another connection" in str(verdict)
         assert (database.rows(), database.rows("dead")) == (before, [])
@@ -244,13 +244,13 @@ async def test_a_verb_that_fails_halfway_keeps_the_lease(verb: Any, tmp_path: Pa
         (one,) = await link.receive(1)
         before = database.rows()
         database.run(FAIL.format("UPDATE"))
-        (verdict,) = await link.settle([say(one, verb)])
+        (verdict,) = await link.settle([settlement_for(one, verb)])
         assert isinstance(verdict, NotApplied)
         with pytest.raises(OperationFailed, match="no"):
             await link.extend([one])
         assert database.rows() == before
         database.run("DROP TRIGGER no")
-        assert await link.settle([say(one, verb)]) == [None]
+        assert await link.settle([settlement_for(one, verb)]) == [None]
 
 
 async def test_a_claim_that_fails_halfway_leaves_its_row_free(tmp_path: Path) -> None:
@@ -293,7 +293,7 @@ async def test_a_trigger_keeps_its_own_conflict_clause(tmp_path: Path) -> None:
         received = await link.receive(2)
         assert bodies(received) == [b"a", b"b"]
         assert await link.extend(received) == []
-        assert await link.settle([say(each, MoveToTable("dead")) for each in received]) == [None, None]
+        assert await link.settle([settlement_for(each, MoveToTable("dead")) for each in received]) == [None, None]
     assert database.run("SELECT * FROM tally ORDER BY what") == [
         ("dead INSERT", 2),
         ("jobs INSERT", 2),

@@ -23,8 +23,8 @@ from tests.support.sqlite_fixtures import (
     now,
     open_link,
     order,
-    say,
     seconds,
+    settlement_for,
     since,
     until,
 )
@@ -383,6 +383,6 @@ async def test_a_dead_letter_in_the_same_process_is_noticed_at_once(
                 nursery.start_soon(read_dead)
                 (received,) = await link.receive(1)
                 await trio.sleep(0.1)
-                assert await link.settle([say(received, MoveToTable("dead"))]) == [None]
+                assert await link.settle([settlement_for(received, MoveToTable("dead"))]) == [None]
     assert found == [b"x"]
     await until(lambda: database.row("dead")["locked_until"] is None)

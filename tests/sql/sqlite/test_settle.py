@@ -23,8 +23,8 @@ from tests.support.sqlite_fixtures import (
     now,
     open_link,
     order,
-    say,
     seconds,
+    settlement_for,
     since,
     stored,
     until,
@@ -209,11 +209,11 @@ async def test_a_late_holder_changes_nothing(
         with trio.fail_after(20):
             (kept,) = await other.receive(1)
         before = database.row()
-        (verdict,) = await link.settle([say(lost, verb)])
+        (verdict,) = await link.settle([settlement_for(lost, verb)])
         assert isinstance(verdict, LeaseLost)
         assert (database.row(), database.rows("dead")) == (before, [])
         assert kept.delivery.attempt == (2 if counts else 1)
-        assert await other.settle([say(kept, Finish())]) == [None]
+        assert await other.settle([settlement_for(kept, Finish())]) == [None]
     assert database.rows() == []
 
 
@@ -225,7 +225,7 @@ async def test_a_late_holder_in_a_group_changes_nothing(tmp_path: Path) -> None:
         (received,) = await link.receive(1)
         database.run("UPDATE jobs SET attempt = attempt + 1")
         before = database.row()
-        (verdict,) = await link.settle([say(received, MoveToGroup("dead"))])
+        (verdict,) = await link.settle([settlement_for(received, MoveToGroup("dead"))])
         assert isinstance(verdict, LeaseLost)
         assert database.row() == before
 
@@ -237,7 +237,7 @@ async def test_a_lease_that_passed_and_was_not_taken_still_settles(tmp_path: Pat
     async with open_link(database.broker().queue(database.table(), claim=Lease(0.02))) as link:
         (received,) = await link.receive(1)
         await until(lambda: now() > received.token[1])
-        assert await link.settle([say(received, Finish())]) == [None]
+        assert await link.settle([settlement_for(received, Finish())]) == [None]
     assert database.rows() == []
 
 
@@ -253,7 +253,7 @@ async def test_successive_claims_have_different_tokens(tmp_path: Path, monkeypat
         for _ in range(20):
             (received,) = await link.receive(1)
             tokens.add(received.token)
-            assert await link.settle([say(received, PutBack(count=False))]) == [None]
+            assert await link.settle([settlement_for(received, PutBack(count=False))]) == [None]
     assert len(tokens) == 20
 
 
@@ -264,7 +264,7 @@ async def test_the_verdict_says_whose_row_it_was(tmp_path: Path) -> None:
     async with open_link(database.broker().queue(database.table())) as link:
         (received,) = await link.receive(1)
         database.run("DELETE FROM jobs")
-        (verdict,) = await link.settle([say(received, Finish())])
+        (verdict,) = await link.settle([settlement_for(received, Finish())])
     assert "Finish of row 1 of 'jobs', table 'jobs'" in str(verdict)
 
 
@@ -280,7 +280,7 @@ async def test_one_order_that_fails_harms_no_other(tmp_path: Path) -> None:
         database.run("INSERT INTO jobs (payload, lane) VALUES ('x', ?)", lane)
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(3)
-        verdicts = await link.settle([say(each, MoveToTable("dead")) for each in received])
+        verdicts = await link.settle([settlement_for(each, MoveToTable("dead")) for each in received])
         assert [type(verdict) for verdict in verdicts] == [type(None), NotApplied, type(None)]
         assert isinstance(verdicts[1], NotApplied)
         assert isinstance(verdicts[1].__cause__, sqlite3.IntegrityError)
@@ -297,7 +297,7 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(
     database.add(b"bad", b"good")
     async with open_link(database.broker().queue(database.table(), claim=Lease(0.6))) as link:
         (bad,) = await link.receive(1)
-        (verdict,) = await link.settle([say(bad, MoveToTable("nowhere"))])
+        (verdict,) = await link.settle([settlement_for(bad, MoveToTable("nowhere"))])
         assert isinstance(verdict, NotApplied)
         assert bodies(await link.receive(5)) == [b"good"]
         for _ in range(4):
@@ -306,7 +306,7 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(
         with trio.move_on_after(0.3):
             raise AssertionError(await link.receive(5))
         database.run("CREATE TABLE nowhere AS SELECT * FROM dead")
-        assert await link.settle([say(bad, MoveToTable("nowhere"))]) == [None]
+        assert await link.settle([settlement_for(bad, MoveToTable("nowhere"))]) == [None]
     assert bodies_of(database, "nowhere") == [b"bad"]
 
 
@@ -317,7 +317,7 @@ async def test_of_many_that_are_finished_one_was_lost(tmp_path: Path) -> None:
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(3)
         database.run("UPDATE jobs SET locked_until = locked_until + 1 WHERE payload = ?", b"lost")
-        verdicts = await link.settle([say(each, Finish()) for each in received])
+        verdicts = await link.settle([settlement_for(each, Finish()) for each in received])
         assert [type(verdict) for verdict in verdicts] == [type(None), LeaseLost, type(None)]
     assert [row["payload"] for row in database.rows()] == [b"lost"]
 
@@ -329,7 +329,7 @@ async def test_of_many_that_are_finished_the_table_refuses_some(tmp_path: Path) 
     database.add(b"a", b"b", b"c")
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(3)
-        verdicts = await link.settle([say(each, Finish()) for each in received])
+        verdicts = await link.settle([settlement_for(each, Finish()) for each in received])
         assert [type(verdict) for verdict in verdicts] == [type(None), NotApplied, NotApplied]
         held = [(row["processed_at"] is None, row["locked_until"]) for row in database.rows()]
         assert held == [(False, None), (True, received[1].token[1]), (True, received[2].token[1])]
@@ -345,7 +345,7 @@ async def test_a_trigger_that_ends_the_transaction_harms_no_other(tmp_path: Path
         database.run("INSERT INTO jobs (payload) VALUES (?)", payload)
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(3)
-        verdicts = await link.settle([say(each, Finish()) for each in received])
+        verdicts = await link.settle([settlement_for(each, Finish()) for each in received])
         assert [verdict is None for verdict in verdicts] == [True, False, True]
         assert "veto" in str(verdicts[1])
     assert database.row()["payload"] == "no"
@@ -357,7 +357,7 @@ async def test_a_move_is_whole_or_not_at_all(tmp_path: Path) -> None:
     database.run("CREATE TRIGGER keep BEFORE DELETE ON jobs BEGIN SELECT RAISE(ABORT, 'kept'); END")
     database.add(b"a")
     async with open_link(database.broker().queue(database.table())) as link:
-        (verdict,) = await link.settle([say(each, MoveToTable("dead")) for each in await link.receive(1)])
+        (verdict,) = await link.settle([settlement_for(each, MoveToTable("dead")) for each in await link.receive(1)])
         assert isinstance(verdict, NotApplied)
     assert (database.row()["payload"], database.rows("dead")) == (b"a", [])
 
@@ -382,7 +382,7 @@ async def test_a_row_without_payload_is_unreadable_not_a_broken_link(tmp_path: P
         assert isinstance(null.unreadable, ValueError)
         assert isinstance(headers.unreadable, ValueError)
         assert (null.delivery.attempt, null.delivery.body, headers.delivery.body) == (2, b"", b"x")
-        assert await link.settle([say(null, Finish()), say(headers, Finish())]) == [None, None]
+        assert await link.settle([settlement_for(null, Finish()), settlement_for(headers, Finish())]) == [None, None]
     assert database.rows() == []
 
 
@@ -397,7 +397,7 @@ async def test_an_unreadable_row_harms_no_neighbour(odd: str, tmp_path: Path) ->
     async with open_link(database.broker().queue(table), Policy(on_undecodable=Drop())) as link:
         received = await link.receive(3)
         assert [each.unreadable is None for each in received] == [True, False, True]
-        assert await link.settle([say(each, Finish()) for each in received]) == [None] * 3
+        assert await link.settle([settlement_for(each, Finish()) for each in received]) == [None] * 3
     assert database.rows() == []
 
 
@@ -416,7 +416,7 @@ async def test_an_attempt_that_is_no_whole_number_is_unreadable(row_mode: bool, 
         received = await link.receive(3)
         assert [each.unreadable is None for each in received] == [True, False, False]
         assert [each.delivery.attempt for each in received] == [1, 5, 5]
-        assert await link.settle([say(each, Finish()) for each in received]) == [None] * 3
+        assert await link.settle([settlement_for(each, Finish()) for each in received]) == [None] * 3
     assert database.rows() == []
 
 
@@ -430,10 +430,10 @@ async def test_an_odd_id_is_settled_as_it_is(tmp_path: Path) -> None:
     async with open_link(database.broker().queue(table)) as link:
         received = await link.receive(10)
         assert [each.delivery.id for each in received] == ["2.5", "ä", "\\xffa", "00ff"]
-        assert await link.settle([say(each, PutBack(count=False)) for each in received]) == [None] * 4
+        assert await link.settle([settlement_for(each, PutBack(count=False)) for each in received]) == [None] * 4
         received = await link.receive(10)
         assert not await link.extend(received)
-        assert await link.settle([say(each, Finish()) for each in received]) == [None] * 4
+        assert await link.settle([settlement_for(each, Finish()) for each in received]) == [None] * 4
     assert database.run("SELECT id FROM jobs") == [(None,)]
 
 
@@ -464,7 +464,7 @@ async def test_two_queues_of_one_broker_settle_side_by_side(tmp_path: Path) -> N
             while len(seen[group]) < 50:
                 received = await link.receive(3)
                 seen[group] += [each.delivery.body for each in received]
-                assert not any(await link.settle([say(each, Finish()) for each in received]))
+                assert not any(await link.settle([settlement_for(each, Finish()) for each in received]))
 
     async with broker.connect():
         with trio.fail_after(20):

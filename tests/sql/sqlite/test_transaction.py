@@ -16,7 +16,7 @@ from links.errors import LeaseLost, OperationFailed, PublishNotAccepted, Transac
 from links.sql import Lease, transaction
 from links.sql.sqlite.connection import SqliteConnection
 from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
 from tests.support.sqlite_fixtures import KEY, Database, Foreigner, Gate, Unleased, broker_of, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
@@ -53,7 +53,7 @@ def notes(database: Database) -> list[bytes]:
     return [row[0] for row in database.run("SELECT body FROM notes ORDER BY body")]
 
 
-def short(database: Database) -> ClaimForm:
+def short(database: Database) -> ClaimStrategy:
     """A claim that does not keep the test waiting when nobody works on it any more."""
     return KEY if isinstance(database, Unleased) else Lease(0.8)
 

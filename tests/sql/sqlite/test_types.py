@@ -24,7 +24,7 @@ from tests.support.sqlite_fixtures import (
     now,
     open_link,
     order,
-    say,
+    settlement_for,
     until,
 )
 
@@ -131,7 +131,7 @@ async def test_a_key_of_any_type(kind: str, keys: list[Any], tmp_path: Path) -> 
             received = await link.receive(10)
             assert sorted(bodies(received)) == sorted(repr(key).encode() for key in keys)
             assert await link.extend(received) == []
-            assert await link.settle([say(each, verb) for each in received]) == [None] * len(keys)
+            assert await link.settle([settlement_for(each, verb) for each in received]) == [None] * len(keys)
     assert database.rows() == []
     assert len(database.rows("dead")) == len(keys)
 
@@ -167,7 +167,9 @@ async def test_reserved_words_and_quotes_as_names(tmp_path: Path) -> None:
             await broker_of(queue).publisher(table).publish(letter, key="k")
         received = await link.receive(2)
         assert ([each.delivery.key for each in received], await link.extend(received)) == (["k", "k"], [])
-        assert await link.settle([say(received[0], Finish()), say(received[1], MoveToTable("dead"))]) == [None, None]
+        assert await link.settle(
+            [settlement_for(received[0], Finish()), settlement_for(received[1], MoveToTable("dead"))]
+        ) == [None, None]
     assert [(row[key], row[done] is None) for row in database_rows(database, "jobs")] == [(1, False)]
     assert [(row[key], row[body]) for row in database_rows(database, "dead")] == [(2, b"b")]
 
@@ -263,7 +265,7 @@ async def test_a_constraint_may_not_settle_by_itself(answer: str, tmp_path: Path
         with pytest.raises(PublishNotAccepted, match=r"UNIQUE constraint failed: jobs\.body"):
             await publisher.publish(b"second")
         (received,) = await link.receive(2)
-        (verdict,) = await link.settle([say(received, MoveToTable("dead"))])
+        (verdict,) = await link.settle([settlement_for(received, MoveToTable("dead"))])
         assert isinstance(verdict, NotApplied)
         assert r"UNIQUE constraint failed: dead.id" in str(verdict)
     assert [row["body"] for row in database.rows("dead")] == ["first"]

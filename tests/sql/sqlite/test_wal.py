@@ -20,7 +20,7 @@ from links.sql.sqlite.connection import SqliteConnection
 from links.sql.sqlite.schema import SqliteSession
 from links.sql.sqlite.watch import SqliteWatch
 from settlement.sql import MoveToTable
-from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, say
+from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for
 
 pytestmark = pytest.mark.sqlite
 
@@ -248,7 +248,7 @@ async def test_a_full_disk_confirms_nothing(tmp_path: Path, monkeypatch: pytest.
         with pytest.raises(PublishNotAccepted, match="full"):  # noqa: PT012 -- how many were confirmed is asked
             for published in range(100):  # noqa: B007 -- as above
                 await broker.publisher(database.table()).publish(b"x" * 3_000)
-        verdicts = await link.settle([say(one, MoveToTable("dead")), *finish([other])])
+        verdicts = await link.settle([settlement_for(one, MoveToTable("dead")), *finish([other])])
         assert isinstance(verdicts[0], NotApplied)
         assert "full" in str(verdicts[0])
         assert verdicts[1] is None

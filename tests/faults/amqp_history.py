@@ -217,8 +217,8 @@ class _Stamped(Message):
 class _WatchedPeer(ServerConnection):
     broker: WatchedBroker
 
-    def _tell(self) -> None:
-        super()._tell()  # what came at once is one: a disposition, and behind it its credit
+    def _dispatch_events(self) -> None:
+        super()._dispatch_events()  # what came at once is one: a disposition, and behind it its credit
         story = self.broker.story
         for consumer in self.consumers.values():
             limit = max(each.limit for each in story.consumers)
