@@ -25,11 +25,11 @@ from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import server
 from tests.support.availability import skip_if_unavailable
 
-TURNS: Final = {"server_round_robin": "1", "min_pool_size": "3", "max_client_conn": "500"}
-"""So each transaction soon gets another session than the one before."""
+ROUND_ROBIN: Final = {"server_round_robin": "1", "min_pool_size": "3", "max_client_conn": "500"}
+"""PgBouncer settings that rotate successive transactions through different sessions."""
 GIVEN: Final = os.environ.get("TEST_POSTGRES_URL", "")
 
-_SAID: Final = b"""
+_SNAPSHOT: Final = b"""
 SELECT datallowconn, datconnlimit, datdba, datacl::text,
     (SELECT array_agg(setrole || setconfig::text ORDER BY setrole) FROM pg_db_role_setting WHERE setdatabase = d.oid),
     (SELECT concat(nspowner, nspacl, obj_description(oid)) FROM pg_namespace WHERE nspname = 'public'),
@@ -43,15 +43,15 @@ SELECT datallowconn, datconnlimit, datdba, datacl::text,
     (SELECT count(*) FROM pg_publication), (SELECT count(*) FROM pg_transform), (SELECT count(*) FROM pg_ts_config),
     (SELECT count(*) FROM pg_ts_dict), (SELECT count(*) FROM pg_type)
 FROM pg_database d WHERE datname = current_database()"""
-"""What may be said of a database, and how many things of each kind are there."""
+"""Reads a database's settings and privileges, and counts its objects of each kind."""
 _CLEAN: Final = b"""
 SET client_min_messages = warning;
 DROP SCHEMA IF EXISTS public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 COMMENT ON SCHEMA public IS 'standard public schema';
 GRANT USAGE ON SCHEMA public TO PUBLIC"""
-_WITHIN: Final = 10.0
-"""Seconds for the backends of a test to end in."""
+_TERMINATE_TIMEOUT: Final = 10.0
+"""Seconds to wait for a test's backends to terminate."""
 
 
 @pytest.fixture(scope="session")
@@ -66,13 +66,13 @@ def postgres() -> Generator[str, None, None]:
 
 @contextmanager
 def a_database(server: str) -> Generator[str, None, None]:
-    """The URL of an empty database, dropped behind the block, with whoever is still connected."""
-    with psycopg.connect(server, autocommit=True) as connection, _made(server, connection) as url:
+    """Yield the URL of a new database, and drop it afterwards even if clients are still connected."""
+    with psycopg.connect(server, autocommit=True) as connection, _temporary_database(server, connection) as url:
         yield url
 
 
 @contextmanager
-def _made(server: str, connection: psycopg.Connection[Any]) -> Generator[str, None, None]:
+def _temporary_database(server: str, connection: psycopg.Connection[Any]) -> Generator[str, None, None]:
     name = f"test_{uuid.uuid4().hex[:12]}"
     connection.execute(f'CREATE DATABASE "{name}"'.encode())
     try:
@@ -82,11 +82,11 @@ def _made(server: str, connection: psycopg.Connection[Any]) -> Generator[str, No
 
 
 class Databases:
-    """Empty databases, one at a time: the same one again where it is as it was when it was new.
+    """Provides one empty database at a time, reusing it if it can be reset.
 
-    Behind a test its backends are ended, and schema public is made again. Whatever else a test may leave in a database
-    (schemas, extensions, event triggers, large objects) or say of it (settings, limits, rights) is found by a look at
-    its catalogs, and then the database is dropped. Roles are the server's, and their tests'.
+    After each test, its backends are terminated and the schema `public` is recreated. If the catalogs show any other
+    change (schemas, extensions, event triggers, large objects, settings, limits or privileges), the database is
+    dropped. Roles belong to the server, so tests must remove the ones that they create.
     """
 
     def __init__(self, server: str) -> None:
@@ -94,36 +94,36 @@ class Databases:
         self._connection = psycopg.connect(server, autocommit=True)
         self._stack = ExitStack()
         self._url: str | None = None
-        self._new: Any = None
+        self._initial_snapshot: Any = None
 
     @contextmanager
     def one(self) -> Generator[str, None, None]:
-        """The URL of an empty database, for the block."""
+        """Yield the URL of an empty database."""
         if self._url is None:
-            self._url = self._stack.enter_context(_made(self._server, self._connection))
+            self._url = self._stack.enter_context(_temporary_database(self._server, self._connection))
             with psycopg.connect(self._url) as connection:
-                self._new = connection.execute(_SAID).fetchone()
+                self._initial_snapshot = connection.execute(_SNAPSHOT).fetchone()
         try:
             yield self._url
         finally:
             self._end_backends(urlsplit(self._url).path.lstrip("/"))
-            if not self._as_new(self._url):
+            if not self._reset(self._url):
                 self._drop()
 
-    def _as_new(self, url: str) -> bool:
+    def _reset(self, url: str) -> bool:
         try:
             with psycopg.connect(url, autocommit=True) as connection:
                 connection.execute(_CLEAN)
-                return bool(connection.execute(_SAID).fetchone() == self._new)
-        except psycopg.Error:  # it lets nobody in, takes no writes, gives a statement no time
+                return bool(connection.execute(_SNAPSHOT).fetchone() == self._initial_snapshot)
+        except psycopg.Error:  # connections are disallowed, or it is read-only, or statements time out
             return False
 
     def _end_backends(self, name: str) -> None:
-        """Of this database, and wait until they are gone: they may hold locks."""
-        end = time.monotonic() + _WITHIN
+        """Terminate the database's backends and wait for them to exit, because they may hold locks."""
+        end = time.monotonic() + _TERMINATE_TIMEOUT
         query = b"SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = %s"
         while self._connection.execute(query, [name]).fetchone() != (0,):
-            assert time.monotonic() < end, f"backends of {name} do not end"
+            assert time.monotonic() < end, f"backends of {name} did not terminate"
             time.sleep(0.002)
 
     def _drop(self) -> None:
@@ -131,7 +131,7 @@ class Databases:
         self._stack.close()
 
     def close(self) -> None:
-        """Drop what there is."""
+        """Drop the current database and disconnect."""
         self._drop()
         self._connection.close()
 
@@ -139,30 +139,30 @@ class Databases:
 @pytest.fixture(scope="session")
 def databases(postgres: str) -> Generator[Databases, None, None]:
     """The databases of this process."""
-    made = Databases(postgres)
-    yield made
-    made.close()
+    provider = Databases(postgres)
+    yield provider
+    provider.close()
 
 
 @pytest.fixture
 def database(databases: Databases) -> Generator[str, None, None]:
-    """The URL of an empty database; what a test leaves in it is gone behind the test."""
+    """The URL of an empty database, which is reset after the test."""
     with databases.one() as url:
         yield url
 
 
 @pytest.fixture(scope="session")
 def pooler(postgres: str) -> Generator[str, None, None]:
-    """The URL of a pgbouncer in front of that server, in transaction mode.
+    """The URL of a PgBouncer in transaction mode in front of the server.
 
-    Where it cannot be had that is a skip, and under `--require postgres` a failure: Debian stable has it.
+    If PgBouncer is unavailable, the test is skipped, or fails under `--require postgres`.
     """
-    with skip_if_unavailable("PgBouncer"), pgbouncer(postgres, **TURNS) as url:
+    with skip_if_unavailable("PgBouncer"), pgbouncer(postgres, **ROUND_ROBIN) as url:
         yield url
 
 
 def through(pooler: str, database: str) -> str:
-    """The database, through the pooler."""
+    """Return the URL that reaches `database` through `pooler`."""
     return urlunsplit(urlsplit(database)._replace(netloc=urlsplit(pooler).netloc))
 
 

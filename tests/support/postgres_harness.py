@@ -14,29 +14,31 @@ from tests.support.postgres_tables import PostgresTables
 
 @attrs.define
 class PostgresHarness(Harness):
-    """Queues in one database: a table each, or a group each of one table."""
+    """Creates each queue as a separate table or, if `grouped`, as a group in a shared table."""
 
     url: str
     grouped: bool = False
     bare: bool = False
-    """Without the columns that may be left out: nothing counts, no delay is kept."""
+    """Omit the optional attempt and due-time columns."""
     marks: bool = False
-    """Finished rows stay."""
+    """Mark finished rows instead of deleting them."""
     texts: bool = False
-    """Headers are a text, not jsonb."""
+    """Store headers as text instead of jsonb."""
     locks: bool = False
-    """No lease: row locks."""
+    """Use row locks instead of leases."""
     keyed: bool = False
-    """No lease: advisory locks."""
+    """Use advisory locks instead of leases."""
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False)
+        supported = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False)
         if self.locks or self.keyed:
-            can = attrs.evolve(can, lease=None, settles=SettlementMode.ALONE)
+            supported = attrs.evolve(supported, lease=None, settles=SettlementMode.ALONE)
         if self.bare:
-            can = attrs.evolve(can, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False)
-        self.capabilities = can
+            supported = attrs.evolve(
+                supported, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False
+            )
+        self.capabilities = supported
 
     def table(self, name: str) -> Table[bytes]:
         return Table(

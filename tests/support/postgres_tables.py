@@ -1,6 +1,4 @@
-"""Queue tables on PostgreSQL for the tests: the shapes of tests/support/sqlite_fixtures.py, in a database of their
-own.
-"""
+"""PostgreSQL queue tables for tests, with the same columns as those in `sqlite_fixtures`."""
 
 from __future__ import annotations
 
@@ -63,7 +61,10 @@ def _connected(url: str, *, reusable: bool = True) -> Generator[psycopg.Connecti
 
 @attrs.define
 class PostgresTables:
-    """`url`: of the database. `counts`: with an attempt column; so `grouped`, `marks` (processed_at), `leased`."""
+    """The tables `jobs` and `dead` in the database at `url`.
+
+    The flags add columns: `counts` (attempt), `grouped` (grp), `marks` (processed_at) and `leased` (locked_until).
+    """
 
     url: str
     counts: bool = True
@@ -108,7 +109,7 @@ class PostgresTables:
         return SqlBroker(self.url, poll_interval=poll_interval)
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
-        """One statement of somebody else, in autocommit; its rows, where it gives some."""
+        """Execute a statement in autocommit on a separate connection, and return its rows, if any."""
         with _connected(self.url, reusable=not _AFFECTS_SESSIONS.search(statement)) as connection:
             cursor = connection.execute(statement.encode(), values or None)
             return cursor.fetchall() if cursor.description else []
@@ -122,8 +123,8 @@ class PostgresTables:
                     connection.execute("INSERT INTO jobs (payload, grp) VALUES (%s, %s)", [payload, group])
 
     def add_to(self, table: str, **values: Any) -> None:
-        columns, places = ", ".join(values), ", ".join(["%s"] * len(values))
-        self.run(f"INSERT INTO {table} ({columns}) VALUES ({places})", *values.values())  # noqa: S608
+        columns, placeholders = ", ".join(values), ", ".join(["%s"] * len(values))
+        self.run(f"INSERT INTO {table} ({columns}) VALUES ({placeholders})", *values.values())  # noqa: S608
 
     def rows(self, table: str = "jobs") -> list[dict[str, Any]]:
         with _connected(self.url) as connection, connection.cursor(row_factory=dict_row) as cursor:

@@ -1,7 +1,7 @@
-"""A service of its own process on a queue table of the tests' kits: `Child` here, the program behind `-m`.
+"""A queue-table consumer that runs in a subprocess (with `-m`), and `Child`, which controls it.
 
-It says a line of JSON for whatever happens, with a time of the clock that all processes share (`time.monotonic()`);
-when its standard input ends it drains, and says its books. What a handler does is written in the message: see `work`.
+The process prints each event as a line of JSON with a `time.monotonic()` timestamp, which is comparable across
+processes. When its standard input closes, it drains and prints its ledgers.
 """
 
 from __future__ import annotations
@@ -40,45 +40,49 @@ FAKETIME: Final = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")
 def message(
     name: str, *, hold: float = 0.0, shielded: bool = False, outcomes: tuple[str, ...] = (), fill: int = 0
 ) -> bytes:
-    """A message that tells its handler what to do.
+    """Build a message body that scripts the handler.
 
-    `hold`: seconds; `shielded`: from cancellations. `outcomes`: of each attempt, "retry" or "after"; then `Ack`.
-    `fill`: bytes that it carries besides.
+    Args:
+        name: Identifies the message in events.
+        hold: Seconds for which the handler sleeps.
+        shielded: Whether the sleep is shielded from cancellation.
+        outcomes: "retry" or "after" for each attempt before the final `Ack`.
+        fill: Bytes of padding.
     """
     return json.dumps(
         {"name": name, "hold": hold, "shielded": shielded, "outcomes": outcomes, "fill": "x" * fill}
     ).encode()
 
 
-def say(*what: Any) -> None:
+def emit(*what: Any) -> None:
     os.write(1, json.dumps([*what, time.monotonic()]).encode() + b"\n")
 
 
 async def work(delivery: Delivery[bytes], claimer: str) -> Outcome:
-    """The handler."""
-    asked = json.loads(delivery.body)
-    say("began", asked["name"], delivery.attempt, claimer)
+    """Handle a delivery as scripted by `message`."""
+    script = json.loads(delivery.body)
+    emit("began", script["name"], delivery.attempt, claimer)
     try:
-        with trio.CancelScope(shield=asked["shielded"]):
-            await trio.sleep(asked["hold"])
+        with trio.CancelScope(shield=script["shielded"]):
+            await trio.sleep(script["hold"])
     except trio.Cancelled:
-        say("cancelled", asked["name"], delivery.attempt, claimer)
+        emit("cancelled", script["name"], delivery.attempt, claimer)
         raise
-    say("ended", asked["name"], delivery.attempt, claimer)
-    if delivery.attempt <= len(asked["outcomes"]):
-        return Retry() if asked["outcomes"][delivery.attempt - 1] == "retry" else RetryAfter(0.02)
+    emit("ended", script["name"], delivery.attempt, claimer)
+    if delivery.attempt <= len(script["outcomes"]):
+        return Retry() if script["outcomes"][delivery.attempt - 1] == "retry" else RetryAfter(0.02)
     return Ack()
 
 
 def queue_of(options: Mapping[str, Any]) -> SqlQueue[bytes]:
-    """A queue on what the options name."""
-    lease = options["lease"]  # seconds; a key; None: a row lock
+    """Return the queue that `options` describes."""
+    lease = options["lease"]  # lease seconds, an advisory lock key, or None for row locks
     tables: PostgresTables | MysqlTables | Database
     if "url" not in options:
         tables = Database(Path(options["path"]))
     else:
-        kit = PostgresTables if options["url"].startswith("postgres") else MysqlTables
-        tables = kit(options["url"], leased=isinstance(lease, float))
+        tables_class = PostgresTables if options["url"].startswith("postgres") else MysqlTables
+        tables = tables_class(options["url"], leased=isinstance(lease, float))
     claim = AdvisoryLock(lease) if isinstance(lease, str) else None if lease is None else Lease(lease)
     return tables.broker(options.get("poll", 0.1)).queue(tables.table(), claim=claim)
 
@@ -92,43 +96,43 @@ async def _main(options: Mapping[str, Any]) -> None:
                 queue_of(options), handler, policy=Policy(), concurrency=options.get("concurrency", 1), name="jobs"
             )
             runtimes.append(await stack.enter_async_context(open_runtime(subscription)))
-        say("ready", time.time(), dt.datetime.now(dt.UTC).timestamp())
+        emit("ready", time.time(), dt.datetime.now(dt.UTC).timestamp())
         await trio.to_thread.run_sync(sys.stdin.buffer.read, abandon_on_cancel=True)
     for runtime in runtimes:
         ledger = runtime.ledger("jobs")
-        say("books", _line(ledger))
+        emit("books", _summarize(ledger))
 
 
-def _line(ledger: Ledger) -> dict[str, Any]:
+def _summarize(ledger: Ledger) -> dict[str, Any]:
     names = ("received", "acked", "retried", "delayed", "superseded", "unsettled", "unknown")
     return {"balanced": ledger.balanced, **{name: getattr(ledger, name) for name in names}}
 
 
 class Child:
-    """The process, and what it has said so far."""
+    """A consumer process and the events that it has printed so far."""
 
     def __init__(self, process: trio.Process, errors: Path) -> None:
         self._process, self._errors = process, errors
         self.told: list[list[Any]] = []
-        self._silent = trio.Event()
-        """It has ended, and all that it said is in `told`."""
+        self._output_closed = trio.Event()
+        """Set once all of the process's output has been read."""
 
     async def listen(self) -> None:
-        """Take in what it says, until it ends."""
+        """Collect events until the process closes its output."""
         assert self._process.stdout is not None
         left = b""
-        async for some in self._process.stdout:
-            *lines, left = (left + some).split(b"\n")
+        async for chunk in self._process.stdout:
+            *lines, left = (left + chunk).split(b"\n")
             self.told += [json.loads(line) for line in lines]
-        self._silent.set()
+        self._output_closed.set()
 
     def said(self, what: str, name: str | None = None) -> list[list[Any]]:
-        """Every line of this kind, and of this message."""
+        """Return the events of kind `what`, optionally only those for the message `name`."""
         return [line for line in self.told if line[0] == what and (name is None or line[1] == name)]
 
     async def until(self, what: str, name: str | None = None, within: float = 20.0) -> list[Any]:
-        """Wait for such a line."""
-        await until(lambda: self.said(what, name) or self._silent.is_set(), within)
+        """Wait for the first matching event and return it."""
+        await until(lambda: self.said(what, name) or self._output_closed.is_set(), within)
         assert self.said(what, name), f"{self.told} {self.errors}"
         return self.said(what, name)[0]
 
@@ -139,24 +143,24 @@ class Child:
         self._process.send_signal(signal.SIGCONT)
 
     async def books(self, within: float = 30.0) -> list[dict[str, Any]]:
-        """Let it drain and end: the books of each of its claimers."""
+        """Drain and stop the process, and return the ledger of each of its consumers."""
         assert self._process.stdin is not None
         await self._process.stdin.aclose()
         with trio.fail_after(within):
             await self._process.wait()
-            await self._silent.wait()  # each claimer has its own line, and they may be read one after the other
+            await self._output_closed.wait()  # some ledger lines may not have been read yet
         assert self._process.returncode == 0, self.errors
         return [line[1] for line in self.said("books")]
 
     @property
     def seconds(self) -> float:
-        """Of CPU that it has spent."""
+        """The CPU time that the process has used."""
         fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     @property
     def errors(self) -> str:
-        """What it has logged: warnings and worse."""
+        """The process's log, at level WARNING and above."""
         return self._errors.read_text()
 
     async def kill(self) -> None:
@@ -167,11 +171,14 @@ class Child:
 
 @asynccontextmanager
 async def a_child(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncGenerator[Child, None]:
-    """A process that serves, killed at the end of the block if it is there still.
+    """Start a consumer process, and kill it at the end of the block if it is still running.
 
-    `options`: `url` of a PostgreSQL or `path` of an SQLite file; `lease` in seconds, None: row locks; `claimers`, a
-    broker and a runtime each; `concurrency`, `poll`. `ahead`: seconds by which its wall clock is ahead. `reconnect`:
-    seconds for which a lost PostgreSQL connection is retried before the broker restarts.
+    Args:
+        folder: The directory for the log file.
+        ahead: Seconds by which the process's wall clock is ahead.
+        **options: `url` (a server) or `path` (a SQLite file), `lease` (see `queue_of`), `claimers` (the number of
+            runtimes, each with its own broker), `concurrency`, `poll`, and `reconnect` (seconds for which a lost
+            PostgreSQL connection is retried before the broker restarts).
     """
     environment = dict(os.environ)
     if ahead and FAKETIME.exists():
@@ -181,10 +188,10 @@ async def a_child(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncG
         options["ahead"] = ahead
     errors = folder / f"errors-{time.monotonic_ns()}"
     async with trio.open_nursery() as nursery:
-        with errors.open("wb") as written:
+        with errors.open("wb") as log_file:
             command = [sys.executable, "-m", "tests.support.sql_consumer", json.dumps(options)]
             process = await trio.lowlevel.open_process(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=written, env=environment
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log_file, env=environment
             )
         child = Child(process, errors)
         try:
@@ -198,7 +205,7 @@ async def a_child(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncG
 
 
 def _set_clock(ahead: float) -> None:
-    """Where there is no libfaketime: what this program's own code asks for."""
+    """Offset the wall clock of the `time` module, as a fallback for libfaketime."""
     seconds, nanoseconds = time.time, time.time_ns
     time.time = lambda: seconds() + ahead
     time.time_ns = lambda: nanoseconds() + round(ahead * 1e9)

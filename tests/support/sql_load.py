@@ -23,7 +23,7 @@ CLAIMERS = 8
 
 @attrs.define
 class Sent:
-    """What producers have sent: what was confirmed, and what may be there or not."""
+    """The names of published messages, split by whether the publish was confirmed or its result is unknown."""
 
     confirmed: set[str] = attrs.Factory(set[str])
     unknown: set[str] = attrs.Factory(set[str])
@@ -33,7 +33,7 @@ OUTCOMES: list[tuple[str, ...]] = [(), (), (), ("retry",), ("after",), ("retry",
 
 
 def asked(name: str) -> tuple[str, ...]:
-    """The outcomes that a message asks for, before its `Ack`."""
+    """Return the outcomes that are scripted for a message before its `Ack`."""
     _, _, number = name.partition(".")
     return OUTCOMES[int(number.partition(".")[0]) % len(OUTCOMES)] if number else ()
 
@@ -71,14 +71,14 @@ async def produce(
 
 @asynccontextmanager
 async def claimers(folder: Path, url: str, lease: float | str | None) -> AsyncGenerator[list[Child], None]:
-    """Two processes with four claimers each."""
+    """Start two processes with four consumers each."""
     options: dict[str, Any] = {"url": url, "lease": lease, "claimers": CLAIMERS // 2}
     async with a_child(folder, **options) as one, a_child(folder, **options) as other:
         yield [one, other]
 
 
 def overlaps(children: list[Child]) -> list[tuple[str, Any]]:
-    """Messages that were in work twice at one time."""
+    """Return the messages that two handlers processed at the same time."""
     spans: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for child in children:
         begun: dict[tuple[str, int, str], float] = {}
@@ -99,7 +99,7 @@ def overlaps(children: list[Child]) -> list[tuple[str, Any]]:
 
 
 def handled(children: list[Child]) -> dict[str, int]:
-    """How often each message's handler came to its end."""
+    """Count the completed handler calls for each message."""
     counts: dict[str, int] = defaultdict(int)
     for child in children:
         for line in child.said("ended"):

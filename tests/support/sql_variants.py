@@ -1,4 +1,4 @@
-"""Every form of a queue table that there is, on every database, single deliveries and batches: `Place`."""
+"""`Backend` runs a test on any database and claim strategy, with single deliveries or batches."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ ON_POSTGRES = [
     for name in ("postgres lease", "postgres row lock", "postgres advisory")
 ]
 ON_MYSQL = [
-    pytest.param(f"{kind} {form}", marks=[pytest.mark.mysql, pytest.mark.servers, *marks], id=f"{kind} {form}")
+    pytest.param(f"{kind} {strategy}", marks=[pytest.mark.mysql, pytest.mark.servers, *marks], id=f"{kind} {strategy}")
     for kind, marks in (("mariadb", []), ("mysql", [pytest.mark.long]))
-    for form in ("lease", "row lock", "advisory")
+    for strategy in ("lease", "row lock", "advisory")
 ]
-"""MariaDB too."""
+"""Includes MariaDB."""
 FORMS = [
     *ON_POSTGRES,
     pytest.param("sqlite lease", marks=pytest.mark.sqlite, id="sqlite lease"),
@@ -48,9 +48,9 @@ FORMS = [
 
 @attrs.define
 class Backend:
-    """A database with the tables `jobs` and `dead` of one form.
+    """A database with the tables `jobs` and `dead` for one claim strategy.
 
-    `size`: 1 for single deliveries, else how many a batch has.
+    `size` is the batch size, or 1 for single deliveries.
     """
 
     name: str
@@ -59,7 +59,7 @@ class Backend:
 
     @classmethod
     def of(cls, name: str, size: int, request: pytest.FixtureRequest, **shape: Any) -> Backend:
-        """An empty one."""
+        """Return a backend with an empty database."""
         if name.startswith("postgres"):
             return cls(name, size, PostgresTables(request.getfixturevalue("database"), leased="lease" in name, **shape))
         for kind in KINDS:
@@ -79,12 +79,12 @@ class Backend:
 
     @property
     def mysql(self) -> bool:
-        """Or MariaDB."""
+        """Whether the server is MySQL or MariaDB."""
         return isinstance(self.tables, MysqlTables)
 
     @property
     def broker_url(self) -> str:
-        """Of PostgreSQL."""
+        """The database URL (PostgreSQL only)."""
         assert isinstance(self.tables, PostgresTables)
         return self.tables.url
 
@@ -115,13 +115,13 @@ class Backend:
         return self.broker().queue(self.table() if table is None else table, claim=self.claim, group=group)
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
-        """Of somebody else, in autocommit; a place for a value is ?."""
+        """Execute a statement in autocommit on a separate connection. Use `?` for placeholders."""
         if isinstance(self.tables, PostgresTables | MysqlTables):
             return self.tables.run(statement.replace("?", "%s"), *values)
         return self.tables.run(statement, *values)
 
     async def alter(self, statement: str) -> None:
-        """The same in a thread: it may wait for what is in hand here."""
+        """Call `run` in a thread, because the statement may wait for locks held by deliveries in flight."""
         await trio.to_thread.run_sync(self.run, statement)
 
     def add(self, *payloads: bytes) -> None:
@@ -134,30 +134,31 @@ class Backend:
         return [row["payload"] for row in self.rows(table)]
 
     def refuse(self, action: str, when: str, table: str = "jobs") -> None:
-        """A trigger refuses "bad" while the table `refusing` has a row: `action` is "raise" or "ignore".
+        """Create a trigger that rejects the payload "bad" while the table `refusing` has a row.
 
-        So DELETE FROM refusing mends it: to drop a trigger would wait for a row lock in hand. On MySQL and MariaDB a
-        trigger cannot ignore a statement; it leaves the lease and the attempt as they were.
+        `action` is "raise" or "ignore". Disable the trigger with DELETE FROM refusing, because DROP TRIGGER would wait
+        for row locks. MySQL and MariaDB triggers cannot suppress a statement, so there "ignore" keeps the old lease and
+        attempt instead.
         """
         self.run("CREATE TABLE refusing AS SELECT 1 AS one")
         if self.mysql:
             kept = "".join(
                 f"SET NEW.{column} = OLD.{column}; " for column in ("attempt", "locked_until")[: 1 + self.leased]
             )
-            said = "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'; " if action == "raise" else kept
+            effect = "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'; " if action == "raise" else kept
             bad = "OLD.payload = 'bad' AND EXISTS (SELECT 1 FROM refusing)"
-            self.run(f"CREATE TRIGGER say {when} ON {table} FOR EACH ROW BEGIN IF {bad} THEN {said}END IF; END")
+            self.run(f"CREATE TRIGGER say {when} ON {table} FOR EACH ROW BEGIN IF {bad} THEN {effect}END IF; END")
             return
         bad = "OLD.payload = 'bad'" if self.postgres else "OLD.payload = X'626164'"
-        when_it_is = bad + " AND EXISTS (SELECT 1 FROM refusing)"  # noqa: S608 -- literals
+        condition = bad + " AND EXISTS (SELECT 1 FROM refusing)"  # noqa: S608 -- literals
         if self.postgres:
-            said = "RAISE 'not today'" if action == "raise" else "RETURN NULL"
-            body = f"BEGIN IF {when_it_is} THEN {said}; END IF; RETURN COALESCE(NEW, OLD); END"
+            effect = "RAISE 'not today'" if action == "raise" else "RETURN NULL"
+            body = f"BEGIN IF {condition} THEN {effect}; END IF; RETURN COALESCE(NEW, OLD); END"
             self.run(f"CREATE FUNCTION say() RETURNS trigger LANGUAGE plpgsql AS $$ {body} $$")
             self.run(f"CREATE TRIGGER say {when} ON {table} FOR EACH ROW EXECUTE FUNCTION say()")
         else:
-            said = "RAISE(ABORT, 'not today')" if action == "raise" else "RAISE(IGNORE)"
-            self.run(f"CREATE TRIGGER say {when} ON {table} FOR EACH ROW WHEN {when_it_is} BEGIN SELECT {said}; END")
+            effect = "RAISE(ABORT, 'not today')" if action == "raise" else "RAISE(IGNORE)"
+            self.run(f"CREATE TRIGGER say {when} ON {table} FOR EACH ROW WHEN {condition} BEGIN SELECT {effect}; END")
 
 
 def shorten_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +176,10 @@ async def serving(
     queue: SqlQueue[Any] | None = None,
     concurrency: int = 1,
 ) -> AsyncGenerator[tuple[Runtime, Callable[[], Ledger]], None]:
-    """A runtime that serves the queue as "billing", with its books as they stand; of a batch each one is handled."""
+    """Run the subscription "billing", and yield the runtime and a function that returns its ledger.
+
+    For batches, `handler` is called once per delivery.
+    """
 
     async def batch(deliveries: Sequence[Delivery[Any]]) -> Sequence[Outcome | None]:
         return [await handler(delivery) for delivery in deliveries]
@@ -188,5 +192,5 @@ async def serving(
         subscription = BatchSubscription(
             source, batch, size=backend.size, policy=policy, name="billing", concurrency=concurrency
         )
-    async with open_runtime(subscription, close_timeout=30.0) as runtime:  # machines are slow now and then
+    async with open_runtime(subscription, close_timeout=30.0) as runtime:  # allow for slow machines
         yield runtime, lambda: runtime.ledger("billing")

@@ -1,4 +1,4 @@
-"""What the tests of links.sql on SQLite stand on: a file with a queue table, looked at by a connection of its own."""
+"""Helpers for SQL tests: a SQLite file with queue tables, inspected through separate connections."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TIMES = ("REAL", "INTEGER", "TEXT")
 
 
 def seconds(stored: Any) -> float:
-    """Unix seconds of a time as a column of any of the three types holds it."""
+    """Convert a stored time of any of the three types to Unix seconds."""
     match stored:
         case str():
             return datetime.strptime(stored, "%Y-%m-%dT%H:%M:%S.%fZ").replace(tzinfo=UTC).timestamp()
@@ -44,7 +44,7 @@ def seconds(stored: Any) -> float:
 
 
 def stored(moment: float, times: str) -> Any:
-    """As such a column holds it."""
+    """Convert Unix seconds to the value stored in a column of type `times`."""
     match times:
         case "TEXT":
             return datetime.fromtimestamp(moment, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
@@ -56,16 +56,16 @@ def stored(moment: float, times: str) -> Any:
 
 @attrs.define
 class Database:
-    """A file with a table `jobs` of every role, and `dead` with the same columns."""
+    """A SQLite file with a queue table `jobs` and a table `dead` with the same columns."""
 
     path: Path
     times: str = "REAL"
     grouped: bool = False
     marks: bool = False
-    """Has it a processed_at column?"""
+    """Whether the tables have a `processed_at` column."""
     counts: bool = True
     retries: str = "NOT NULL DEFAULT {zero}"
-    """What else is declared of retry_after; zero is the beginning of time."""
+    """The constraints of `retry_after`. `{zero}` stands for the Unix epoch."""
 
     def create(self) -> Database:
         zero = "'1970-01-01T00:00:00.000000Z'" if self.times == "TEXT" else "0"
@@ -115,7 +115,7 @@ class Database:
         limit: int | None = None,
         poll: float = 0.05,
     ) -> SqlQueue[Any]:
-        """On a broker of its own."""
+        """Return a queue on a new broker."""
         return self.broker(poll).queue(table or self.table(), claim=claim, group=group, limit=limit)
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
@@ -145,7 +145,7 @@ class Database:
 
 @attrs.define
 class Unleased(Database):
-    """Its tables have no locked_until, so they are for advisory locks: by `KEY`, the default."""
+    """A database without `locked_until` columns. Its queues use the advisory lock `KEY` by default."""
 
     def create(self) -> Unleased:
         super().create()
@@ -165,7 +165,7 @@ class Unleased(Database):
 
 
 class Foreigner:
-    """Another process, as far as SQLite can tell: a connection that may hold the write lock."""
+    """Holds the write lock for the duration of a `with` block, as another process would."""
 
     def __init__(self, database: Database) -> None:
         self.connection = sqlite3.connect(database.path, isolation_level=None, timeout=5.0)
@@ -179,8 +179,8 @@ class Foreigner:
         self.connection.close()
 
 
-def nothing_lost(received: Received[Any], line: FinalStatus) -> None:
-    raise AssertionError(f"{received} was lost: {line}")
+def nothing_lost(received: Received[Any], status: FinalStatus) -> None:
+    raise AssertionError(f"{received} was lost: {status}")
 
 
 @asynccontextmanager
@@ -198,13 +198,13 @@ async def open_link(queue: SqlQueue[Any], policy: Policy = Policy()) -> AsyncGen
 
 
 def order(queue: SqlQueue[Any], received: Received[Any], outcome: Ending, policy: Policy | None = None) -> Settlement:
-    """As the runtime orders: a handler was called."""
+    """Mark the delivery as started and build the settlement for `outcome`, as the runtime does."""
     received.started = True
     return Settlement(received, queue.decide(outcome, received.delivery, policy or Policy()))
 
 
 def settlement_for(received: Received[Any], verb: Verb) -> Settlement:
-    """As the runtime orders: a handler was called."""
+    """Mark the delivery as started and build a settlement with the given action."""
     received.started = True
     return Settlement(received, Plan(FinalStatus.ACKED, verb))
 
@@ -214,16 +214,16 @@ def bodies(received: Iterable[Received[Any]]) -> list[bytes]:
 
 
 async def until(condition: Callable[[], object], within: float = 30.0) -> None:
-    """Wait for a condition, not for seconds. One that is slow, as a query on a busy machine, leaves the loop time."""
+    """Poll until `condition` is true. A slow condition is polled less often, so that other tasks can run."""
     with trio.fail_after(within):
-        asked = time.perf_counter()
+        started = time.perf_counter()
         while not condition():
-            await trio.sleep(max(0.005, time.perf_counter() - asked))
-            asked = time.perf_counter()
+            await trio.sleep(max(0.005, time.perf_counter() - started))
+            started = time.perf_counter()
 
 
 def near(moment: float, expected: float, slack: float = 3.0) -> bool:
-    """Is that time about as expected? Machines are slow now and then, so from below it is exact to 50 ms."""
+    """Return whether `moment` is at most 50 ms before `expected` and at most `slack` seconds after it."""
     return expected - 0.05 <= moment <= expected + slack
 
 
@@ -241,14 +241,14 @@ def finish(received: Sequence[Received[Any]]) -> list[Any]:
 
 
 class Gate:
-    """Holds the database's thread before BEGIN, so that a test can act while a hop is under way."""
+    """Blocks the database thread before BEGIN, so that a test can act while an operation is in flight."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._changed = threading.Condition()
-        """For what follows: else one that enters at the wrong moment is not counted, or not let through."""
+        """Guards the fields below, so that no entry or wake-up is missed."""
         self._shut = False
         self._through = 0
-        """So many of those that have entered may go on."""
+        """How many of the calls that have entered may proceed."""
         self.entered = 0
         original = SqliteConnection.transact
 
@@ -271,7 +271,7 @@ class Gate:
             self._shut = True
 
     def let_through(self) -> None:
-        """Those that wait, and no other one."""
+        """Release the threads that are waiting now, but keep the gate shut."""
         with self._changed:
             self._through = self.entered
             self._changed.notify_all()
@@ -283,6 +283,6 @@ class Gate:
 
 
 def broker_of(queue: SqlQueue[Any]) -> SqlBroker:
-    """A queue's broker, as what it is."""
+    """Return the queue's broker, typed as `SqlBroker`."""
     assert isinstance(queue.broker, SqlBroker)
     return queue.broker

@@ -1,4 +1,4 @@
-"""The advisory form on SQLite: a row is in work while this process holds its key."""
+"""Advisory locks on SQLite: a row is claimed while this process holds its key."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.virtual_clock import VirtualClock
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
-CAPPED = Policy(max_attempts=1, dead_letter="dead")
+ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 
 
 @pytest.fixture
@@ -38,12 +38,12 @@ def database(tmp_path: Path) -> Unleased:
 
 
 @asynccontextmanager
-async def linked(queue: SqlQueue[Any], *, limit: int = 4, size: int = 1) -> AsyncGenerator[Link[Any], None]:
+async def open_limited_link(queue: SqlQueue[Any], *, limit: int = 4, size: int = 1) -> AsyncGenerator[Link[Any], None]:
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=limit, size=size) as link:
         yield link
 
 
-async def some(link: Link[Any], count: int) -> list[Received[Any]]:
+async def receive_exactly(link: Link[Any], count: int) -> list[Received[Any]]:
     found: list[Received[Any]] = []
     with trio.fail_after(20):
         while len(found) < count:
@@ -51,8 +51,8 @@ async def some(link: Link[Any], count: int) -> list[Received[Any]]:
     return found
 
 
-async def nothing(link: Link[Any], seconds: float = 0.3) -> bool:
-    """Does the link hand over nothing for so long?"""
+async def receives_nothing(link: Link[Any], seconds: float = 0.3) -> bool:
+    """Return whether the link delivers nothing for `seconds`."""
     with trio.move_on_after(seconds):
         return not await link.receive(1)
     return True
@@ -65,24 +65,24 @@ async def nothing(link: Link[Any], seconds: float = 0.3) -> bool:
         (Drop(), Policy(), None, False),
         (Retry(), Policy(), {"attempt": 2}, False),
         (RetryAfter(3600.0), Policy(), {"attempt": 2}, False),
-        (Retry(), CAPPED, None, True),
-        (RetryAfter(9.0), CAPPED, None, True),
-        (DeadLetter(), CAPPED, None, True),
+        (Retry(), ONE_ATTEMPT, None, True),
+        (RetryAfter(9.0), ONE_ATTEMPT, None, True),
+        (DeadLetter(), ONE_ATTEMPT, None, True),
     ],
 )
 @pytest.mark.parametrize("marks", [False, True])
-async def test_every_cell(  # noqa: PLR0917 -- parameters
+async def test_row_after_each_outcome(  # noqa: PLR0917 -- parameters
     tmp_path: Path, outcome: Ending, policy: Policy, left: dict[str, Any] | None, dead: bool, marks: bool
 ) -> None:
-    """S-3, advisory, K-80, S-4.2: what became of the row, column by column; the attempt was counted at the take."""
+    """The claim has already counted the attempt."""
     database = Unleased(tmp_path / "q.db", marks=marks).create()
     database.put("seven", b"a")
     before = database.row()
     queue = database.queue()
-    async with linked(queue) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(queue) as link:
+        (received,) = await receive_exactly(link, 1)
         assert (received.delivery.attempt, received.delivery.body) == (1, b"a")
-        assert database.row() == before | {"attempt": 2}, "S-2.6: it is in no transaction"
+        assert database.row() == before | {"attempt": 2}, "the claim must be committed"
         link.stop()
         assert list(await link.settle([order(queue, received, outcome, policy)])) == [None]
     if dead:
@@ -101,35 +101,36 @@ async def test_every_cell(  # noqa: PLR0917 -- parameters
         assert row == before | left
 
 
-async def test_the_cap_by_group(tmp_path: Path) -> None:
-    """S-4.6: one UPDATE of the group."""
+async def test_retry_limit_moves_the_row_to_the_dead_letter_group(tmp_path: Path) -> None:
     database = Unleased(tmp_path / "q.db", grouped=True).create()
     database.add(b"a", group="mail")
     queue = database.queue(group="mail")
-    async with linked(queue) as link:
-        (received,) = await some(link, 1)
-        assert list(await link.settle([order(queue, received, Retry(), CAPPED)])) == [None]
+    async with open_limited_link(queue) as link:
+        (received,) = await receive_exactly(link, 1)
+        assert list(await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])) == [None]
     assert (database.row()["grp"], database.row()["attempt"]) == ("dead", 2)
 
 
-async def test_rows_of_one_key_are_never_in_work_at_once(virtual_clock: VirtualClock, database: Unleased) -> None:
-    """S-2.6: the second one of a key waits for the first, others go on; then it is found without a poll."""
+async def test_rows_with_the_same_key_are_delivered_one_at_a_time(
+    virtual_clock: VirtualClock, database: Unleased
+) -> None:
+    """Other keys are not blocked, and the next row is found without waiting for a poll."""
     database.put("a", b"1", b"2")
     database.put("b", b"3")
     database.put(None, b"4", b"5")
     queue = database.queue(poll=60.0)
-    async with linked(queue) as link:
-        first = await some(link, 3)
+    async with open_limited_link(queue) as link:
+        first = await receive_exactly(link, 3)
         assert sorted(bodies(first)) == [b"1", b"3", b"4"]
-        assert await nothing(link)
+        assert await receives_nothing(link)
         (one,) = [received for received in first if received.delivery.body == b"1"]
         assert list(await link.settle([order(queue, one, Ack())])) == [None]
-        (second,) = await some(link, 1)
+        (second,) = await receive_exactly(link, 1)
         assert second.delivery.body == b"2"
 
 
-async def test_keys_of_any_value(virtual_clock: VirtualClock, database: Unleased) -> None:
-    """A BLOB, a text that is no UTF-8 and one with a quote are keys; NULL is an empty text, a number its digits."""
+async def test_any_value_can_be_a_key(virtual_clock: VirtualClock, database: Unleased) -> None:
+    """This includes BLOBs, invalid UTF-8 and quotes. NULL counts as an empty string."""
     database.put(b"\xff\x00\x01", b"blob", b"blob again")
     database.run("INSERT INTO jobs (payload, lane) VALUES (?, CAST(? AS TEXT))", b"odd", b"\xfe'")
     database.run("INSERT INTO jobs (payload, lane) VALUES (?, CAST(? AS TEXT))", b"odd again", b"\xfe'")
@@ -137,28 +138,30 @@ async def test_keys_of_any_value(virtual_clock: VirtualClock, database: Unleased
     database.put("", b"empty, as NULL")
     database.run("ALTER TABLE jobs ADD number")
     queue = database.queue(AdvisoryLock("it's {{{lane}}}%{Number}"))
-    async with linked(queue, limit=8) as link:
-        assert sorted(bodies(await some(link, 3))) == [b"blob", b"null", b"odd"]
-        assert await nothing(link)
+    async with open_limited_link(queue, limit=8) as link:
+        assert sorted(bodies(await receive_exactly(link, 3))) == [b"blob", b"null", b"odd"]
+        assert await receives_nothing(link)
 
 
-async def test_two_brokers_of_one_process(virtual_clock: VirtualClock, database: Unleased, tmp_path: Path) -> None:
-    """S-2.7: they share the keys, by whatever name of the file."""
+async def test_brokers_in_one_process_share_keys(
+    virtual_clock: VirtualClock, database: Unleased, tmp_path: Path
+) -> None:
+    """They do so even if they open the file by different paths."""
     database.put("a", b"1", b"2")
     database.put("b", b"3")
     other = tmp_path / "other.db"
     other.symlink_to(database.path)
     queue = database.queue()
-    theirs = SqlBroker(f"sqlite:///{other}", poll_interval=0.05).queue(database.table(), claim=KEY)
-    async with linked(queue, limit=1) as link:
-        (one,) = await some(link, 1)
-        async with linked(theirs) as beside:
-            (three,) = await some(beside, 1)
+    second = SqlBroker(f"sqlite:///{other}", poll_interval=0.05).queue(database.table(), claim=KEY)
+    async with open_limited_link(queue, limit=1) as link:
+        (one,) = await receive_exactly(link, 1)
+        async with open_limited_link(second) as other_link:
+            (three,) = await receive_exactly(other_link, 1)
             assert (one.delivery.body, three.delivery.body) == (b"1", b"3")
-            assert await nothing(beside)
+            assert await receives_nothing(other_link)
             link.stop()
             assert list(await link.settle([order(queue, one, Ack())])) == [None]
-            (two,) = await some(beside, 1)
+            (two,) = await receive_exactly(other_link, 1)
             assert two.delivery.body == b"2"
 
 
@@ -190,20 +193,20 @@ def child(database: Unleased) -> subprocess.Popen[str]:
     )
 
 
-def says(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline()
 
 
 @pytest.mark.servers
 async def test_a_second_process_is_refused(database: Unleased) -> None:
-    """DESIGN 6: at its attach, with subscription, table, file and the way out."""
+    """The error names the subscription, the table, the lock file and the remedy."""
     database.put("a", b"1")
-    async with linked(database.queue()) as link:
-        await some(link, 1)
+    async with open_limited_link(database.queue()) as link:
+        await receive_exactly(link, 1)
         with child(database) as process:
             try:
-                line = await trio.to_thread.run_sync(says, process)
+                line = await trio.to_thread.run_sync(read_line, process)
             finally:
                 process.kill()
         assert line.startswith("refused subscription 'child', table 'jobs': another process is using advisory locks")
@@ -212,12 +215,12 @@ async def test_a_second_process_is_refused(database: Unleased) -> None:
 
 
 @pytest.mark.servers
-async def test_a_process_that_dies_leaves_no_key(database: Unleased) -> None:
-    """S-4.3: killed, its attempt is spent, its rows are free at once."""
+async def test_a_killed_process_releases_its_keys(database: Unleased) -> None:
+    """Its rows are available immediately, and the attempt stays counted."""
     database.put("a", b"1")
     with child(database) as process:
         try:
-            assert await trio.to_thread.run_sync(says, process) == "has b'1'\n"
+            assert await trio.to_thread.run_sync(read_line, process) == "has b'1'\n"
             queue = database.queue()
             async with queue.broker.connect():
                 with pytest.raises(LinkRefused, match="another process"):
@@ -225,56 +228,54 @@ async def test_a_process_that_dies_leaves_no_key(database: Unleased) -> None:
                         pass
         finally:
             process.kill()
-    async with linked(database.queue()) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(database.queue()) as link:
+        (received,) = await receive_exactly(link, 1)
         assert received.delivery.attempt == 2
 
 
 @pytest.mark.servers
-async def test_the_lock_ends_with_the_last_link(database: Unleased) -> None:
-    """The lock file stays, and another process may have it; the rows as they were before."""
+async def test_closing_the_last_link_releases_the_file_lock(database: Unleased) -> None:
+    """The lock file remains, and the rows are unchanged."""
     database.put("a", b"1")
     before = database.row()
-    async with linked(database.queue()) as link:
-        await some(link, 1)
+    async with open_limited_link(database.queue()) as link:
+        await receive_exactly(link, 1)
     assert database.row() == before
     assert Path(f"{database.path}.advisory-lock").exists()
     with child(database) as process:
         try:
-            assert await trio.to_thread.run_sync(says, process) == "has b'1'\n"
+            assert await trio.to_thread.run_sync(read_line, process) == "has b'1'\n"
         finally:
             process.kill()
 
 
 @pytest.mark.servers
-async def test_a_lock_file_that_is_deleted_is_made_again(database: Unleased) -> None:
-    """By the next claim: a second process is refused again."""
+async def test_the_next_claim_recreates_a_deleted_lock_file(database: Unleased) -> None:
     lock = Path(f"{database.path}.advisory-lock")
-    async with linked(database.queue()) as link:
+    async with open_limited_link(database.queue()) as link:
         await until(lock.exists)
         lock.unlink()
         database.put("a", b"1")
-        await some(link, 1)
+        await receive_exactly(link, 1)
         assert lock.exists()
         with child(database) as process:
             try:
-                assert (await trio.to_thread.run_sync(says, process)).startswith("refused")
+                assert (await trio.to_thread.run_sync(read_line, process)).startswith("refused")
             finally:
                 process.kill()
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # from Python 3.12 on, where there are threads
-def test_a_forked_child_has_not_its_parents_locks(database: Unleased) -> None:
-    """The keys and the file are the parent's."""
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # Python 3.12+ warns if threads are running
+def test_a_forked_child_does_not_inherit_locks(database: Unleased) -> None:
     ring = Ring(database.path)
     ring.enter()
     assert ring.take(1, ["a"])
     child = os.fork()
     if child == 0:  # pragma: no cover -- another process
         try:
-            theirs = Ring(database.path)
+            second = Ring(database.path)
             try:
-                theirs.enter()
+                second.enter()
             except Exception:  # noqa: BLE001
                 os._exit(7 if not ring.take(2, ["b"]) else 1)
         finally:
@@ -283,8 +284,8 @@ def test_a_forked_child_has_not_its_parents_locks(database: Unleased) -> None:
     ring.leave()
 
 
-async def test_a_system_without_flock(database: Unleased, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Windows: refused by name."""
+async def test_attach_is_refused_without_flock(database: Unleased, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Windows has no `flock`."""
     monkeypatch.setitem(sys.modules, "fcntl", None)
     queue = database.queue()
     async with queue.broker.connect():
@@ -293,46 +294,46 @@ async def test_a_system_without_flock(database: Unleased, monkeypatch: pytest.Mo
                 pass
 
 
-async def test_a_free_row_behind_ten_thousand_of_a_held_key(database: Unleased) -> None:
-    """Its claim takes less than 50 ms of CPU."""
+async def test_a_claim_skips_ten_thousand_locked_rows_quickly(database: Unleased) -> None:
+    """The claim takes less than 50 ms of CPU time."""
     with closing(sqlite3.connect(database.path)) as connection, connection:
         connection.executemany("INSERT INTO jobs (payload, lane) VALUES ('x', ?)", [("held",)] * 10_000)
     database.put("free", b"found")
     queue, other = database.queue(), database.queue()
     spent: list[float] = []
-    async with linked(queue, limit=1) as link:
-        await some(link, 1)
-        async with linked(other, limit=1) as beside:
+    async with open_limited_link(queue, limit=1) as link:
+        await receive_exactly(link, 1)
+        async with open_limited_link(other, limit=1) as other_link:
             for _ in range(15):
-                began = time.process_time()  # of every thread; on a busy machine a claim also waits, for its turn
-                (received,) = await some(beside, 1)
+                began = time.process_time()  # all threads; unlike wall time, it excludes scheduling delays
+                (received,) = await receive_exactly(other_link, 1)
                 spent.append(time.process_time() - began)
                 assert received.delivery.body == b"found"
-                beside.forget(received)
+                other_link.forget(received)
                 if spent[-1] < 0.05:
                     break
     assert min(spent) < 0.05
 
 
-async def test_a_verb_that_fails_releases_the_key(virtual_clock: VirtualClock, database: Unleased) -> None:
-    """S-3.3: the row returns as it was when it was taken, and is passed over for a second; others go on."""
+async def test_a_failed_settlement_releases_the_key(virtual_clock: VirtualClock, database: Unleased) -> None:
+    """The row stays as the claim left it and is skipped for a second, while other rows are delivered."""
     database.put("a", b"1", b"2")
     database.run(
         "CREATE TRIGGER no BEFORE DELETE ON jobs WHEN OLD.payload = X'31' BEGIN SELECT RAISE(ABORT, 'no'); END"
     )
     before = database.rows()[0]
     queue = database.queue()
-    async with linked(queue, limit=1) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(queue, limit=1) as link:
+        (received,) = await receive_exactly(link, 1)
         began = trio.current_time()
         (verdict,) = await link.settle([order(queue, received, Ack())])
-        (second,) = await some(link, 1)  # at once: after a second the first one is the next
+        (second,) = await receive_exactly(link, 1)  # immediately: the first row is skipped for only a second
         assert isinstance(verdict, LeaseLost)
         assert "settlement failed and the lock was released" in str(verdict)
         assert database.rows()[0] == before | {"attempt": 2}
         assert second.delivery.body == b"2"
         assert list(await link.settle([order(queue, second, Ack())])) == [None]
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert (received.delivery.body, trio.current_time() - began > 0.5) == (b"1", True)
         database.run("DROP TRIGGER no")
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
@@ -340,8 +341,9 @@ async def test_a_verb_that_fails_releases_the_key(virtual_clock: VirtualClock, d
 
 
 @pytest.mark.parametrize("how", ["ABORT", "FAIL", "ROLLBACK", "IGNORE", "CHECK"])
-async def test_a_row_that_cannot_be_taken(virtual_clock: VirtualClock, tmp_path: Path, how: str) -> None:
-    """DESIGN 6: a CHECK on the attempt, or a trigger, refuses it: others are claimed, it is named and *degraded*."""
+async def test_an_unclaimable_row_is_skipped_and_reported(
+    virtual_clock: VirtualClock, tmp_path: Path, how: str
+) -> None:
     database = Unleased(tmp_path / "q.db").create()
     if how == "CHECK":
         database.run("ALTER TABLE jobs ADD odd INTEGER CHECK (payload <> X'31' OR attempt < 2)")
@@ -351,23 +353,23 @@ async def test_a_row_that_cannot_be_taken(virtual_clock: VirtualClock, tmp_path:
             f"CREATE TRIGGER no BEFORE UPDATE ON jobs WHEN OLD.payload = X'31' BEGIN SELECT RAISE({what}); END"
         )
     database.put("a", b"1", b"2")
-    told: list[str | None] = []
+    reasons: list[str | None] = []
     queue = database.queue()
-    async with linked(queue, limit=1) as link:
-        link.degraded = lambda what, why: told.append(why) if what == "claiming rows" else None
-        (received,) = await some(link, 1)
-        assert received.delivery.body == b"2", "its key was free again"
+    async with open_limited_link(queue, limit=1) as link:
+        link.degraded = lambda what, why: reasons.append(why) if what == "claiming rows" else None
+        (received,) = await receive_exactly(link, 1)
+        assert received.delivery.body == b"2", "the skipped row's key must be released"
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
-    assert any(why is not None and "row 1 skipped" in why for why in told)
+    assert any(why is not None and "row 1 skipped" in why for why in reasons)
     assert database.row()["attempt"] == 1
 
 
-async def test_a_row_that_somebody_changed_is_told(database: Unleased) -> None:
-    """By its attempt: its verb touches nothing."""
+async def test_settling_a_changed_row_reports_lease_lost(database: Unleased) -> None:
+    """The attempt column reveals the change, and the row is left untouched."""
     database.put("a", b"1")
     queue = database.queue()
-    async with linked(queue, limit=1) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(queue, limit=1) as link:
+        (received,) = await receive_exactly(link, 1)
         database.run("UPDATE jobs SET attempt = 7")
         link.stop()
         (verdict,) = await link.settle([order(queue, received, Ack())])
@@ -376,55 +378,54 @@ async def test_a_row_that_somebody_changed_is_told(database: Unleased) -> None:
     assert database.row()["attempt"] == 7
 
 
-async def test_a_row_whose_key_changes_stays_in_hand(virtual_clock: VirtualClock, database: Unleased) -> None:
+async def test_a_row_stays_claimed_if_its_key_changes(virtual_clock: VirtualClock, database: Unleased) -> None:
     """A handler may write to the columns that the key is made of."""
     database.put("a", b"1")
-    async with linked(database.queue()) as link:
-        await some(link, 1)
+    async with open_limited_link(database.queue()) as link:
+        await receive_exactly(link, 1)
         database.run("UPDATE jobs SET lane = 'b'")
-        assert await nothing(link)
+        assert await receives_nothing(link)
 
 
-async def test_without_an_attempt_column(tmp_path: Path) -> None:
-    """S-2.6: nothing is written by a claim, nor by Retry."""
+async def test_claim_and_retry_write_nothing_without_an_attempt_column(tmp_path: Path) -> None:
     database = Unleased(tmp_path / "q.db", counts=False).create()
     database.put("a", b"1")
     before = database.rows()
     queue = database.queue()
-    async with linked(queue, limit=1) as link:
+    async with open_limited_link(queue, limit=1) as link:
         for _ in range(2):
-            (received,) = await some(link, 1)
+            (received,) = await receive_exactly(link, 1)
             assert received.delivery.attempt == 1
             assert list(await link.settle([order(queue, received, Retry())])) == [None]
         assert database.rows() == before
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
     assert database.rows() == []
 
 
-async def test_dropped_unsettled_the_row_is_free_at_once(database: Unleased) -> None:
-    """S-3, K-88, S-4.3: its attempt is spent where a handler began, else counted back."""
+async def test_a_forgotten_row_is_released_immediately(database: Unleased) -> None:
+    """The attempt stays counted only if a handler started."""
     database.put("a", b"1")
-    async with linked(database.queue(), limit=1) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(database.queue(), limit=1) as link:
+        (received,) = await receive_exactly(link, 1)
         received.started = True
         link.forget(received)
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert received.delivery.attempt == 2
     assert database.row()["attempt"] == 2
 
 
 @pytest.mark.parametrize("taken", [False, True])
-async def test_cancelled_from_outside_what_nobody_began_with_is_as_it_was(database: Unleased, *, taken: bool) -> None:
-    """K-88: links and handlers end side by side; its attempt is counted back, whether the row was received or not."""
+async def test_cancellation_restores_the_attempt_of_unstarted_rows(database: Unleased, *, taken: bool) -> None:
+    """It does so whether or not `receive` has returned them."""
     database.put("a", b"1")
     database.put("b", b"2")
     before = database.rows()
     with trio.CancelScope() as scope:
-        async with linked(database.queue(), limit=2) as link:
+        async with open_limited_link(database.queue(), limit=2) as link:
             await until(lambda: len(link._ready) == 2)  # type: ignore[attr-defined]
             if taken:
-                for received in await some(link, 2):
+                for received in await receive_exactly(link, 2):
                     received.started = received.delivery.body == b"1"
             scope.cancel()
             await trio.sleep_forever()
@@ -432,15 +433,15 @@ async def test_cancelled_from_outside_what_nobody_began_with_is_as_it_was(databa
 
 
 async def test_a_batch_has_one_row_of_each_key(database: Unleased) -> None:
-    """S-6.3, DESIGN 3.8: one claim, one commit; a verb that fails is one verdict."""
+    """A failed settlement affects only its own row."""
     for lane in ("a", "b", "c"):
         database.put(lane, *(b"%s%d" % (lane.encode(), n) for n in range(2)))
     database.run(
         "CREATE TRIGGER no BEFORE DELETE ON jobs WHEN OLD.payload = X'6230' BEGIN SELECT RAISE(ROLLBACK, 'no'); END"
     )
     queue = database.queue()
-    async with linked(queue, limit=6, size=6) as link:
-        batch = await some(link, 3)
+    async with open_limited_link(queue, limit=6, size=6) as link:
+        batch = await receive_exactly(link, 3)
         assert bodies(batch) == [b"a0", b"b0", b"c0"]
         link.stop()
         verdicts = await link.settle([order(queue, each, Ack()) for each in batch])
@@ -448,13 +449,13 @@ async def test_a_batch_has_one_row_of_each_key(database: Unleased) -> None:
     assert [row["payload"] for row in database.rows()] == [b"a1", b"b0", b"b1", b"c1"]
 
 
-def later(gate: Gate) -> None:
+def open_after_delay(gate: Gate) -> None:
     time.sleep(0.2)
     gate.open()
 
 
-async def test_a_cancelled_claim_leaves_no_key(database: Unleased, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that has begun ends: its attempts are counted back, its keys are free, the file is unlocked."""
+async def test_a_cancelled_claim_releases_its_keys(database: Unleased, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The running thread finishes, and the attempt count is restored."""
     gate = Gate(monkeypatch)
     queue = database.queue()
     async with queue.broker.connect():
@@ -463,7 +464,7 @@ async def test_a_cancelled_claim_leaves_no_key(database: Unleased, monkeypatch: 
             gate.shut()
             await until(lambda: gate.entered > 0)
             database.put("a", b"1")
-            nursery.start_soon(trio.to_thread.run_sync, partial(later, gate))
+            nursery.start_soon(trio.to_thread.run_sync, partial(open_after_delay, gate))
             link.stop()
         await until(lambda: database.row()["attempt"] == 1)
         ring = Ring(database.path)
@@ -472,10 +473,10 @@ async def test_a_cancelled_claim_leaves_no_key(database: Unleased, monkeypatch: 
         ring.leave()
 
 
-async def test_a_cancelled_claim_holds_its_key_until_it_is_counted_back(
+async def test_a_cancelled_claim_holds_its_key_until_the_attempt_is_restored(
     database: Unleased, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else who takes the row in between has counted it, too, and nothing is counted back."""
+    """Otherwise another claim could increment the count first, and it would never be restored."""
     gate = Gate(monkeypatch)
     queue = database.queue()
     scope = trio.CancelScope()
@@ -505,30 +506,31 @@ async def test_a_cancelled_claim_holds_its_key_until_it_is_counted_back(
 
 
 @pytest.mark.parametrize("change", ["ALTER TABLE jobs RENAME COLUMN lane TO street", "DROP TABLE jobs"])
-async def test_a_table_altered_meanwhile(virtual_clock: VirtualClock, database: Unleased, change: str) -> None:
-    """It is no queue any more: `receive` says so, by name."""
-    async with linked(database.queue()) as link:
-        assert await nothing(link, 0.1)
+async def test_receive_fails_after_an_incompatible_schema_change(
+    virtual_clock: VirtualClock, database: Unleased, change: str
+) -> None:
+    async with open_limited_link(database.queue()) as link:
+        assert await receives_nothing(link, 0.1)
         database.run(change)
         with trio.fail_after(10), pytest.raises(LinkRefused, match="'test', table 'jobs': there is no"):
             await link.receive(1)
 
 
-async def test_columns_that_are_added_move_to_the_dead_letters(database: Unleased) -> None:
-    """The table is looked at again when its schema has changed."""
+async def test_added_columns_are_copied_to_the_dead_letter_table(database: Unleased) -> None:
+    """The table is inspected again after a schema change."""
     database.put("a", b"1")
     queue = database.queue()
-    async with linked(queue, limit=1) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(queue, limit=1) as link:
+        (received,) = await receive_exactly(link, 1)
         for table in ("jobs", "dead"):
             database.run(f"ALTER TABLE {table} ADD note TEXT DEFAULT 'n'")
         link.stop()
-        assert list(await link.settle([order(queue, received, Retry(), CAPPED)])) == [None]
+        assert list(await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])) == [None]
     assert database.row("dead")["note"] == "n"
 
 
-async def test_a_key_of_columns_that_are_not_there(database: Unleased) -> None:
-    """S-12.3: refused at start-up, with what there is."""
+async def test_a_key_with_an_unknown_column_is_refused(database: Unleased) -> None:
+    """The error lists the existing columns."""
     queue = database.queue(AdvisoryLock("order-{customer}"))
     async with queue.broker.connect():
         with pytest.raises(
@@ -544,13 +546,13 @@ async def test_row_mode(database: Unleased) -> None:
     before = database.row()
     table = Table("jobs", id="id", attempt="attempt")
     queue = database.queue(table=table)
-    async with linked(queue, limit=1) as link:
-        (received,) = await some(link, 1)
+    async with open_limited_link(queue, limit=1) as link:
+        (received,) = await receive_exactly(link, 1)
         assert received.delivery.message == before
 
 
-async def test_through_the_runtime_no_key_is_twice_in_work(database: Unleased) -> None:
-    """K-94: eight workers in two brokers, 200 rows of 10 keys, mixed outcomes: rows in = rows out."""
+async def test_runtimes_never_process_one_key_concurrently(database: Unleased) -> None:
+    """Eight workers on two brokers process 200 rows with 10 keys and mixed outcomes."""
     with closing(sqlite3.connect(database.path)) as connection, connection:
         connection.executemany(
             "INSERT INTO jobs (payload, lane) VALUES (?, ?)", [(b"%d" % n, str(n % 10)) for n in range(1, 201)]
@@ -577,8 +579,7 @@ async def test_through_the_runtime_no_key_is_twice_in_work(database: Unleased) -
     assert (database.rows(), seen.total(), len(seen)) == ([], 228, 200)
 
 
-async def test_batches_through_the_runtime(database: Unleased) -> None:
-    """S-6.3, C-7.4."""
+async def test_runtime_batches_have_distinct_keys(database: Unleased) -> None:
     for n in range(40):
         database.put(str(n % 10), b"%d" % n)
 

@@ -1,4 +1,4 @@
-"""A table that somebody alters under the worker: nothing is read or settled by columns that are not what they were."""
+"""Schema changes while a link is attached: rows are never read or settled with a stale schema."""
 
 from __future__ import annotations
 
@@ -51,29 +51,29 @@ CREATE = (
 POLICY = Policy(max_attempts=1, dead_letter="dead")
 
 
-def described(name: str = "jobs", *without: str, **roles: Any) -> Table[bytes]:
+def make_table(name: str = "jobs", *without: str, **roles: Any) -> Table[bytes]:
     given: dict[str, Any] = {**ROLES, **roles}
     return Table(name, id="id", **{role: column for role, column in given.items() if role not in without})
 
 
 @asynccontextmanager
-async def at_work(
+async def fresh_link(
     path: Path, table: Table[Any] | None = None, policy: Policy = POLICY, group: str | None = None
 ) -> AsyncGenerator[tuple[Database, SqlQueue[Any], Link[Any]], None]:
-    """A link that has claimed nothing yet, on jobs without groups and their dead-letter table."""
+    """Create `jobs` and `dead`, and attach a link that has not claimed anything yet."""
     database = Database(path / "q.db")
     for name in ("jobs", "dead"):
         database.run(f"CREATE TABLE {name} {CREATE}")
-    queue = database.broker().queue(table or described("jobs", "group"), group=group)
+    queue = database.broker().queue(table or make_table("jobs", "group"), group=group)
     async with queue.broker.connect(), attached(queue, policy=policy) as link:
         yield database, queue, link
 
 
 @pytest.mark.parametrize("how", ["RENAME COLUMN {0} TO other", "DROP COLUMN {0}"])
 @pytest.mark.parametrize("column", ROLES.values())
-async def test_a_column_that_goes_away_is_missed(how: str, column: str, tmp_path: Path) -> None:
-    """The claim is refused, naming it; of the rows, of another group and not yet due ones too, none is touched."""
-    async with at_work(tmp_path, described(), Policy(), "mail") as (database, _, link):
+async def test_a_removed_column_fails_the_claim(how: str, column: str, tmp_path: Path) -> None:
+    """The error names the column. No row changes, including rows in other groups and rows not yet due."""
+    async with fresh_link(tmp_path, make_table(), Policy(), "mail") as (database, _, link):
         database.run("INSERT INTO jobs (body, grp) VALUES ('x', 'mail'), ('y', ?), ('z', 'paper')", column)
         database.run("INSERT INTO jobs (body, grp, due) VALUES ('later', 'mail', ?)", now() + 1000)
         database.run(f"ALTER TABLE jobs {how.format(column)}")
@@ -86,9 +86,9 @@ async def test_a_column_that_goes_away_is_missed(how: str, column: str, tmp_path
         assert database.rows() == before
 
 
-async def test_a_renamed_key_is_missed(tmp_path: Path) -> None:
-    """As a text it was equal to itself in every row: all were claimed and all were settled."""
-    async with at_work(tmp_path) as (database, _, link):
+async def test_a_renamed_id_column_fails_claim_and_settlement(tmp_path: Path) -> None:
+    """SQLite can read an unknown quoted name as a string, which equals itself and so matches every row."""
+    async with fresh_link(tmp_path) as (database, _, link):
         database.run("INSERT INTO jobs (body) VALUES ('a'), ('b'), ('c')")
         (received,) = await link.receive(1)
         database.run("ALTER TABLE jobs RENAME COLUMN id TO number")
@@ -101,16 +101,15 @@ async def test_a_renamed_key_is_missed(tmp_path: Path) -> None:
         assert database.run("SELECT * FROM jobs") == before
 
 
-@pytest.mark.parametrize("verb", [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")])
+@pytest.mark.parametrize("action", [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")])
 @pytest.mark.parametrize("column", ["body", "due", "done", "tries", "lease"])
-async def test_a_verb_on_an_altered_table_is_not_applied(verb: Verb, column: str, tmp_path: Path) -> None:
-    """What was claimed before is settled by columns that are there, or not at all; mended, the verb is said."""
-    async with at_work(tmp_path) as (database, _, link):
+async def test_a_settlement_on_an_altered_table_is_not_applied(action: Verb, column: str, tmp_path: Path) -> None:
+    async with fresh_link(tmp_path) as (database, _, link):
         database.run("INSERT INTO jobs (body) VALUES ('a'), ('b')")
         (received,) = await link.receive(1)
         database.run(f"ALTER TABLE jobs RENAME COLUMN {column} TO other")
         before = (database.rows(), database.rows("dead"))
-        (verdict,) = await link.settle([settlement_for(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, action)])
         assert isinstance(verdict, NotApplied)
         assert f"there is no column '{column}'" in str(verdict)
         with pytest.raises(LinkRefused, match="there is no column"):
@@ -118,9 +117,9 @@ async def test_a_verb_on_an_altered_table_is_not_applied(verb: Verb, column: str
         assert (database.rows(), database.rows("dead")) == before
 
 
-async def test_an_added_column_moves_too(tmp_path: Path) -> None:
-    """Added to both tables while the worker runs, in any order of columns: its value arrives."""
-    async with at_work(tmp_path) as (database, queue, link):
+async def test_a_column_added_to_both_tables_is_copied(tmp_path: Path) -> None:
+    """The column order of the two tables may differ."""
+    async with fresh_link(tmp_path) as (database, queue, link):
         database.run("INSERT INTO jobs (body) VALUES ('before')")
         (before,) = await link.receive(1)
         for text in ("dead ADD COLUMN note TEXT", "dead ADD COLUMN customer TEXT", "jobs ADD COLUMN customer TEXT"):
@@ -132,9 +131,9 @@ async def test_an_added_column_moves_too(tmp_path: Path) -> None:
         assert database.run("SELECT body, customer FROM dead ORDER BY id") == [("before", "ACME"), ("after", "Bell")]
 
 
-async def test_an_added_column_without_a_place_stays(tmp_path: Path) -> None:
-    """Added to the queue alone: the row would lose it, so nothing moves, and the refusal says what to add."""
-    async with at_work(tmp_path) as (database, queue, link):
+async def test_a_column_added_only_to_the_queue_prevents_the_move(tmp_path: Path) -> None:
+    """The move would lose its value. The error names the missing column."""
+    async with fresh_link(tmp_path) as (database, queue, link):
         database.run("INSERT INTO jobs (body) VALUES ('x')")
         (received,) = await link.receive(1)
         database.run("ALTER TABLE jobs ADD COLUMN customer TEXT DEFAULT 'ACME'")
@@ -156,9 +155,9 @@ async def test_an_added_column_without_a_place_stays(tmp_path: Path) -> None:
         ("CREATE INDEX whatever ON jobs (body)", None),
     ],
 )
-async def test_the_dead_letter_table_is_looked_at_again(text: str, reason: str | None, tmp_path: Path) -> None:
-    """What still fits goes on in the same life; what does not is refused before a message needs it."""
-    async with at_work(tmp_path) as (database, queue, link):
+async def test_the_dead_letter_table_is_inspected_again(text: str, reason: str | None, tmp_path: Path) -> None:
+    """The link survives a compatible change. An incompatible one is refused before any row has to move."""
+    async with fresh_link(tmp_path) as (database, queue, link):
         database.run(text)
         database.run("INSERT INTO jobs (body) VALUES ('x')")
         if reason is not None:
@@ -170,10 +169,10 @@ async def test_the_dead_letter_table_is_looked_at_again(text: str, reason: str |
         assert [row["body"] for row in database.rows("dead")] == ["x"]
 
 
-async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
-    """Dropped: refused. Made again with times in another type and columns in another order: served as it is now."""
+async def test_a_recreated_table_is_used_with_its_new_schema(tmp_path: Path) -> None:
+    """The new table has different time types and a different column order."""
     started = now()
-    async with at_work(tmp_path, described("jobs", "group", "priority"), Policy()) as (database, _, link):
+    async with fresh_link(tmp_path, make_table("jobs", "group", "priority"), Policy()) as (database, _, link):
         database.run("INSERT INTO jobs (body) VALUES ('old')")
         (old,) = await link.receive(1)
         database.run("DROP TABLE jobs")
@@ -184,7 +183,7 @@ async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
             "heads, body, id INTEGER PRIMARY KEY AUTOINCREMENT)"
         )
         database.run("INSERT INTO jobs (body) VALUES ('new'), ('newer')")
-        (newer,) = await link.receive(2)  # the other one has an id that is held here, until that has ended
+        (newer,) = await link.receive(2)  # the other row is skipped while `old` holds the same id
         assert since(started, newer.token[1] / 1e6 - 30)
         verdicts = await link.settle([settlement_for(old, Finish()), settlement_for(newer, Finish())])
         assert (type(verdicts[0]).__name__, verdicts[1:]) == ("LeaseLost", [None])
@@ -197,8 +196,7 @@ async def test_a_table_that_is_made_again(tmp_path: Path) -> None:
         assert (since(before, due / 1e6 - 7), done.endswith("Z")) == (True, True)
 
 
-async def test_a_row_is_read_as_the_table_is_now(tmp_path: Path) -> None:
-    """Row mode: a column more is in the message from then on."""
+async def test_row_mode_includes_an_added_column(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id INTEGER PRIMARY KEY, a, lease REAL)")
     database.run("INSERT INTO jobs (a) VALUES (1), (2)")
@@ -213,10 +211,9 @@ async def test_a_row_is_read_as_the_table_is_now(tmp_path: Path) -> None:
         assert await link.settle(finish([first, second])) == [None, None]
 
 
-async def test_a_publisher_hears_of_another_type(tmp_path: Path) -> None:
-    """A delay is written as the column is now; a column that is gone is `PublishNotAccepted`, and comes back."""
-    table = described("jobs", "group", "priority")
-    async with at_work(tmp_path, table, Policy()) as (database, queue, _):
+async def test_a_publisher_follows_schema_changes(tmp_path: Path) -> None:
+    table = make_table("jobs", "group", "priority")
+    async with fresh_link(tmp_path, table, Policy()) as (database, queue, _):
         publisher = broker_of(queue).publisher(table)
         await publisher.publish(b"before", headers={"a": b"b"})
         database.run("DROP TABLE jobs")
@@ -236,8 +233,7 @@ async def test_a_publisher_hears_of_another_type(tmp_path: Path) -> None:
         assert [row["body"] for row in database.rows()] == [b"later", b"again"]
 
 
-async def test_a_worker_that_lost_a_column_is_degraded_and_goes_on_when_it_is_back(tmp_path: Path) -> None:
-    """Through the runtime: no call, nothing settled, the refusal in `degraded`; mended, the same rows are handled."""
+async def test_a_subscription_is_degraded_until_a_missing_column_is_restored(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run(f"CREATE TABLE jobs {CREATE}")
     database.run("CREATE INDEX jobs_due ON jobs (prio, due, id) WHERE done IS NULL")
@@ -247,7 +243,7 @@ async def test_a_worker_that_lost_a_column_is_degraded_and_goes_on_when_it_is_ba
         calls.append(delivery.body)
         return Ack()
 
-    queue = database.broker(0.02).queue(described("jobs", "group"))
+    queue = database.broker(0.02).queue(make_table("jobs", "group"))
     async with open_runtime(Subscription(queue, handler, name="billing")) as runtime:
         database.run("ALTER TABLE jobs RENAME COLUMN body TO payload")
         database.run("INSERT INTO jobs (payload) VALUES ('precious')")

@@ -1,4 +1,4 @@
-"""A broker on a real SQLite file: what is refused at start-up, and how its life ends."""
+"""The SQLite broker: start-up checks and closing the connection."""
 
 import os
 import re
@@ -28,7 +28,7 @@ from tests.support.virtual_clock import VirtualClock
 pytestmark = pytest.mark.sqlite
 
 
-def minimal(name: str = "jobs", **roles: Any) -> Table[bytes]:
+def minimal_table(name: str = "jobs", **roles: Any) -> Table[bytes]:
     given: dict[str, Any] = {"id": "id", "payload": "payload", "locked_until": "locked_until", **roles}
     return Table(name, **given)
 
@@ -36,7 +36,7 @@ def minimal(name: str = "jobs", **roles: Any) -> Table[bytes]:
 # --- the file
 
 
-async def refused(broker: SqlBroker) -> str:
+async def connect_error(broker: SqlBroker) -> str:
     with pytest.raises(LinkRefused) as caught, trio.fail_after(20):
         async with broker.connect():
             raise AssertionError("connected")
@@ -44,29 +44,29 @@ async def refused(broker: SqlBroker) -> str:
 
 
 async def test_a_missing_file_is_not_created(tmp_path: Path) -> None:
-    """The error names the file and the way out; nothing is made."""
+    """The error names the file and the remedy."""
     path = tmp_path / "none.db"
-    message = await refused(SqlBroker(f"sqlite:///{path}"))
+    message = await connect_error(SqlBroker(f"sqlite:///{path}"))
     assert str(path) in message
     assert "create the database and its tables first" in message
     assert list(tmp_path.iterdir()) == []
 
 
 async def test_a_folder_is_refused(tmp_path: Path) -> None:
-    assert "the path is a directory" in await refused(SqlBroker(f"sqlite:///{tmp_path}"))
+    assert "the path is a directory" in await connect_error(SqlBroker(f"sqlite:///{tmp_path}"))
 
 
 @pytest.mark.parametrize("content", [b"this is a text, and a long one" * 100, b"short", bytes(5000)])
-async def test_a_file_that_is_no_database_is_left_as_it_is(content: bytes, tmp_path: Path) -> None:
+async def test_a_non_database_file_is_refused_and_left_unchanged(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     path.write_bytes(content)
-    assert "not a SQLite database" in await refused(SqlBroker(f"sqlite:///{path}"))
+    assert "not a SQLite database" in await connect_error(SqlBroker(f"sqlite:///{path}"))
     assert path.read_bytes() == content
 
 
 @pytest.mark.parametrize("wal", [False, True])
-async def test_a_file_that_cannot_be_written_is_refused(wal: bool) -> None:
-    """Refused when it is opened, not found out with the first claim; also by root, who becomes somebody else here."""
+async def test_a_read_only_file_is_refused_on_connect(wal: bool) -> None:
+    """Root ignores file permissions, so the test switches to another user."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         database = Database(folder / "q.db").create()
@@ -78,16 +78,16 @@ async def test_a_file_that_cannot_be_written_is_refused(wal: bool) -> None:
             folder.chmod(0o555)
             if user == 0:
                 os.seteuid(65534)  # nobody
-            assert "write permission" in await refused(database.broker())
+            assert "write permission" in await connect_error(database.broker())
         finally:
             os.seteuid(user)
             folder.chmod(0o755)
 
 
-async def test_a_relative_path_is_found_from_where_the_broker_is_opened(
+async def test_a_relative_path_is_resolved_from_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Three slashes: relative; four: absolute. A name with characters of URLs is taken as it is."""
+    """Three slashes introduce a relative path. Characters that are special in URLs are taken literally."""
     database = Database(tmp_path / "ä %20#.db").create()
     database.add(b"a")
     monkeypatch.chdir(tmp_path)
@@ -96,46 +96,45 @@ async def test_a_relative_path_is_found_from_where_the_broker_is_opened(
         assert bodies(await link.receive(1)) == [b"a"]
 
 
-async def test_a_locked_file_is_waited_for_at_start_up(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """Bounded, then `ConnectionBroken`: weather, which a supervisor tries again."""
+async def test_connect_waits_for_a_locked_file(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             with Foreigner(database):
-                nursery.start_soon(opened, database)
+                nursery.start_soon(connect_and_close, database)
                 await trio.sleep(0.2)
 
 
-async def opened(database: Database) -> None:
+async def connect_and_close(database: Database) -> None:
     async with database.broker().connect():
         pass
 
 
-async def test_a_file_that_stays_locked_at_start_up(
+async def test_connect_fails_if_the_file_stays_locked(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("links.sql.thread_writer.PATIENCE", 0.2)
     database = Database(tmp_path / "q.db").create()
     with Foreigner(database), pytest.raises(ConnectionBroken, match="another connection has kept the database locked"):
-        await opened(database)
+        await connect_and_close(database)
 
 
-async def test_the_file_is_in_wal_mode_and_closed_behind_us(tmp_path: Path) -> None:
-    """Opened twice one after the other; after the last close no log file is left."""
+async def test_the_broker_enables_wal_and_closes_the_file(tmp_path: Path) -> None:
+    """No WAL file remains after the last close."""
     path = tmp_path / "q.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE jobs (id INTEGER PRIMARY KEY, payload BLOB, locked_until REAL)")
     broker = SqlBroker(f"sqlite:///{path}")
     for _ in range(2):
         async with broker.connect():
-            await broker.publisher(minimal()).publish(b"x")
+            await broker.publisher(minimal_table()).publish(b"x")
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("PRAGMA journal_mode").fetchone() == ("wal",)
     assert [each.name for each in tmp_path.iterdir()] == ["q.db"]
 
 
-async def taken_away(database: Database) -> None:
-    """The file is deleted, or replaced by another one, under a claimed row."""
+async def delete_files_while_claimed(database: Database) -> None:
+    """Delete the database files while a row is claimed."""
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(1)
         for path in database.path.parent.iterdir():
@@ -147,16 +146,16 @@ async def taken_away(database: Database) -> None:
         await trio.sleep_forever()
 
 
-async def test_a_file_that_is_taken_away_ends_the_connection(tmp_path: Path) -> None:
-    """`ConnectionBroken` out of the link, and out of the broker's own life; SQLite itself would go on into nothing."""
+async def test_deleting_the_file_breaks_the_connection(tmp_path: Path) -> None:
+    """Both the link and the broker raise. SQLite itself would keep writing to the deleted file."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     with pytest.raises(ConnectionBroken, match=re.escape(str(database.path))):
-        await taken_away(database)
+        await delete_files_while_claimed(database)
 
 
-async def test_a_mock_clock_is_refused_with_a_word(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
-    """Not by a time-out: it runs ahead of the threads."""
+async def test_a_mock_clock_is_refused(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """The clock would run ahead of the threads and cause misleading timeouts."""
     database = Database(tmp_path / "q.db").create()
     with pytest.raises(LinkRefused, match="has a mock clock"):
         async with database.broker().connect():
@@ -164,8 +163,8 @@ async def test_a_mock_clock_is_refused_with_a_word(autojump_clock: trio.abc.Cloc
 
 
 @pytest.mark.parametrize("scheme", ["sqlite+x", "sqlite+aiosqlite", "postgresql+asyncpg", "h2.jdbc", "x-y"])
-def test_another_scheme_is_called_by_its_name(scheme: str) -> None:
-    """Never more than the scheme: the rest may hold a password."""
+def test_an_unsupported_url_is_reported_by_scheme_only(scheme: str) -> None:
+    """The rest of the URL may contain a password."""
     with pytest.raises(ValueError, match=f"not a URL with the scheme '{re.escape(scheme)}'") as caught:
         SqlBroker(f"{scheme}://user:secret@host/x.db")
     assert "secret" not in str(caught.value)
@@ -177,47 +176,53 @@ def test_another_scheme_is_called_by_its_name(scheme: str) -> None:
 @pytest.mark.parametrize(
     ("columns", "table", "reason"),
     [
-        ("id INTEGER PRIMARY KEY", minimal("none"), "there is no such table"),
-        ("id INTEGER PRIMARY KEY", minimal("other.jobs"), "there is no such table"),
-        ("id INTEGER PRIMARY KEY, locked_until REAL", minimal(), "no column 'payload' for the role payload"),
-        ("id INTEGER PRIMARY KEY, payload, locked_until", minimal(), "'locked_until' .* is declared without a type"),
-        ("id INTEGER PRIMARY KEY, payload, locked_until DATETIME", minimal(), "declared DATETIME, but must be REAL"),
+        ("id INTEGER PRIMARY KEY", minimal_table("none"), "there is no such table"),
+        ("id INTEGER PRIMARY KEY", minimal_table("other.jobs"), "there is no such table"),
+        ("id INTEGER PRIMARY KEY, locked_until REAL", minimal_table(), "no column 'payload' for the role payload"),
+        (
+            "id INTEGER PRIMARY KEY, payload, locked_until",
+            minimal_table(),
+            "'locked_until' .* is declared without a type",
+        ),
+        (
+            "id INTEGER PRIMARY KEY, payload, locked_until DATETIME",
+            minimal_table(),
+            "declared DATETIME, but must be REAL",
+        ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, due NUMERIC",
-            minimal(retry_after="due"),
+            minimal_table(retry_after="due"),
             "column 'due' .retry_after. is declared NUMERIC",
         ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, done BLOB",
-            minimal(processed_at="done"),
+            minimal_table(processed_at="done"),
             "column 'done' .processed_at. is declared BLOB",
         ),
         (
             "id INTEGER, payload, locked_until REAL",
-            minimal(),
+            minimal_table(),
             "column 'id' .id. has no single-column unique constraint",
         ),
         (
             "id INTEGER, payload, locked_until REAL, PRIMARY KEY (id, payload)",
-            minimal(),
+            minimal_table(),
             "no single-column unique constraint",
         ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL NOT NULL",
-            minimal(),
+            minimal_table(),
             "must be NULL for a row that is not leased",
         ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, tries TEXT",
-            minimal(attempt="tries"),
+            minimal_table(attempt="tries"),
             "column 'tries' .attempt. is declared TEXT, but must have an integer type; declare it INTEGER",
         ),
     ],
 )
-async def test_a_table_that_is_no_queue_is_refused(
-    columns: str, table: Table[bytes], reason: str, tmp_path: Path
-) -> None:
-    """S-12.3: at start-up, naming subscription, table, column and the way out."""
+async def test_an_unsuitable_table_is_refused(columns: str, table: Table[bytes], reason: str, tmp_path: Path) -> None:
+    """The error names the subscription, the table, the column and the remedy."""
     database = Database(tmp_path / "q.db")
     database.run(f"CREATE TABLE jobs ({columns})")
     broker = database.broker()
@@ -238,19 +243,19 @@ async def test_a_table_that_is_no_queue_is_refused(
         "ID INT PRIMARY KEY NOT NULL, Payload BLOB, LOCKED_UNTIL Integer",
     ],
 )
-async def test_a_key_may_be_declared_in_any_way(columns: str, tmp_path: Path) -> None:
-    """Primary or unique; SQLite does not distinguish case in names and types."""
+async def test_the_id_can_be_a_primary_key_or_a_unique_column(columns: str, tmp_path: Path) -> None:
+    """Names and types are case-insensitive in SQLite."""
     database = Database(tmp_path / "q.db")
     database.run(f"CREATE TABLE jobs ({columns})")
     database.run("INSERT INTO jobs VALUES ('7', 'x', NULL)")
-    async with open_link(database.broker().queue(minimal())) as link:
+    async with open_link(database.broker().queue(minimal_table())) as link:
         (received,) = await link.receive(1)
         assert await link.settle([settlement_for(received, Finish())]) == [None]
     assert received.delivery.id == "7"
 
 
-async def test_a_key_is_unique_as_it_is_compared(tmp_path: Path) -> None:
-    """S-12.3: a key that is unique by another collation than its column's is none: 'a' would settle 'A' too."""
+async def test_the_id_must_be_unique_under_its_column_collation(tmp_path: Path) -> None:
+    """Otherwise settling 'a' would also settle 'A'."""
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id TEXT COLLATE NOCASE, payload, locked_until REAL)")
     database.run("CREATE UNIQUE INDEX plain ON jobs (id COLLATE BINARY)")
@@ -258,18 +263,18 @@ async def test_a_key_is_unique_as_it_is_compared(tmp_path: Path) -> None:
     async with broker.connect():
         with pytest.raises(
             LinkRefused, match=r"'id' .id. uses the collation NOCASE, but is unique only under BINARY"
-        ) as no:
-            async with attached(broker.queue(minimal())):
+        ) as caught:
+            async with attached(broker.queue(minimal_table())):
                 pass
-        assert "subscription 'test', table 'jobs'" in str(no.value)
-        assert "make its unique index COLLATE NOCASE" in str(no.value)
+        assert "subscription 'test', table 'jobs'" in str(caught.value)
+        assert "make its unique index COLLATE NOCASE" in str(caught.value)
         database.run("CREATE UNIQUE INDEX as_told ON jobs (id COLLATE NOCASE)")
-        async with attached(broker.queue(minimal())):
+        async with attached(broker.queue(minimal_table())):
             pass
 
 
-async def test_the_dead_letter_table_is_looked_at_by_attach(tmp_path: Path) -> None:
-    """S-12.3: a table that is not there, or lacks a column, is refused at start-up, not by the first capped message."""
+async def test_attach_inspects_the_dead_letter_table(tmp_path: Path) -> None:
+    """A missing table or column is reported before any message reaches the retry limit."""
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE TABLE few (id INTEGER PRIMARY KEY, payload BLOB)")
     broker = database.broker()
@@ -290,7 +295,6 @@ async def test_the_dead_letter_table_is_looked_at_by_attach(tmp_path: Path) -> N
 
 
 async def test_a_dead_letter_group_needs_no_table(tmp_path: Path) -> None:
-    """S-4.6: in a table with groups the dead letter is one of them."""
     database = Database(tmp_path / "q.db", grouped=True).create()
     broker = database.broker()
     queue = broker.queue(database.table(), group="mail")
@@ -299,7 +303,7 @@ async def test_a_dead_letter_group_needs_no_table(tmp_path: Path) -> None:
 
 
 async def test_names_are_quoted(tmp_path: Path) -> None:
-    """S-1.5, S-19.10: quotes, keywords and blanks in names, through every verb."""
+    """Names may be keywords or contain quotes and spaces."""
     database = Database(tmp_path / "q.db")
     columns = (
         '"select" INTEGER PRIMARY KEY, "a""b" BLOB, "lo ck" REAL, "group" TEXT, "order" INTEGER NOT NULL DEFAULT 1'
@@ -319,8 +323,8 @@ async def test_names_are_quoted(tmp_path: Path) -> None:
     assert database.run('SELECT "group" FROM "de""ad"') == [("k",)]
 
 
-async def test_one_queue_has_one_subscription(tmp_path: Path) -> None:
-    """S-12.1: the same queue twice on one broker is refused, by whatever name; groups are queues of their own."""
+async def test_a_broker_allows_one_subscription_per_queue(tmp_path: Path) -> None:
+    """The spelling of the table name does not matter. Each group is a separate queue."""
     database = Database(tmp_path / "q.db", grouped=True).create()
     broker = database.broker()
     table, plain = database.table(), database.table("MAIN.Dead", group=None)
@@ -341,8 +345,8 @@ async def test_a_link_needs_an_open_broker(tmp_path: Path) -> None:
             pass
 
 
-async def test_a_file_with_two_names_is_refused(tmp_path: Path) -> None:
-    """SQLite keeps its log beside the name that it was opened by: by another name nobody would find it."""
+async def test_a_file_with_hard_links_is_refused(tmp_path: Path) -> None:
+    """SQLite derives the WAL's name from the path, so a connection through another link would miss it."""
     database = Database(tmp_path / "q.db").create()
     (tmp_path / "other.db").hardlink_to(database.path)
     with pytest.raises(LinkRefused, match=r"q\.db: the file has 2 hard links.* remove the other links"):

@@ -1,4 +1,4 @@
-"""A clock that is set while rows are held: the wall clock says what is due and free, trio's how long a lease lasts."""
+"""Wall-clock steps while rows are leased. Stored times use the wall clock; lease durations use trio's."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.sqlite
 
 @pytest.fixture
 def step(virtual_clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Set the clock by so many seconds."""
+    """Return a function that offsets the wall clock by a number of seconds."""
     real = times.now
 
     def set_by(seconds: float) -> None:
@@ -28,10 +28,10 @@ def step(virtual_clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> Callab
 
 
 @pytest.mark.parametrize("counts", [True, False], ids=["attempt", "no attempt"])
-async def test_a_process_never_claims_what_it_holds(
+async def test_a_link_does_not_reclaim_its_own_rows(
     counts: bool, virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
 ) -> None:
-    """The clock leaps over every lease: the rows behind come, those in hand do not, and settle as ever."""
+    """The clock jumps past every lease, but rows in flight can still be extended and settled."""
     database = Database(tmp_path / "q.db", counts=counts).create()
     database.add(*[b"%d" % number for number in range(6)])
     async with open_link(database.broker(0.02).queue(database.table(), claim=Lease(5.0))) as link:
@@ -45,10 +45,9 @@ async def test_a_process_never_claims_what_it_holds(
         assert await link.settle(finish(held)) == [None, None, None]
 
 
-async def test_what_was_claimed_ahead_is_held_too(
+async def test_prefetched_rows_are_delivered_once_after_a_forward_step(
     virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
 ) -> None:
-    """Each row is handed over once."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(6)])
     async with open_link(database.broker().queue(database.table(), claim=Lease(5.0))) as link:
@@ -59,10 +58,9 @@ async def test_what_was_claimed_ahead_is_held_too(
         assert seen == [b"2", b"3", b"4", b"5"]
 
 
-async def test_another_process_takes_what_has_lapsed_by_its_clock(
+async def test_a_forward_step_lets_another_broker_claim_a_leased_row(
     virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
 ) -> None:
-    """A step forward ends the leases of others: two handlers at once, and the first is told."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     queues = [database.broker(0.02).queue(database.table(), claim=Lease(5.0)) for _ in range(2)]
@@ -76,10 +74,9 @@ async def test_another_process_takes_what_has_lapsed_by_its_clock(
         assert await other.settle(finish(second)) == [None]
 
 
-async def test_a_step_back_delays_and_loses_nothing(
+async def test_a_backward_step_only_postpones_delayed_rows(
     virtual_clock: VirtualClock, tmp_path: Path, step: Callable[[float], None]
 ) -> None:
-    """What is held is extended and settled, what was put back is free at once, what was delayed comes later."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b", b"c")
     async with open_link(database.broker(0.02).queue(database.table(), claim=Lease(5.0))) as link:
@@ -97,10 +94,10 @@ async def test_a_step_back_delays_and_loses_nothing(
             assert bodies(await link.receive(3)) == [b"b"]
 
 
-async def test_a_lease_that_lapsed_while_the_loop_was_blocked_is_still_ours(
+async def test_an_expired_lease_is_usable_if_no_other_link_claimed_the_row(
     virtual_clock: VirtualClock, tmp_path: Path
 ) -> None:
-    """DESIGN 3.4: neither this process's claim takes it before its verb is said, nor is the verb refused."""
+    """This happens when the event loop is blocked. The link must not claim the row again itself."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     async with open_link(database.broker(0.02).queue(database.table(), claim=Lease(0.1))) as link:

@@ -1,4 +1,4 @@
-"""A dead-letter table that no row could move to is refused when the link attaches, not by the first dead letter."""
+"""A dead-letter table that cannot accept any row is refused when the link attaches."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ POLICY = Policy(max_attempts=2, dead_letter="dead")
 
 
 @pytest.mark.parametrize(
-    ("dead", "said"),
+    ("dead", "reason"),
     [
         ("lock REAL, why TEXT NOT NULL", "column 'why' is NOT NULL without a default, .*give the column a default"),
         (
@@ -26,14 +26,14 @@ POLICY = Policy(max_attempts=2, dead_letter="dead")
         ),
     ],
 )
-async def test_a_dead_table_that_takes_no_row_is_refused(dead: str, said: str, tmp_path: Path) -> None:
-    """Subscription, both tables, the column and the way out are named; with a default, or NULL, it attaches."""
+async def test_an_unusable_dead_letter_table_is_refused(dead: str, reason: str, tmp_path: Path) -> None:
+    """The error names the subscription, both tables, the column and the remedy."""
     database = Database(tmp_path / "q.db")
     database.run(f"CREATE TABLE jobs ({COLUMNS}, lock REAL)")
     database.run(f"CREATE TABLE dead ({COLUMNS}, {dead})")
     broker = database.broker()
     async with broker.connect():
-        with pytest.raises(LinkRefused, match=rf"'test', table 'jobs': dead-letter table 'dead': {said}"):
+        with pytest.raises(LinkRefused, match=rf"'test', table 'jobs': dead-letter table 'dead': {reason}"):
             async with attached(broker.queue(JOBS), policy=POLICY):
                 raise AssertionError("attached")
         database.run("DROP TABLE dead")

@@ -1,4 +1,4 @@
-"""Rows whose verb was not applied, many at once: they are held, said again now and then, and cost nothing meanwhile."""
+"""Rows whose settlement failed stay claimed while the settlement is retried periodically."""
 
 from collections import Counter
 from pathlib import Path
@@ -15,10 +15,10 @@ pytestmark = pytest.mark.sqlite
 
 
 @pytest.mark.slow
-async def test_many_that_are_held_unsaid_are_no_hot_loop(
+async def test_many_failed_settlements_cause_no_busy_loop(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """600 at once: each handler was called once, a second takes few hops, and all are finished when it is possible."""
+    """Each of 600 rows is handled once, and all are finished when the table allows it."""
     count = 600
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"x"] * count)
@@ -33,9 +33,9 @@ async def test_many_that_are_held_unsaid_are_no_hot_loop(
     queue = database.broker().queue(database.table(), limit=count)
     async with open_runtime(Subscription(queue, handler, concurrency=4)) as runtime:
         await until(lambda: len(calls) == count, 30.0)
-        hops = gate.entered
+        transactions = gate.entered
         await trio.sleep(1.0)
-        assert gate.entered - hops < 50
+        assert gate.entered - transactions < 50
         assert set(calls.values()) == {1}
         assert len(database.rows()) == count
         database.run("DROP TRIGGER no")

@@ -1,4 +1,4 @@
-"""What a link holds on a real SQLite file: leases on the real clock, what a cancel leaves, and a locked file."""
+"""Leases on SQLite: extension, cancellation and a locked database file."""
 
 import math
 import sqlite3
@@ -44,8 +44,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_extend_moves_the_token_forward(times: str, tmp_path: Path) -> None:
-    """S-5.3: a new expiry in the row, the token and `expires` moved; the settlement carries the new one."""
+async def test_extend_updates_the_expiry_and_the_token(times: str, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", times).create()
     database.add(b"a", b"b")
     async with open_link(database.broker().queue(database.table(), claim=Lease(30.0))) as link:
@@ -61,8 +60,7 @@ async def test_extend_moves_the_token_forward(times: str, tmp_path: Path) -> Non
     assert database.rows() == []
 
 
-async def test_extend_returns_those_that_are_lost(tmp_path: Path) -> None:
-    """S-5.4: 0 rows: lost, and its settlement is LeaseLost; the others are extended."""
+async def test_extend_returns_the_lost_rows(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -73,10 +71,10 @@ async def test_extend_returns_those_that_are_lost(tmp_path: Path) -> None:
         assert [type(verdict) for verdict in verdicts] == [LeaseLost, type(None)]
 
 
-async def test_a_row_is_kept_over_several_leases(
+async def test_an_extended_row_is_not_claimed_by_another_link(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-5.5: extended in time, nobody else gets it. The file's clock is set, so that no stall ends a lease."""
+    """The test advances the wall clock, so the lease can be too long for a stall to end it."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     real = times.now
@@ -92,8 +90,8 @@ async def test_a_row_is_kept_over_several_leases(
         assert await link.settle(finish(received)) == [None]
 
 
-async def test_the_lease_is_a_duration_on_our_own_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 6: this machine's clock may jump by a day; `expires` is monotonic time, and the tokens still hold."""
+async def test_lease_deadlines_use_monotonic_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tokens stay valid when the wall clock jumps by a day."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     real = times.now
@@ -110,7 +108,7 @@ async def test_the_lease_is_a_duration_on_our_own_clock(tmp_path: Path, monkeypa
 
 
 async def test_a_settlement_waits_for_an_extension_in_flight(gate: Gate, tmp_path: Path) -> None:
-    """S-5.4: never both at once for one delivery: the settlement carries the token that the extension wrote."""
+    """The settlement must use the token that the extension wrote."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     broker = database.broker()
@@ -124,21 +122,18 @@ async def test_a_settlement_waits_for_an_extension_in_flight(gate: Gate, tmp_pat
         gate.shut()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(broker.publisher("jobs").publish, b"b")
-            await until(lambda: gate.entered)  # so that what follows would share a hop
+            await until(lambda: gate.entered)  # so the next two calls could share a transaction
             nursery.start_soon(link.extend, received)
             await trio.testing.wait_all_tasks_blocked()
             nursery.start_soon(settle)
             await trio.testing.wait_all_tasks_blocked()
-            assert await link.extend(received) == []  # one that is being settled is left alone
+            assert await link.extend(received) == []  # a row that is being settled is skipped
             gate.open()
     assert verdicts == [None]
     assert [row["payload"] for row in database.rows()] == [b"b"]
 
 
-async def test_an_extension_that_is_cancelled_in_flight_moves_the_token_all_the_same(
-    gate: Gate, tmp_path: Path
-) -> None:
-    """S-5.4: nobody waits any more, the row has its new expiry, and the settlement knows it."""
+async def test_an_extension_cancelled_in_flight_still_updates_the_token(gate: Gate, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -157,7 +152,7 @@ async def test_an_extension_that_is_cancelled_in_flight_moves_the_token_all_the_
 
 
 async def test_give_back_restores_the_attempt(tmp_path: Path) -> None:
-    """DESIGN 4, drain: a handler that was never called spent no attempt; another link gets the row at once."""
+    """The attempt stays counted only if a handler started."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -165,7 +160,7 @@ async def test_give_back_restores_the_attempt(tmp_path: Path) -> None:
         await link.give_back(received[:1])
         rows = [(row["attempt"], row["locked_until"] is None) for row in database.rows()]
         assert rows == [(1, True), (2, False)]
-        await link.give_back(received[:1])  # once is enough
+        await link.give_back(received[:1])  # a second call has no effect
         assert database.rows()[0]["attempt"] == 1
         received[1].started = True
         await link.give_back(received)
@@ -191,17 +186,16 @@ def link_rows(queue: SqlQueue[bytes]) -> list[dict[str, Any]]:
     return Database(Path(queue.broker.name.removeprefix("sqlite:///"))).rows()
 
 
-async def test_a_claim_that_is_cancelled_in_flight_is_given_back(gate: Gate, tmp_path: Path) -> None:
-    """S-13.1, OQ-S13: a cancelled `receive` has taken nothing: when it has ended, the rows are as they were."""
+async def test_a_claim_cancelled_in_flight_releases_its_rows(gate: Gate, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     await claim_and_cancel(database.broker().queue(database.table()), gate)
 
 
-async def test_a_claim_that_is_cancelled_before_it_began_is_withdrawn(
+async def test_a_claim_cancelled_before_it_starts_is_withdrawn(
     virtual_clock: VirtualClock, gate: Gate, tmp_path: Path
 ) -> None:
-    """S-13.1: it stood behind another hop and never reached the database."""
+    """The claim is queued after another transaction and never reaches the database."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with open_link(broker.queue(database.table())) as link:
@@ -218,12 +212,12 @@ async def test_a_claim_that_is_cancelled_before_it_began_is_withdrawn(
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.0002, 0.0005, 0.001, 0.002])
-async def test_a_cancel_at_any_moment_leaves_no_row_held(delay: float, tmp_path: Path) -> None:
-    """S-13.1: after the goodbye every row is free; a row that was never handed over has spent no attempt."""
+async def test_cancellation_at_any_moment_leaves_no_row_leased(delay: float, tmp_path: Path) -> None:
+    """Rows that were never delivered keep their attempt count."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(30)])
     broker = database.broker(0.01)
-    handed: dict[str, int] = {}
+    delivered: dict[str, int] = {}
     finished = 0
     async with broker.connect():
         for _ in range(6):
@@ -233,16 +227,16 @@ async def test_a_cancel_at_any_moment_leaves_no_row_held(delay: float, tmp_path:
                         received = await link.receive(2)
                         for each in received:
                             each.started = True
-                            handed[each.delivery.id] = each.delivery.attempt
+                            delivered[each.delivery.id] = each.delivery.attempt
                         finished += (await link.settle(finish(received[:1]))).count(None)
             assert not [row for row in database.rows() if row["locked_until"] is not None]
     rows = database.rows()
     assert len(rows) == 30 - finished
-    assert [row["attempt"] for row in rows] == [handed.get(str(row["id"]), 0) + 1 for row in rows]
+    assert [row["attempt"] for row in rows] == [delivered.get(str(row["id"]), 0) + 1 for row in rows]
 
 
 async def test_a_settlement_is_shielded(gate: Gate, tmp_path: Path) -> None:
-    """DESIGN 4: cancelled while its COMMIT is under way, it says what became of it."""
+    """A settlement that is cancelled during its transaction still returns its result."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     verdicts: list[Any] = []
@@ -263,11 +257,8 @@ async def test_a_settlement_is_shielded(gate: Gate, tmp_path: Path) -> None:
     assert database.rows() == []
 
 
-async def test_a_cancel_from_outside_releases_what_is_held(tmp_path: Path) -> None:
-    """DESIGN 4, first row: broker and link are cancelled together, and the leases are let go all the same.
-
-    A handler that was never called has spent no attempt.
-    """
+async def test_cancelling_broker_and_link_together_releases_the_leases(tmp_path: Path) -> None:
+    """The attempt stays counted only if a handler started."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     with trio.CancelScope() as scope:
@@ -279,8 +270,9 @@ async def test_a_cancel_from_outside_releases_what_is_held(tmp_path: Path) -> No
     assert [(row["attempt"], row["locked_until"]) for row in database.rows()] == [(2, None), (1, None)]
 
 
-async def test_the_connection_waits_for_the_goodbye_of_its_links(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """DESIGN 4: lives first, then connections, also where a life takes a moment to end."""
+async def test_the_connection_stays_open_until_its_links_have_closed(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     with trio.CancelScope() as scope:
@@ -292,10 +284,10 @@ async def test_the_connection_waits_for_the_goodbye_of_its_links(virtual_clock: 
     assert database.row()["locked_until"] is None
 
 
-async def test_a_goodbye_that_fails_is_one_warning(
+async def test_a_failed_release_on_close_logs_one_warning(
     virtual_clock: VirtualClock, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S-3.6: the file stays locked by another: within the goodbye, one warning, and the lease runs out by itself."""
+    """The file stays locked for the whole close timeout, so the leases are left to expire."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()
@@ -304,20 +296,20 @@ async def test_a_goodbye_that_fails_is_one_warning(
         with trio.fail_after(5):
             async with attached(queue, close_timeout=0.2) as link:
                 await link.receive(2)
-                foreigner = Foreigner(database)
-                foreigner.__enter__()
+                lock_holder = Foreigner(database)
+                lock_holder.__enter__()
         assert [record.message for record in caplog.records] == [
             (
                 "test: could not release 2 row(s) before closing; they will be redelivered when their leases expire, "
                 "within 2 s"
             )
         ]
-        foreigner.__exit__()
+        lock_holder.__exit__()
     assert len(database.rows()) == 2
 
 
-async def test_a_statement_that_does_not_end_is_interrupted_by_the_goodbye(tmp_path: Path) -> None:
-    """A thread never goes on using a connection that is closed: what runs is interrupted, its row stays as it was."""
+async def test_closing_interrupts_a_long_running_statement(tmp_path: Path) -> None:
+    """The thread must not keep using a closed connection. The row is unchanged."""
     database = Database(tmp_path / "q.db").create()
     database.run(
         "CREATE TRIGGER slow BEFORE DELETE ON jobs BEGIN SELECT count(*) FROM "
@@ -349,8 +341,8 @@ async def test_a_statement_that_does_not_end_is_interrupted_by_the_goodbye(tmp_p
     assert database.row()["payload"] == b"a"
 
 
-async def test_a_settlement_without_answer_is_unknown(virtual_clock: VirtualClock, gate: Gate, tmp_path: Path) -> None:
-    """S-5: it is waited for while the lease lasts; what the thread does later is taken in."""
+async def test_a_settlement_that_times_out_is_unknown(virtual_clock: VirtualClock, gate: Gate, tmp_path: Path) -> None:
+    """The link waits while the lease lasts, and still processes the thread's late result."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()
@@ -372,10 +364,8 @@ async def test_a_settlement_without_answer_is_unknown(virtual_clock: VirtualCloc
 # --- a locked file
 
 
-async def test_a_claim_that_waits_for_the_lock_is_withdrawn_by_stop(
-    virtual_clock: VirtualClock, tmp_path: Path
-) -> None:
-    """S-2.13: it never begins, or is given back; the `receive` waits until it is cancelled."""
+async def test_stop_withdraws_a_claim_that_is_waiting_for_the_lock(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """The claim either never starts or is released. `receive` blocks until it is cancelled."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -391,14 +381,12 @@ async def test_a_claim_that_waits_for_the_lock_is_withdrawn_by_stop(
         assert (database.row()["attempt"], database.row()["locked_until"]) == (1, None)
 
 
-@pytest.mark.parametrize("verb", ["receive", "extend", "settle", "give_back"])
-async def test_a_file_that_another_process_locks_is_waited_for(
-    virtual_clock: VirtualClock, verb: str, tmp_path: Path
-) -> None:
-    """No "database is locked" reaches a user: the verb begins while the lock is held, and ends when it is free."""
+@pytest.mark.parametrize("method", ["receive", "extend", "settle", "give_back"])
+async def test_operations_wait_for_a_locked_file(virtual_clock: VirtualClock, method: str, tmp_path: Path) -> None:
+    """The caller never sees SQLite's "database is locked" error."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
-    ended: list[Any] = []
+    results: list[Any] = []
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(1)
         calls: dict[str, Callable[[], Awaitable[Any]]] = {
@@ -409,25 +397,22 @@ async def test_a_file_that_another_process_locks_is_waited_for(
         }
 
         async def call() -> None:
-            ended.append(await calls[verb]())
+            results.append(await calls[method]())
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 with Foreigner(database):
                     nursery.start_soon(call)
                     await trio.sleep(0.3)
-                    assert ended == []
+                    assert results == []
                     assert database.rows()[0]["locked_until"] == received[0].token[1]
         expected = {"extend": [], "settle": [None], "give_back": None}
-        assert bodies(ended[0]) == [b"b"] if verb == "receive" else ended[0] == expected[verb]
+        assert bodies(results[0]) == [b"b"] if method == "receive" else results[0] == expected[method]
 
 
-async def test_a_file_that_stays_locked_breaks_the_call_not_the_link(
+async def test_a_lock_timeout_fails_the_operation_but_not_the_link(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After its patience: `OperationFailed` for a claim and an extension, `NotApplied` for a settlement; all goes
-    on.
-    """
     for module in ("lease_link", "patience"):
         monkeypatch.setattr(f"links.sql.{module}.PATIENCE", 0.3)
     database = Database(tmp_path / "q.db").create()
@@ -450,8 +435,7 @@ async def test_a_file_that_stays_locked_breaks_the_call_not_the_link(
         assert await link.settle(finish([*received, *others])) == [None, None]
 
 
-async def test_no_delay_is_too_long(tmp_path: Path) -> None:
-    """C-1.9: any finite delay is legal; what no column can hold is cut to the end of year 9999."""
+async def test_a_huge_delay_is_clamped_to_year_9999(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", "TEXT").create()
     database.add(b"a")
     async with open_link(database.broker().queue(database.table())) as link:

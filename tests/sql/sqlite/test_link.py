@@ -1,4 +1,4 @@
-"""A link on a real SQLite file: what is claimed, in which order, when, and how far ahead."""
+"""Claiming rows on SQLite: selection, order, polling and prefetching."""
 
 from pathlib import Path
 from typing import Any
@@ -40,7 +40,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
 
 @pytest.mark.parametrize("times", TIMES)
 async def test_the_claim_writes_expiry_and_attempt(times: str, tmp_path: Path) -> None:
-    """S-2.5: the row holds now + lease and attempt + 1; the delivery reports the value before, the first is 1."""
+    """The row stores the incremented attempt, and the delivery reports the previous value."""
     database = Database(tmp_path / "q.db", times).create()
     database.add(b"body")
     before, clock = now(), trio.current_time()
@@ -56,7 +56,6 @@ async def test_the_claim_writes_expiry_and_attempt(times: str, tmp_path: Path) -
 
 
 async def test_a_null_attempt_counts_as_one(tmp_path: Path) -> None:
-    """DESIGN 6: the claim writes COALESCE(attempt, 1) + 1."""
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id INTEGER PRIMARY KEY, p BLOB, attempt INTEGER, locked_until REAL)")
     database.run("INSERT INTO jobs (p) VALUES ('x')")
@@ -67,8 +66,7 @@ async def test_a_null_attempt_counts_as_one(tmp_path: Path) -> None:
         assert database.row()["attempt"] == 2
 
 
-async def test_without_attempt_column_the_header_counts(tmp_path: Path) -> None:
-    """C-2.2: the retry-count header, and no redelivery count."""
+async def test_the_retry_header_is_used_without_an_attempt_column(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", counts=False).create()
     database.run("INSERT INTO jobs (payload, headers) VALUES ('x', ?)", f'{{"{RETRY_HEADER}": "4"}}')
     async with open_link(database.broker().queue(database.table())) as link:
@@ -77,8 +75,7 @@ async def test_without_attempt_column_the_header_counts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_only_what_is_due_free_and_unfinished_is_claimed(times: str, tmp_path: Path) -> None:
-    """S-2.1: group, retry_after ≤ now, processed_at NULL, locked_until NULL or past."""
+async def test_only_due_unleased_unfinished_rows_are_claimed(times: str, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", times, grouped=True, marks=True, retries="").create()
     past, future = stored(now() - 5, times), stored(now() + 500, times)
     for group, due, done, lease, payload in [
@@ -97,8 +94,7 @@ async def test_only_what_is_due_free_and_unfinished_is_claimed(times: str, tmp_p
         assert bodies(await link.receive(10)) == [b"null is due", b"due, and its lease has passed"]
 
 
-async def test_the_order_is_priority_retry_after_id(tmp_path: Path) -> None:
-    """S-2.2: in the claim and within it, whatever order the rows have in the file."""
+async def test_rows_are_ordered_by_priority_then_retry_after_then_id(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run(
         "CREATE TABLE jobs (id INTEGER PRIMARY KEY, p BLOB, prio INTEGER NOT NULL, due REAL NOT NULL, lease REAL)"
@@ -112,7 +108,6 @@ async def test_the_order_is_priority_retry_after_id(tmp_path: Path) -> None:
 
 
 async def test_two_brokers_never_get_the_same_row(tmp_path: Path) -> None:
-    """S-2.11: 200 rows, two links on one file: disjoint and complete, nothing left."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(200)])
     seen: list[list[bytes]] = [[], []]
@@ -134,11 +129,10 @@ async def test_two_brokers_never_get_the_same_row(tmp_path: Path) -> None:
     assert database.rows() == []
 
 
-# --- when it looks
+# --- polling and waking
 
 
 async def test_an_empty_queue_is_polled(tmp_path: Path) -> None:
-    """S-9.5: a row that somebody else inserts is found within the poll interval, ±20 %."""
     database = Database(tmp_path / "q.db").create()
     async with open_link(database.broker(poll_interval=0.05).queue(database.table())) as link:
         with trio.fail_after(20):
@@ -147,8 +141,7 @@ async def test_an_empty_queue_is_polled(tmp_path: Path) -> None:
                 assert bodies(await link.receive(1)) == [b"late"]
 
 
-async def test_a_publish_wakes_at_once(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """S-9.1: a publish through this broker does not wait for a poll, neither in a table nor in a group."""
+async def test_publishing_through_the_same_broker_wakes_the_link(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", grouped=True).create()
     broker = database.broker(poll_interval=3600.0)
     async with open_link(broker.queue(database.table(), group="mail")) as link:
@@ -160,8 +153,7 @@ async def test_a_publish_wakes_at_once(virtual_clock: VirtualClock, tmp_path: Pa
                 assert bodies(await link.receive(1)) == [b"now"]
 
 
-async def test_what_is_put_back_or_delayed_wakes_when_it_is_due(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """S-2.9: this link's own settlements need no poll."""
+async def test_retried_and_delayed_rows_wake_the_link_when_due(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     async with open_link(database.broker(poll_interval=3600.0).queue(database.table())) as link:
@@ -176,7 +168,7 @@ async def test_what_is_put_back_or_delayed_wakes_when_it_is_due(virtual_clock: V
     assert [each.delivery.attempt for each in (first, second, third)] == [1, 2, 3]
 
 
-async def test_an_earlier_due_time_shortens_a_wait_under_way(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+async def test_an_earlier_due_time_shortens_the_current_wait(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     found: list[Received[Any]] = []
@@ -194,8 +186,7 @@ async def test_an_earlier_due_time_shortens_a_wait_under_way(virtual_clock: Virt
     assert bodies(found) == [b"body"]
 
 
-async def test_what_was_delayed_wakes_the_next_link(tmp_path: Path) -> None:
-    """DESIGN 4: a connection breaks, and what was delayed before needs no poll of the next life."""
+async def test_a_row_delayed_before_a_reconnect_wakes_the_next_link(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     queue = database.broker(poll_interval=3600.0).queue(database.table())
@@ -206,32 +197,32 @@ async def test_what_was_delayed_wakes_the_next_link(tmp_path: Path) -> None:
             assert bodies(await link.receive(2)) == [b"body"]
 
 
-# --- claimed ahead
+# --- prefetching
 
 
-async def hops(link: Link[bytes], gate: Gate, count: int, room: int) -> int:
-    """The hops that it takes to receive and finish so many."""
+async def count_transactions(link: Link[bytes], gate: Gate, count: int, limit: int) -> int:
+    """Receive and finish `count` rows, and return the number of transactions used."""
     gate.entered = 0
     done = 0
     while done < count:
-        received = await link.receive(room)
+        received = await link.receive(limit)
         assert not any(await link.settle(finish(received)))
         done += len(received)
     return gate.entered
 
 
-@pytest.mark.parametrize("room", [1, 5])
-async def test_a_settlement_and_the_next_claim_share_a_hop(room: int, gate: Gate, tmp_path: Path) -> None:
-    """DESIGN 6: one transaction per settlement, and one for the first claim; every row once, in order."""
+@pytest.mark.parametrize("limit", [1, 5])
+async def test_a_settlement_and_the_next_claim_share_a_transaction(limit: int, gate: Gate, tmp_path: Path) -> None:
+    """Only the first claim needs a separate transaction."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(20)])
     async with open_link(database.broker().queue(database.table())) as link:
-        assert await hops(link, gate, 20, room) == 20 // room + 1
+        assert await count_transactions(link, gate, 20, limit) == 20 // limit + 1
     assert database.rows() == []
 
 
-async def test_after_a_short_claim_nothing_is_claimed_ahead(tmp_path: Path) -> None:
-    """S-2.9: the queue was empty then; the next look is the poll's, or a wake's."""
+async def test_nothing_is_prefetched_after_a_partial_claim(tmp_path: Path) -> None:
+    """The queue was empty, so the link waits for the next poll or wake-up."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"0")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -241,8 +232,7 @@ async def test_after_a_short_claim_nothing_is_claimed_ahead(tmp_path: Path) -> N
         assert database.row()["locked_until"] is None
 
 
-async def test_never_more_is_held_than_room_was_given(tmp_path: Path) -> None:
-    """DESIGN 3.1: what is claimed ahead takes the places that the settled ones gave free."""
+async def test_prefetching_fills_only_the_slots_that_settlements_freed(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(20)])
     async with open_link(database.broker().queue(database.table())) as link:
@@ -255,8 +245,7 @@ async def test_never_more_is_held_than_room_was_given(tmp_path: Path) -> None:
         assert bodies(await link.receive(2)) == [b"8"]
 
 
-async def test_what_was_claimed_ahead_is_given_back_by_stop(tmp_path: Path) -> None:
-    """DESIGN 4, drain: received but not started: given back at once, the attempt as before the claim."""
+async def test_stop_releases_prefetched_rows_and_restores_their_attempt(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(4)])
     async with open_link(database.broker().queue(database.table())) as link:
@@ -268,8 +257,7 @@ async def test_what_was_claimed_ahead_is_given_back_by_stop(tmp_path: Path) -> N
         assert [row["attempt"] for row in database.rows()] == [1, 1]
 
 
-async def test_after_stop_nothing_is_claimed(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """S-2.13: neither by a settlement nor by a `receive` that was waiting."""
+async def test_nothing_is_claimed_after_stop(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(4)])
     async with open_link(database.broker(0.02).queue(database.table())) as link:
@@ -281,8 +269,8 @@ async def test_after_stop_nothing_is_claimed(virtual_clock: VirtualClock, tmp_pa
         assert [(row["attempt"], row["locked_until"]) for row in database.rows()] == [(1, None), (1, None)]
 
 
-async def test_what_was_claimed_ahead_is_given_back_by_the_goodbye(tmp_path: Path) -> None:
-    """Its attempt is as before; that of a delivery in hand stays counted (S-3, last row)."""
+async def test_closing_releases_prefetched_rows(tmp_path: Path) -> None:
+    """Their attempt is restored, but that of a started delivery stays counted."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(3)])
     async with open_link(database.broker().queue(database.table())) as link:
@@ -293,23 +281,22 @@ async def test_what_was_claimed_ahead_is_given_back_by_the_goodbye(tmp_path: Pat
     assert rows == [(2, 2, None), (3, 1, None)]
 
 
-async def test_what_was_claimed_ahead_too_long_ago_is_claimed_anew(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """DESIGN 3.4: with less than three quarters of its lease it is given back first: the keeper can renew in time."""
+async def test_a_stale_prefetched_row_is_claimed_again(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """A row needs three quarters of its lease left, so that the lease can be extended in time."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"0", b"1")
     async with open_link(database.broker().queue(database.table(), claim=Lease(0.4))) as link:
         await link.settle(finish(await link.receive(1)))
         await trio.sleep(0.15)
-        asked = trio.current_time()
+        requested_at = trio.current_time()
         with trio.fail_after(5):
             (received,) = await link.receive(1)
         assert received.expires is not None
-        assert received.expires >= asked + 0.4
+        assert received.expires >= requested_at + 0.4
         assert (received.delivery.body, received.delivery.attempt) == (b"1", 1)
 
 
-async def test_a_claim_ahead_that_is_not_full_wakes_who_waits(tmp_path: Path) -> None:
-    """What a settlement has claimed is handed over at once, not at the next poll, though it was less than asked for."""
+async def test_a_partial_prefetch_wakes_a_waiting_receiver(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"0", b"1", b"2")
     found: list[bytes] = []
@@ -327,8 +314,8 @@ async def test_a_claim_ahead_that_is_not_full_wakes_who_waits(tmp_path: Path) ->
     assert found == [b"2"]
 
 
-async def test_a_claim_ahead_takes_no_place_of_a_verb_that_was_not_applied(tmp_path: Path) -> None:
-    """Two of three keep their places: one row is claimed, not three."""
+async def test_a_failed_settlement_frees_no_slot_for_prefetching(tmp_path: Path) -> None:
+    """Two of three settlements fail, so only one row is claimed."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(9)])
     database.run("CREATE TRIGGER t BEFORE DELETE ON jobs WHEN OLD.id < 3 BEGIN SELECT RAISE(ABORT, 'no'); END")
@@ -340,8 +327,8 @@ async def test_a_claim_ahead_takes_no_place_of_a_verb_that_was_not_applied(tmp_p
         assert [row["id"] for row in database.rows() if row["locked_until"] is not None] == [1, 2, 4]
 
 
-async def test_a_verb_that_was_not_applied_uses_up_no_wake(tmp_path: Path) -> None:
-    """No place has returned, so nobody has looked: the next one that does is filled at once, not by the next poll."""
+async def test_a_failed_settlement_does_not_consume_a_wake_up(tmp_path: Path) -> None:
+    """No claim ran, so the next free slot must be filled without waiting for a poll."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"0", b"1", b"2")
     database.run("CREATE TRIGGER t BEFORE DELETE ON jobs WHEN OLD.id = 1 BEGIN SELECT RAISE(ABORT, 'no'); END")

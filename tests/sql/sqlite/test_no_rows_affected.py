@@ -1,4 +1,4 @@
-"""A statement that touched no row is no answer by itself: is the token still there, was anything written at all?"""
+"""Statements that affect no rows: a lost lease must be distinguished from a write that a trigger suppressed."""
 
 from pathlib import Path
 from typing import Any
@@ -13,16 +13,16 @@ from tests.support.sqlite_fixtures import Database, attached, bodies, finish, op
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
-DEAF = "SELECT RAISE(IGNORE);"
+RAISE_IGNORE = "SELECT RAISE(IGNORE);"
 
 
 def ignore(database: Database, what: str, table: str = "jobs", *, when: str = "1", do: str = "") -> None:
-    """From now on such statements touch nothing there; `do` is what the trigger writes before."""
-    database.run(f"CREATE TRIGGER deaf BEFORE {what} ON {table} WHEN {when} BEGIN {do} {DEAF} END")
+    """Create a trigger that runs `do` and then suppresses the statement `what`."""
+    database.run(f"CREATE TRIGGER deaf BEFORE {what} ON {table} WHEN {when} BEGIN {do} {RAISE_IGNORE} END")
 
 
 @pytest.mark.parametrize(
-    ("verb", "what"),
+    ("action", "what"),
     [
         (Finish(), "DELETE"),
         (PutBack(count=False), "UPDATE"),
@@ -31,25 +31,24 @@ def ignore(database: Database, what: str, table: str = "jobs", *, when: str = "1
     ],
     ids=str,
 )
-async def test_a_verb_that_is_ignored_is_not_applied(verb: Any, what: str, tmp_path: Path) -> None:
-    """DESIGN 3.8: the lease is ours still, so it is not lost; said again without the trigger it is carried out."""
+async def test_a_suppressed_settlement_is_not_applied(action: Any, what: str, tmp_path: Path) -> None:
+    """The lease is still held, so the settlement succeeds once the trigger is gone."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     async with open_link(database.broker().queue(database.table())) as link:
         one, other = await link.receive(2)
         ignore(database, what, when="OLD.id = 1")
         before = database.rows()
-        verdicts = await link.settle([settlement_for(one, verb), settlement_for(other, Finish())])
+        verdicts = await link.settle([settlement_for(one, action), settlement_for(other, Finish())])
         assert isinstance(verdicts[0], NotApplied)
         assert "a trigger suppressed" in str(verdicts[0])
         assert verdicts[1] is None
         assert (database.rows(), database.rows("dead")) == (before[:1], [])
         database.run("DROP TRIGGER deaf")
-        assert await link.settle([settlement_for(one, verb)]) == [None]
+        assert await link.settle([settlement_for(one, action)]) == [None]
 
 
-async def test_a_marking_and_a_regrouping_that_are_ignored(tmp_path: Path) -> None:
-    """The same of a table with groups whose rows are marked."""
+async def test_suppressed_marking_and_group_moves_are_not_applied(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", grouped=True, marks=True).create()
     database.add(b"a", b"b", group="mail")
     async with open_link(database.broker().queue(database.table(), group="mail")) as link:
@@ -60,8 +59,7 @@ async def test_a_marking_and_a_regrouping_that_are_ignored(tmp_path: Path) -> No
         assert [row["grp"] for row in database.rows()] == ["mail", "mail"]
 
 
-async def test_a_dead_letter_of_nothing_leaves_the_original(tmp_path: Path) -> None:
-    """The table that is to hold it takes no row: not applied, and not lost either."""
+async def test_a_suppressed_dead_letter_insert_keeps_the_original(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     ignore(database, "INSERT", "dead")
@@ -72,8 +70,7 @@ async def test_a_dead_letter_of_nothing_leaves_the_original(tmp_path: Path) -> N
     assert (database.row()["payload"], database.rows("dead")) == (b"a", [])
 
 
-async def test_what_the_trigger_wrote_is_undone(tmp_path: Path) -> None:
-    """A verb that was not applied has left no trace, however often it is said."""
+async def test_writes_of_a_suppressing_trigger_are_rolled_back(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE TABLE audit (id)")
     database.add(b"a")
@@ -96,23 +93,21 @@ async def test_what_the_trigger_wrote_is_undone(tmp_path: Path) -> None:
         "DELETE FROM jobs",
     ],
 )
-async def test_what_somebody_changed_is_lost(change: str, tmp_path: Path) -> None:
-    """The token is not there any more: every verb says so, and touches nothing."""
+async def test_settling_a_changed_row_reports_lease_lost(change: str, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     async with open_link(database.broker(poll_interval=3600.0).queue(database.table())) as link:
         received = await link.receive(2)
         database.run(change)
         before = database.rows()
-        for verb in (Finish(), PutBack(count=False), MoveToTable("dead")):
-            (verdict,) = await link.settle([settlement_for(received[0], verb)])
+        for action in (Finish(), PutBack(count=False), MoveToTable("dead")):
+            (verdict,) = await link.settle([settlement_for(received[0], action)])
             assert isinstance(verdict, LeaseLost)
             assert "changed by another connection" in str(verdict)
         assert (database.rows(), database.rows("dead")) == (before, [])
 
 
-async def test_an_extension_that_is_lost_is_said(tmp_path: Path) -> None:
-    """Of two rows one was changed: that one is lost, the other is leased on."""
+async def test_extend_reports_a_changed_row_as_lost(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -123,13 +118,13 @@ async def test_an_extension_that_is_lost_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("raises", ["IGNORE", "ABORT, 'no'", "ROLLBACK, 'no'"])
-async def test_one_row_that_cannot_be_extended_harms_no_other(raises: str, tmp_path: Path) -> None:
-    """It keeps its old lease and is told as degraded; the others are leased on."""
+async def test_a_failed_extension_does_not_affect_other_rows(raises: str, tmp_path: Path) -> None:
+    """The row keeps its old lease, and the link reports that it is degraded."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
-    told: list[tuple[str, str | None]] = []
+    reports: list[tuple[str, str | None]] = []
     async with open_link(database.broker().queue(database.table(), claim=Lease(30.0))) as link:
-        link.degraded = lambda what, why: told.append((what, why))
+        link.degraded = lambda what, why: reports.append((what, why))
         one, other = await link.receive(2)
         before = [(each.token, each.expires) for each in (one, other)]
         database.run(f"CREATE TRIGGER deaf BEFORE UPDATE ON jobs WHEN OLD.id = 1 BEGIN SELECT RAISE({raises}); END")
@@ -137,19 +132,17 @@ async def test_one_row_that_cannot_be_extended_harms_no_other(raises: str, tmp_p
         assert await link.extend([one, other]) == []
         assert (one.token, one.expires) == before[0]
         assert other.token != before[1][0]
-        assert "row 1" in (told[-1][1] or "")
+        assert "row 1" in (reports[-1][1] or "")
         with pytest.raises(OperationFailed):
             await link.extend([one])
         database.run("DROP TRIGGER deaf")
         assert await link.extend([one, other]) == []
-        assert told[-1] == ("extending leases", None)
+        assert reports[-1] == ("extending leases", None)
         assert await link.settle(finish([one, other])) == [None, None]
 
 
-async def test_one_row_that_cannot_be_given_back_harms_no_other(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The call says which; the goodbye says how many are left to their lease's end."""
+async def test_a_failed_release_does_not_affect_other_rows(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The error names the row, and closing logs how many rows remain leased."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b", b"c")
     broker = database.broker()
@@ -166,8 +159,8 @@ async def test_one_row_that_cannot_be_given_back_harms_no_other(
 # --- publishing
 
 
-async def test_a_publish_of_nothing_is_not_accepted(tmp_path: Path) -> None:
-    """An INSERT that wrote no row is no publish, and what its trigger wrote elsewhere is undone."""
+async def test_a_suppressed_publish_is_not_accepted(tmp_path: Path) -> None:
+    """The trigger's writes to other tables are rolled back."""
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE TABLE audit (id)")
     broker = database.broker()
@@ -191,21 +184,19 @@ async def test_a_publish_of_nothing_is_not_accepted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("poison", ["surrogate", "constraint"])
-async def test_publish_many_names_the_letter(poison: str, tmp_path: Path) -> None:
-    """None is written, and the error says which of them it was."""
+async def test_publish_many_identifies_the_failed_message(poison: str, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE UNIQUE INDEX one ON jobs (payload)")
     broker = database.broker()
-    letters: list[Any] = [b"1", b"2", b"3"]
-    letters[2] = b"1" if poison == "constraint" else "no bytes"
+    messages: list[Any] = [b"1", b"2", b"3"]
+    messages[2] = b"1" if poison == "constraint" else "no bytes"
     async with broker.connect():
         with pytest.raises(PublishNotAccepted, match=r"'jobs', message 3 of 3: "):
-            await broker.publisher(database.table()).publish_many(letters)
+            await broker.publisher(database.table()).publish_many(messages)
     assert database.rows() == []
 
 
-async def test_a_neighbour_of_what_is_ignored_is_published(tmp_path: Path) -> None:
-    """Publishes that share a transaction share no failure."""
+async def test_a_suppressed_publish_does_not_affect_others_in_its_transaction(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     publisher = broker.publisher(database.table())
@@ -228,33 +219,32 @@ async def test_a_neighbour_of_what_is_ignored_is_published(tmp_path: Path) -> No
         assert sorted(bodies(await link.receive(9))) == [b"a", b"b", b"c"]
 
 
-# --- and one that has failed has done nothing
+# --- statements that fail halfway
 
 
 FAIL = "CREATE TRIGGER no AFTER {} ON jobs WHEN NEW.payload = x'61' BEGIN SELECT RAISE(FAIL, 'no'); END"
 """RAISE(FAIL) keeps what its statement has done so far."""
 
 
-@pytest.mark.parametrize("verb", [PutBack(count=False), Delay(5.0, count=False)], ids=str)
-async def test_a_verb_that_fails_halfway_keeps_the_lease(verb: Any, tmp_path: Path) -> None:
-    """It is not applied and not half applied: said again it finds its token."""
+@pytest.mark.parametrize("action", [PutBack(count=False), Delay(5.0, count=False)], ids=str)
+async def test_a_settlement_that_fails_halfway_keeps_the_lease(action: Any, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     async with open_link(database.broker().queue(database.table())) as link:
         (one,) = await link.receive(1)
         before = database.rows()
         database.run(FAIL.format("UPDATE"))
-        (verdict,) = await link.settle([settlement_for(one, verb)])
+        (verdict,) = await link.settle([settlement_for(one, action)])
         assert isinstance(verdict, NotApplied)
         with pytest.raises(OperationFailed, match="no"):
             await link.extend([one])
         assert database.rows() == before
         database.run("DROP TRIGGER no")
-        assert await link.settle([settlement_for(one, verb)]) == [None]
+        assert await link.settle([settlement_for(one, action)]) == [None]
 
 
 async def test_a_claim_that_fails_halfway_leaves_its_row_free(tmp_path: Path) -> None:
-    """The row that is passed over is neither leased nor counted."""
+    """The skipped row is not leased, and its attempt is not counted."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     before = database.rows()
@@ -263,12 +253,11 @@ async def test_a_claim_that_fails_halfway_leaves_its_row_free(tmp_path: Path) ->
     async with open_link(database.broker().queue(database.table())) as link:
         assert bodies(await link.receive(3)) == [b"b", b"c"]
         assert database.rows()[:1] == before
-        (alone,) = [each for each in database.rows() if each["id"] == 1]
-        assert (alone["locked_until"], alone["attempt"]) == (None, 1)
+        (skipped,) = [each for each in database.rows() if each["id"] == 1]
+        assert (skipped["locked_until"], skipped["attempt"]) == (None, 1)
 
 
-async def test_a_publish_that_fails_halfway_is_not_there(tmp_path: Path) -> None:
-    """Refused is refused: no row stays behind."""
+async def test_a_publish_that_fails_halfway_leaves_no_row(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.run(FAIL.format("INSERT"))
     broker = database.broker()
@@ -280,7 +269,7 @@ async def test_a_publish_that_fails_halfway_is_not_there(tmp_path: Path) -> None
 
 
 async def test_a_trigger_keeps_its_own_conflict_clause(tmp_path: Path) -> None:
-    """INSERT OR REPLACE into a tally works for every statement of ours, as it does for anybody else's."""
+    """The library's statements do not override an INSERT OR REPLACE inside a trigger."""
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE TABLE tally (what TEXT PRIMARY KEY, id)")
     for table, what in (("jobs", "INSERT"), ("jobs", "UPDATE"), ("dead", "INSERT")):

@@ -1,4 +1,4 @@
-"""Publishing on a real SQLite file: what publishing writes."""
+"""Publishing to SQLite queue tables."""
 
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
@@ -33,7 +33,7 @@ from tests.support.virtual_clock import VirtualClock
 pytestmark = pytest.mark.sqlite
 
 
-def minimal(name: str = "jobs", **roles: Any) -> Table[bytes]:
+def minimal_table(name: str = "jobs", **roles: Any) -> Table[bytes]:
     given: dict[str, Any] = {"id": "id", "payload": "payload", "locked_until": "locked_until", **roles}
     return Table(name, **given)
 
@@ -44,8 +44,8 @@ async def publish(database: Database, table: Table[Any], body: bytes, **argument
         await broker.publisher(table).publish(body, **arguments)
 
 
-async def test_what_is_published_arrives_byte_for_byte(tmp_path: Path) -> None:
-    """S-11.1: body, key and 24 headers, among them an empty one and bytes that are no UTF-8."""
+async def test_a_published_message_arrives_byte_for_byte(tmp_path: Path) -> None:
+    """The headers include an empty value and invalid UTF-8."""
     database = Database(tmp_path / "q.db").create()
     headers = {f"h{number}": bytes([number, 255 - number]) for number in range(22)} | {
         "empty": b"",
@@ -66,8 +66,7 @@ async def test_what_is_published_arrives_byte_for_byte(tmp_path: Path) -> None:
             assert received.unreadable is None
 
 
-async def test_a_fresh_row_is_due_and_free(tmp_path: Path) -> None:
-    """S-1.2: what the table's defaults say; the group is the publisher's."""
+async def test_a_new_row_has_the_table_defaults_and_the_publishers_group(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", grouped=True, marks=True).create()
     broker = database.broker()
     async with broker.connect():
@@ -86,23 +85,23 @@ async def test_a_fresh_row_is_due_and_free(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_columns_that_must_have_a_value_get_one(times: str, tmp_path: Path) -> None:
-    """A table without defaults: retry_after is now, the attempt 1, the id a random text; a text payload is a text."""
+async def test_required_columns_without_defaults_are_filled(times: str, tmp_path: Path) -> None:
+    """The row is due now, has attempt 1 and a random id, and stores its payload as text."""
     database = Database(tmp_path / "q.db", times)
     database.run(
         f"CREATE TABLE jobs (id TEXT PRIMARY KEY, payload TEXT, due {times} NOT NULL, n INTEGER NOT NULL, "
         f"locked_until {times})"
     )
     before = now()
-    await publish(database, minimal(retry_after="due", attempt="n"), b"x")
+    await publish(database, minimal_table(retry_after="due", attempt="n"), b"x")
     row = database.row()
     assert since(before, seconds(row["due"]))
     assert (row["payload"], row["n"], len(row["id"])) == ("x", 1, 32)
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_a_letter_may_be_due_later(times: str, tmp_path: Path) -> None:
-    """`deliver_after` is retry_after; where the table has none the letter is not accepted."""
+async def test_deliver_after_is_stored_in_retry_after(times: str, tmp_path: Path) -> None:
+    """A table without that column cannot accept a delayed message."""
     database = Database(tmp_path / "q.db", times).create()
     broker = database.broker()
     before = now()
@@ -114,8 +113,8 @@ async def test_a_letter_may_be_due_later(times: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_a_letter_is_due_when_it_is_said(times: str, tmp_path: Path) -> None:
-    """A delay in seconds or as a `timedelta`, an instant in any time zone; one that has passed is due now."""
+async def test_publish_accepts_a_delay_or_a_due_time(times: str, tmp_path: Path) -> None:
+    """A delay is in seconds or a `timedelta`. A due time may be in any time zone, or in the past."""
     database = Database(tmp_path / "q.db", times).create()
     broker = database.broker()
     instant = datetime(2031, 5, 6, 7, 8, 9, 125000, timezone(timedelta(hours=-7, minutes=-30)))
@@ -148,25 +147,24 @@ async def test_a_letter_is_due_when_it_is_said(times: str, tmp_path: Path) -> No
         assert bodies(await link.receive(9)) == [b"past"]
 
 
-async def test_what_the_table_cannot_hold_is_not_accepted(tmp_path: Path) -> None:
-    """S-11.3: a header or a key without its column: an error, and nothing written."""
+async def test_a_message_that_the_table_cannot_store_is_not_accepted(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     with pytest.raises(
         PublishNotAccepted,
         match="cannot store headers: it has no headers column; add one and name it in the table definition",
     ):
-        await publish(database, minimal(), b"x", headers={"a": b"b"})
+        await publish(database, minimal_table(), b"x", headers={"a": b"b"})
     with pytest.raises(PublishNotAccepted, match="cannot store a key: it has no partition_key column"):
-        await publish(database, minimal(), b"x", key="k")
+        await publish(database, minimal_table(), b"x", key="k")
     with pytest.raises(PublishNotAccepted, match="no table 'none'"):
-        await publish(database, minimal("none"), b"x")
+        await publish(database, minimal_table("none"), b"x")
     with pytest.raises(PublishNotAccepted, match="has no column 'nope'"):
-        await publish(database, minimal(headers="nope"), b"x")
+        await publish(database, minimal_table(headers="nope"), b"x")
     assert database.rows() == []
 
 
 @pytest.mark.parametrize(
-    ("letter", "reason"),
+    ("message", "reason"),
     [
         (OutgoingMessage("text"), "the message body must be bytes, not str"),  # type: ignore[arg-type]
         (OutgoingMessage(b"x", {"a": "b"}), "the value of header 'a' must be bytes, not str"),  # type: ignore[dict-item]
@@ -177,23 +175,25 @@ async def test_what_the_table_cannot_hold_is_not_accepted(tmp_path: Path) -> Non
         (OutgoingMessage(b"x", key="\ud800"), "surrogates not allowed"),
     ],
 )
-async def test_a_letter_that_is_none_harms_nobody(letter: OutgoingMessage, reason: str, tmp_path: Path) -> None:
-    """S-11.3: a mistake in one publish is `PublishNotAccepted` out of that publish, nothing written; all goes on."""
+async def test_an_invalid_message_fails_only_its_own_publish(
+    message: OutgoingMessage, reason: str, tmp_path: Path
+) -> None:
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with broker.connect():
         publisher = broker.publisher(database.table())
         with pytest.raises(PublishNotAccepted, match=reason):
-            await publisher.send(letter)
+            await publisher.send(message)
         with pytest.raises(PublishNotAccepted, match=reason):
-            await publisher.publish_many([b"x", letter])
+            await publisher.publish_many([b"x", message])
         assert database.rows() == []
         await publisher.publish(b"good")
     assert database.row()["payload"] == b"good"
 
 
-async def test_an_error_of_one_job_is_its_own(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Whatever is raised in the thread fails that job alone, nothing of it written; its neighbours are carried out."""
+async def test_an_exception_in_one_job_does_not_affect_other_jobs(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     database = Database(tmp_path / "q.db").create()
     gate = Gate(monkeypatch)
     broker = database.broker()
@@ -209,9 +209,9 @@ async def test_an_error_of_one_job_is_its_own(monkeypatch: pytest.MonkeyPatch, t
             nursery.start_soon(publisher.publish, b"first")
             await until(lambda: gate.entered)
             nursery.start_soon(publisher.publish, b"second")
-            letters = [(None, OutgoingMessage(b"half")), (None, OutgoingMessage(b"", Bug(a=b"")))]
-            bad = Insert(database.table(), None, letters, 5.0)
-            nursery.start_soon(broker.life.publishing.carry_out, bad)
+            messages = [(None, OutgoingMessage(b"half")), (None, OutgoingMessage(b"", Bug(a=b"")))]
+            bad = Insert(database.table(), None, messages, 5.0)
+            nursery.start_soon(broker.connection.publishing.carry_out, bad)
             nursery.start_soon(publisher.publish, b"third")
             await trio.testing.wait_all_tasks_blocked()
             gate.open()
@@ -220,20 +220,18 @@ async def test_an_error_of_one_job_is_its_own(monkeypatch: pytest.MonkeyPatch, t
     assert sorted(row["payload"] for row in database.rows()) == [b"first", b"fourth", b"second", b"third"]
 
 
-async def test_publishing_once(tmp_path: Path) -> None:
-    """An id of the user's own: publishing again makes no second order; a plain publish of it is refused."""
+async def test_publish_once_ignores_a_duplicate_id(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id TEXT PRIMARY KEY, payload BLOB, locked_until REAL)")
     broker = database.broker()
     async with broker.connect():
-        publisher: SqlPublisher = broker.publisher(minimal())
+        publisher: SqlPublisher = broker.publisher(minimal_table())
         assert await publisher.publish_once("order-1", b"first") is True
         assert await publisher.publish_once("order-1", b"second") is False
     assert [(row["id"], row["payload"]) for row in database.rows()] == [("order-1", b"first")]
 
 
-async def test_publishing_many_is_all_or_nothing(tmp_path: Path) -> None:
-    """One transaction: a letter that is refused takes the others with it."""
+async def test_publish_many_is_atomic(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE UNIQUE INDEX once ON jobs (lane)")
     broker = database.broker()
@@ -246,8 +244,7 @@ async def test_publishing_many_is_all_or_nothing(tmp_path: Path) -> None:
     assert [row["payload"] for row in database.rows()] == [b"a", b"b", b"c"]
 
 
-async def test_publishing_a_row(tmp_path: Path) -> None:
-    """Row mode: the body is a JSON object of columns; anything else is not accepted."""
+async def test_row_mode_requires_a_json_object_of_columns(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     rows: Table[dict[str, Any]] = Table("jobs", id="id", locked_until="locked_until")
     await publish(database, rows, b'{"id": 7, "lane": "k", "payload": {"base64": "/w=="}}')
@@ -257,21 +254,19 @@ async def test_publishing_a_row(tmp_path: Path) -> None:
             await publish(database, rows, body)
 
 
-async def test_an_id_that_nobody_gives_is_not_accepted(tmp_path: Path) -> None:
-    """S-1.3: one that is neither given nor generated nor a text is asked for; generated, but by nothing, is refused."""
+async def test_publish_fails_if_no_id_is_given_or_generated(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id INT PRIMARY KEY, payload BLOB, locked_until REAL)")
     with pytest.raises(PublishNotAccepted, match="needs a value; use publish_once"):
-        await publish(database, minimal(), b"x")
+        await publish(database, minimal_table(), b"x")
     with pytest.raises(
         PublishNotAccepted, match=r"'id' .id. is listed in generated=.*but the database does not generate it"
     ):
-        await publish(database, minimal(generated=["id"]), b"x")
+        await publish(database, minimal_table(generated=["id"]), b"x")
     assert database.rows() == []
 
 
 async def test_publishers_need_an_open_broker(tmp_path: Path) -> None:
-    """S-11.4: `NotConnected` before and after."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     publisher = broker.publisher(database.table())
@@ -284,10 +279,9 @@ async def test_publishers_need_an_open_broker(tmp_path: Path) -> None:
     assert database.row()["payload"] == b"x"
 
 
-async def test_a_locked_file_refuses_a_message_after_a_while(
+async def test_publish_is_not_accepted_after_a_lock_timeout(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing was written, so it is `PublishNotAccepted`: the message is nowhere but with you."""
     monkeypatch.setattr("links.sql.publisher.PATIENCE", 0.2)
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
@@ -300,7 +294,7 @@ async def test_a_locked_file_refuses_a_message_after_a_while(
     assert [row["payload"] for row in database.rows()] == [b"y"]
 
 
-async def lose_the_answer(database: Database) -> None:
+async def publish_to_deleted_file(database: Database) -> None:
     broker = database.broker()
     async with broker.connect():
         publisher = broker.publisher(database.table())
@@ -312,14 +306,14 @@ async def lose_the_answer(database: Database) -> None:
         await trio.sleep_forever()
 
 
-async def test_an_insert_whose_answer_is_lost(tmp_path: Path) -> None:
-    """`LinkBroken`: it was on its way when the file went away, and is never sent again by itself."""
+async def test_an_insert_with_an_unknown_result_raises_link_broken(tmp_path: Path) -> None:
+    """The file disappears before the insert is confirmed. The library does not repeat the insert."""
     with pytest.raises(ConnectionBroken):
-        await lose_the_answer(Database(tmp_path / "q.db").create())
+        await publish_to_deleted_file(Database(tmp_path / "q.db").create())
 
 
-async def test_many_publishers_share_commits(tmp_path: Path) -> None:
-    """All that is ready goes into one transaction; each is confirmed, none is lost."""
+async def test_concurrent_publishes_are_all_committed(tmp_path: Path) -> None:
+    """Publishes that are ready at the same time share a transaction."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with broker.connect():
@@ -330,10 +324,8 @@ async def test_many_publishers_share_commits(tmp_path: Path) -> None:
     assert sorted(int(row["payload"]) for row in database.rows()) == list(range(100))
 
 
-async def test_a_publish_that_is_cancelled_while_it_waits_was_not_sent(
-    virtual_clock: VirtualClock, tmp_path: Path
-) -> None:
-    """Before it began it is withdrawn: nothing is written later behind the caller's back."""
+async def test_a_publish_waiting_for_the_lock_can_be_cancelled(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """The publish is withdrawn unless it has already started."""
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with broker.connect():
@@ -342,18 +334,17 @@ async def test_a_publish_that_is_cancelled_while_it_waits_was_not_sent(
         assert scope.cancelled_caught
         await broker.publisher(database.table()).publish(b"y")
     payloads = [row["payload"] for row in database.rows()]
-    assert payloads in ([b"y"], [b"x", b"y"])  # a cancel in the middle of a try leaves that try to end by itself
+    assert payloads in ([b"y"], [b"x", b"y"])  # an attempt that is already running may still commit
 
 
-async def test_a_dead_letter_by_a_statement_of_the_users_own_is_noticed_at_once(
+async def test_a_custom_dead_letter_statement_wakes_the_destination(
     virtual_clock: VirtualClock, tmp_path: Path
 ) -> None:
-    """S-9.1, S-10.1: the queue on the group that the dead letter names is woken, whoever's statement moves the row."""
     database = Database(tmp_path / "q.db", grouped=True).create()
     database.add(b"x", group="mail")
     broker = database.broker(poll_interval=3600.0)
-    own = {"dead_letter": "UPDATE jobs SET grp = :group, locked_until = NULL WHERE id = :id"}
-    mail = broker.queue(database.table(), group="mail", custom=own)
+    custom = {"dead_letter": "UPDATE jobs SET grp = :group, locked_until = NULL WHERE id = :id"}
+    mail = broker.queue(database.table(), group="mail", custom=custom)
     async with broker.connect(), attached(mail) as link, attached(broker.queue(database.table(), group="dead")) as dead:
         with trio.move_on_after(0.1):
             await dead.receive(1)
@@ -364,10 +355,7 @@ async def test_a_dead_letter_by_a_statement_of_the_users_own_is_noticed_at_once(
             assert bodies(await dead.receive(1)) == [b"x"]
 
 
-async def test_a_dead_letter_in_the_same_process_is_noticed_at_once(
-    virtual_clock: VirtualClock, tmp_path: Path
-) -> None:
-    """S-9.1: a move to a table or a group wakes this broker's queue there."""
+async def test_moving_a_dead_letter_wakes_the_destination(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"x")
     broker = database.broker(poll_interval=3600.0)

@@ -1,4 +1,4 @@
-"""What a settlement does to the row, on real files: the row is compared column by column, in all three time types."""
+"""The effect of each settlement on a SQLite row, checked column by column for all three time types."""
 
 import sqlite3
 from pathlib import Path
@@ -49,7 +49,7 @@ def fresh(database: Database, **changes: Any) -> dict[str, Any]:
 
 
 async def settle(database: Database, outcome: Ending, policy: Policy | None = None) -> float:
-    """Claim the only row and settle it so; returns the time before."""
+    """Insert, claim and settle one row. Return the time just before the claim."""
     group = "mail" if database.grouped else None
     database.add(b"body", group=group)
     queue = database.broker().queue(database.table(), group=group, claim=Lease(30.0))
@@ -64,13 +64,13 @@ def bodies_of(database: Database, table: str) -> list[bytes]:
     return [body for (body,) in database.run(f"SELECT payload FROM {table}")]  # noqa: S608
 
 
-# --- the matrix (K-80, K-81, K-82)
+# --- outcomes
 
 
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("outcome", [Ack(), Drop("a poison message leaves")])
 async def test_finish_marks_the_row(outcome: Ending, times: str, tmp_path: Path) -> None:
-    """K-80, S-3.4: `Ack` and `Drop` set processed_at to now, clear the lease, and change nothing else."""
+    """`Ack` and `Drop` set `processed_at`, clear the lease and change nothing else."""
     database = Database(tmp_path / "q.db", times, marks=True).create()
     before = await settle(database, outcome)
     row = database.row()
@@ -80,8 +80,7 @@ async def test_finish_marks_the_row(outcome: Ending, times: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("outcome", [Ack(), Drop()])
-async def test_finish_deletes_the_row(outcome: Ending, tmp_path: Path) -> None:
-    """K-80: without processed_at finishing deletes."""
+async def test_finish_deletes_the_row_without_a_processed_at_column(outcome: Ending, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     await settle(database, outcome)
     assert database.rows() == []
@@ -90,7 +89,7 @@ async def test_finish_deletes_the_row(outcome: Ending, tmp_path: Path) -> None:
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("counts", [True, False], ids=["attempt", "no attempt"])
 async def test_retry_frees_the_row(counts: bool, times: str, tmp_path: Path) -> None:
-    """K-81, S-4.1: locked_until = NULL; the attempt was counted by the claim, retry_after stays as it was."""
+    """The claim has already counted the attempt, and `retry_after` is unchanged."""
     database = Database(tmp_path / "q.db", times, counts=counts, grouped=True, marks=True).create()
     await settle(database, Retry())
     assert database.row() == fresh(database, **({"attempt": 2} if counts else {}))
@@ -99,7 +98,6 @@ async def test_retry_frees_the_row(counts: bool, times: str, tmp_path: Path) -> 
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("counts", [True, False], ids=["attempt", "no attempt"])
 async def test_retry_after_sets_the_due_time(counts: bool, times: str, tmp_path: Path) -> None:
-    """K-81: retry_after = now + d, locked_until = NULL, nothing else."""
     database = Database(tmp_path / "q.db", times, counts=counts).create()
     before = await settle(database, RetryAfter(90.5))
     row = database.row()
@@ -108,21 +106,21 @@ async def test_retry_after_sets_the_due_time(counts: bool, times: str, tmp_path:
 
 
 async def test_retry_after_without_its_column_is_a_retry(tmp_path: Path) -> None:
-    """S-3.5: there is nowhere to keep the delay, so the row is free at once; the plan says so."""
+    """The delay cannot be stored, so the row is released immediately and the plan carries a notice."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     queue = database.broker().queue(database.table(retry_after=None))
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
-        spoken = order(queue, received, RetryAfter(90))
-        assert spoken.plan.notice is not None
-        assert await link.settle([spoken]) == [None]
+        settlement = order(queue, received, RetryAfter(90))
+        assert settlement.plan.notice is not None
+        assert await link.settle([settlement]) == [None]
     assert database.row() == fresh(database, attempt=2)
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_the_cap_moves_to_a_group(times: str, tmp_path: Path) -> None:
-    """K-82, S-4.6: one UPDATE of the group, the lease cleared; after a cap of 3 the attempt is 4 (S-4.2)."""
+async def test_retry_limit_moves_the_row_to_a_group(times: str, tmp_path: Path) -> None:
+    """Each claim increments the attempt, so the column is 4 after three attempts."""
     database = Database(tmp_path / "q.db", times, grouped=True, marks=True).create()
     database.add(b"body", group="mail")
     queue = database.broker().queue(database.table(), group="mail")
@@ -139,8 +137,8 @@ async def test_the_cap_moves_to_a_group(times: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("marks", [True, False], ids=["marks", "deletes"])
-async def test_the_cap_moves_to_a_table(marks: bool, times: str, tmp_path: Path) -> None:
-    """K-82, S-3.10: the row leaves for the other table as it is, with an empty lease, unfinished; attempt 4."""
+async def test_retry_limit_moves_the_row_to_a_table(marks: bool, times: str, tmp_path: Path) -> None:
+    """The row keeps its values, has no lease and is not marked as finished."""
     database = Database(tmp_path / "q.db", times, marks=marks).create()
     database.run(
         "INSERT INTO jobs (payload, headers, lane, retry_after, attempt) VALUES (?, ?, ?, ?, 3)",
@@ -158,16 +156,16 @@ async def test_the_cap_moves_to_a_table(marks: bool, times: str, tmp_path: Path)
     )
 
 
-async def test_a_dead_letter_by_policy_moves_at_any_attempt(tmp_path: Path) -> None:
-    """`DeadLetter()` moves now; a table "schema.table" is understood."""
+async def test_dead_letter_moves_the_row_before_the_retry_limit(tmp_path: Path) -> None:
+    """The destination may be qualified with a schema."""
     database = Database(tmp_path / "q.db").create()
     await settle(database, DeadLetter(), Policy(max_attempts=9, dead_letter="main.dead"))
     assert (database.rows(), database.row("dead")["attempt"]) == ([], 2)
 
 
 @pytest.mark.parametrize("times", TIMES)
-async def test_unsettled_the_lease_is_released(times: str, tmp_path: Path) -> None:
-    """S-3, last row: dropped unsettled the lease is let go at once; the attempt stays where a handler was called."""
+async def test_closing_releases_an_unsettled_row(times: str, tmp_path: Path) -> None:
+    """The attempt stays counted because a handler started."""
     database = Database(tmp_path / "q.db", times, marks=True).create()
     database.add(b"body")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -178,7 +176,6 @@ async def test_unsettled_the_lease_is_released(times: str, tmp_path: Path) -> No
 
 
 async def test_a_generated_column_is_not_copied(tmp_path: Path) -> None:
-    """S-3.9: the move writes what can be written; what the database computes it computes again."""
     database = Database(tmp_path / "q.db").create()
     for table in ("jobs", "dead"):
         database.run(f"ALTER TABLE {table} ADD COLUMN size INTEGER GENERATED ALWAYS AS (length(payload)) VIRTUAL")
@@ -189,16 +186,16 @@ async def test_a_generated_column_is_not_copied(tmp_path: Path) -> None:
 # --- the token
 
 
-VERBS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
+ACTIONS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
 
 
 @pytest.mark.parametrize("times", TIMES)
-@pytest.mark.parametrize("verb", VERBS, ids=str)
+@pytest.mark.parametrize("action", ACTIONS, ids=str)
 @pytest.mark.parametrize("counts", [True, False], ids=["attempt", "no attempt"])
-async def test_a_late_holder_changes_nothing(
-    virtual_clock: VirtualClock, verb: Any, times: str, counts: bool, tmp_path: Path
+async def test_a_stale_token_changes_nothing(
+    virtual_clock: VirtualClock, action: Any, times: str, counts: bool, tmp_path: Path
 ) -> None:
-    """S-3.2, S-5.7: the lease passed, another has the row: each verb of the first is LeaseLost, the row untouched."""
+    """The lease has expired, and another link has claimed the row."""
     database = Database(tmp_path / "q.db", times, counts=counts).create()
     database.add(b"body")
     early, late = database.broker(), database.broker()
@@ -209,7 +206,7 @@ async def test_a_late_holder_changes_nothing(
         with trio.fail_after(20):
             (kept,) = await other.receive(1)
         before = database.row()
-        (verdict,) = await link.settle([settlement_for(lost, verb)])
+        (verdict,) = await link.settle([settlement_for(lost, action)])
         assert isinstance(verdict, LeaseLost)
         assert (database.row(), database.rows("dead")) == (before, [])
         assert kept.delivery.attempt == (2 if counts else 1)
@@ -217,8 +214,7 @@ async def test_a_late_holder_changes_nothing(
     assert database.rows() == []
 
 
-async def test_a_late_holder_in_a_group_changes_nothing(tmp_path: Path) -> None:
-    """S-3.2: the move to a group carries the token too."""
+async def test_a_stale_token_cannot_move_a_row_to_a_group(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", grouped=True).create()
     database.add(b"body", group="mail")
     async with open_link(database.broker().queue(database.table(), group="mail")) as link:
@@ -230,8 +226,7 @@ async def test_a_late_holder_in_a_group_changes_nothing(tmp_path: Path) -> None:
         assert database.row() == before
 
 
-async def test_a_lease_that_passed_and_was_not_taken_still_settles(tmp_path: Path) -> None:
-    """OQ-S14: the token is still the row's, so the settlement is allowed."""
+async def test_an_expired_lease_can_be_settled_until_the_row_is_reclaimed(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     async with open_link(database.broker().queue(database.table(), claim=Lease(0.02))) as link:
@@ -242,7 +237,7 @@ async def test_a_lease_that_passed_and_was_not_taken_still_settles(tmp_path: Pat
 
 
 async def test_successive_claims_have_different_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 6: also where a row is put back and claimed again at once, by a clock that stands still."""
+    """This holds even if the clock does not advance between claims."""
     database = Database(tmp_path / "q.db", counts=False).create()
     database.add(b"body")
     queue = database.broker().queue(database.table())
@@ -257,8 +252,7 @@ async def test_successive_claims_have_different_tokens(tmp_path: Path, monkeypat
     assert len(tokens) == 20
 
 
-async def test_the_verdict_says_whose_row_it_was(tmp_path: Path) -> None:
-    """S-3.8: verb, row, queue and table."""
+async def test_the_error_names_action_row_queue_and_table(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -271,8 +265,7 @@ async def test_the_verdict_says_whose_row_it_was(tmp_path: Path) -> None:
 # --- a settlement that fails
 
 
-async def test_one_order_that_fails_harms_no_other(tmp_path: Path) -> None:
-    """S-3.6, DESIGN 3.8: a constraint refuses one move: NotApplied with its cause; it is kept, the others moved."""
+async def test_a_failed_settlement_does_not_affect_other_rows(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE UNIQUE INDEX once ON dead (lane)")
     database.run("INSERT INTO dead (id, lane) VALUES (99, 'taken')")
@@ -289,10 +282,8 @@ async def test_one_order_that_fails_harms_no_other(tmp_path: Path) -> None:
     assert (database.row()["lane"], database.row()["attempt"]) == ("taken", 2)
 
 
-async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(
-    virtual_clock: VirtualClock, tmp_path: Path
-) -> None:
-    """DESIGN 3.8: it is leased on, not handed out again, and the rows behind it are; then its verb is said."""
+async def test_a_failed_settlement_can_be_retried(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """Meanwhile the row stays leased and is not redelivered, and later rows are delivered."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"bad", b"good")
     async with open_link(database.broker().queue(database.table(), claim=Lease(0.6))) as link:
@@ -310,8 +301,7 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(
     assert bodies_of(database, "nowhere") == [b"bad"]
 
 
-async def test_of_many_that_are_finished_one_was_lost(tmp_path: Path) -> None:
-    """S-3.6: its verdict says so; the others are finished, each once."""
+async def test_bulk_finish_reports_only_the_lost_row(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"lost", b"b")
     async with open_link(database.broker().queue(database.table())) as link:
@@ -322,8 +312,7 @@ async def test_of_many_that_are_finished_one_was_lost(tmp_path: Path) -> None:
     assert [row["payload"] for row in database.rows()] == [b"lost"]
 
 
-async def test_of_many_that_are_finished_the_table_refuses_some(tmp_path: Path) -> None:
-    """S-3.6: nothing but what was said stands there, and who was refused keeps the lease."""
+async def test_bulk_finish_keeps_the_leases_of_rejected_rows(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db", marks=True).create()
     database.run("CREATE UNIQUE INDEX one_a_time ON jobs (processed_at)")
     database.add(b"a", b"b", b"c")
@@ -335,8 +324,8 @@ async def test_of_many_that_are_finished_the_table_refuses_some(tmp_path: Path) 
         assert held == [(False, None), (True, received[1].token[1]), (True, received[2].token[1])]
 
 
-async def test_a_trigger_that_ends_the_transaction_harms_no_other(tmp_path: Path) -> None:
-    """A statement that rolls back everything is carried out again alone; the others are settled all the same."""
+async def test_a_rollback_by_a_trigger_does_not_affect_other_rows(tmp_path: Path) -> None:
+    """The statement that caused the rollback is retried in a separate transaction."""
     database = Database(tmp_path / "q.db").create()
     database.run(
         "CREATE TRIGGER veto BEFORE DELETE ON jobs WHEN old.payload = 'no' BEGIN SELECT RAISE(ROLLBACK, 'veto'); END"
@@ -351,8 +340,8 @@ async def test_a_trigger_that_ends_the_transaction_harms_no_other(tmp_path: Path
     assert database.row()["payload"] == "no"
 
 
-async def test_a_move_is_whole_or_not_at_all(tmp_path: Path) -> None:
-    """S-3.9: the copy was made and the row cannot be deleted: then there is no copy."""
+async def test_a_move_is_atomic(tmp_path: Path) -> None:
+    """The copy is rolled back if the original cannot be deleted."""
     database = Database(tmp_path / "q.db").create()
     database.run("CREATE TRIGGER keep BEFORE DELETE ON jobs BEGIN SELECT RAISE(ABORT, 'kept'); END")
     database.add(b"a")
@@ -369,11 +358,11 @@ async def test_nothing_to_settle(tmp_path: Path) -> None:
         assert await link.settle(nothing) == []
 
 
-# --- rows that are odd
+# --- malformed and unusual rows
 
 
-async def test_a_row_without_payload_is_unreadable_not_a_broken_link(tmp_path: Path) -> None:
-    """S-4.9: `unreadable` is set, the attempt is read all the same, and the row can be finished."""
+async def test_a_null_payload_or_invalid_headers_make_a_row_unreadable(tmp_path: Path) -> None:
+    """The attempt is still read, and the row can be finished."""
     database = Database(tmp_path / "q.db").create()
     database.run("INSERT INTO jobs (payload, attempt) VALUES (NULL, 2)")
     database.run("INSERT INTO jobs (payload, headers) VALUES ('x', '[broken')")
@@ -387,8 +376,7 @@ async def test_a_row_without_payload_is_unreadable_not_a_broken_link(tmp_path: P
 
 
 @pytest.mark.parametrize("odd", ["5", "0", "0.5", "'7'", "'[1]'", "x'ff'", "'" + "[" * 100_000 + "'"])
-async def test_an_unreadable_row_harms_no_neighbour(odd: str, tmp_path: Path) -> None:
-    """S-4.9: whatever a header column holds, the row is a delivery with `unreadable`, the rows beside it are read."""
+async def test_an_unreadable_row_does_not_affect_other_rows(odd: str, tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id INTEGER PRIMARY KEY, payload BLOB, headers JSON, locked_until REAL)")
     for headers in ("NULL", odd, "NULL"):
@@ -402,8 +390,8 @@ async def test_an_unreadable_row_harms_no_neighbour(odd: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("row_mode", [False, True])
-async def test_an_attempt_that_is_no_whole_number_is_unreadable(row_mode: bool, tmp_path: Path) -> None:
-    """S-4.9: the header counts then, and the row can be settled."""
+async def test_a_non_integer_attempt_makes_a_row_unreadable(row_mode: bool, tmp_path: Path) -> None:
+    """The attempt is then taken from the retry header, and the row can be settled."""
     database = Database(tmp_path / "q.db").create()
     for attempt in (1, 1.5, 1e400):
         database.run(
@@ -420,8 +408,8 @@ async def test_an_attempt_that_is_no_whole_number_is_unreadable(row_mode: bool, 
     assert database.rows() == []
 
 
-async def test_an_odd_id_is_settled_as_it_is(tmp_path: Path) -> None:
-    """S-4.9: numbers, texts, blobs and a text that is no UTF-8 in one id column; each comes once and is finished."""
+async def test_ids_of_mixed_types_can_be_settled(tmp_path: Path) -> None:
+    """One id column holds a number, text, a BLOB and invalid UTF-8."""
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id DEFAULT (random()) UNIQUE, payload BLOB, locked_until REAL)")
     for key in ("2.5", "'ä'", "x'00ff'", "cast(x'ff61' AS TEXT)", "NULL"):
@@ -437,8 +425,7 @@ async def test_an_odd_id_is_settled_as_it_is(tmp_path: Path) -> None:
     assert database.run("SELECT id FROM jobs") == [(None,)]
 
 
-async def test_row_mode_hands_out_the_row_before_the_claim(tmp_path: Path) -> None:
-    """S-1.2: without a payload the message is the whole row; attempt as before the claim, the lease empty."""
+async def test_row_mode_delivers_the_row_as_it_was_before_the_claim(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"\xff")
     queue = SqlBroker(f"sqlite:///{database.path}").queue(
@@ -451,8 +438,8 @@ async def test_row_mode_hands_out_the_row_before_the_claim(tmp_path: Path) -> No
         assert b'"payload": {"base64": "/w=="}' in received.delivery.body
 
 
-async def test_two_queues_of_one_broker_settle_side_by_side(tmp_path: Path) -> None:
-    """Jobs of several links share transactions; each gets its own verdicts."""
+async def test_two_queues_of_one_broker_settle_concurrently(tmp_path: Path) -> None:
+    """The links share transactions, but each receives its own results."""
     database = Database(tmp_path / "q.db", grouped=True).create()
     for group in ("a", "b"):
         database.add(*[b"%d" % number for number in range(50)], group=group)

@@ -1,4 +1,4 @@
-"""How long things on a real SQLite file may take: a locked file, small goodbyes, a thread that hangs, half a life."""
+"""Time limits on SQLite: a locked file, short close timeouts, a hung thread and a partly broken broker."""
 
 import re
 import threading
@@ -27,7 +27,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
 
 
 @contextmanager
-def taking(least: float, most: float) -> Generator[None, None, None]:
+def assert_duration(least: float, most: float) -> Generator[None, None, None]:
     """Check how long the block takes on the virtual clock."""
     started = trio.current_time()
     yield
@@ -42,8 +42,10 @@ async def settle(link: Link[Any], received: list[Received[Any]], verdicts: list[
 # --- a locked file
 
 
-async def test_a_locked_file_is_waited_out_while_the_lease_lasts(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """DESIGN 4: a finished outcome is not thrown away because a backup takes longer than a goodbye."""
+async def test_a_settlement_waits_for_a_locked_file_while_the_lease_lasts(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
+    """An outcome must not be discarded just because a backup outlasts the close timeout."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     broker = database.broker()
@@ -59,13 +61,14 @@ async def test_a_locked_file_is_waited_out_while_the_lease_lasts(virtual_clock: 
     assert database.rows() == []
 
 
-async def test_a_locked_file_is_not_waited_for_beyond_the_lease(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """Half a second of the lease is left then, the row is kept, and the text says how long it really was."""
+async def test_a_settlement_stops_waiting_before_the_lease_expires(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """Half a second of the lease remains, the row stays claimed, and the error gives the actual wait."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     broker = database.broker()
     queue = broker.queue(database.table(), claim=Lease(3.0))
-    # a quarter of the goodbye is for the try under way, which takes 0.05 s at least: too little is *unknown*
+    # The running attempt takes at least 0.05 s and gets a quarter of the close timeout. With too little time, the
+    # result would be unknown.
     async with broker.connect(), attached(queue, close_timeout=2.0) as link:
         received = await link.receive(1)
         with Foreigner(database):
@@ -74,15 +77,16 @@ async def test_a_locked_file_is_not_waited_for_beyond_the_lease(virtual_clock: V
             took = trio.current_time() - started
         assert isinstance(verdict, NotApplied)
         assert 1.4 <= took <= 2.5  # not the ten seconds of a longer lease
-        said = re.search(r"kept the database locked for ([0-9.]+) s; nothing was changed", str(verdict))
-        assert said is not None
-        assert 1.4 <= float(said[1]) <= took + 0.1
+        waited = re.search(r"kept the database locked for ([0-9.]+) s; nothing was changed", str(verdict))
+        assert waited is not None
+        assert 1.4 <= float(waited[1]) <= took + 0.1
         assert await link.settle(finish(received)) == [None]
     assert database.rows() == []
 
 
-async def test_a_cancelled_settlement_waits_one_goodbye(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """DESIGN 4: the shield is as long as the goodbye; then the file is still locked, and nothing was changed."""
+async def test_a_cancelled_settlement_waits_at_most_the_close_timeout(
+    virtual_clock: VirtualClock, tmp_path: Path
+) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     broker = database.broker()
@@ -93,7 +97,7 @@ async def test_a_cancelled_settlement_waits_one_goodbye(virtual_clock: VirtualCl
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(settle, link, received, verdicts)
                 await trio.sleep(0.1)
-                with taking(0.0, 1.2):
+                with assert_duration(0.0, 1.2):
                     scope.cancel()
                     with trio.CancelScope(shield=True):
                         await until(lambda: verdicts)
@@ -102,10 +106,10 @@ async def test_a_cancelled_settlement_waits_one_goodbye(virtual_clock: VirtualCl
     assert "kept the database locked" in str(verdict)
 
 
-async def test_a_row_whose_extension_was_still_under_way_is_kept(
+async def test_a_row_stays_claimed_if_its_extension_blocks_the_settlement(
     virtual_clock: VirtualClock, gate: Gate, tmp_path: Path
 ) -> None:
-    """As every row whose verb was not said: it is settled by its new token, and let go once nothing will be said."""
+    """The row can then be settled with its new token, or is released if it was forgotten."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b", b"c")
     broker = database.broker()
@@ -127,20 +131,20 @@ async def test_a_row_whose_extension_was_still_under_way_is_kept(
         await until(lambda: [(row["id"], row["locked_until"]) for row in database.rows()] == [(3, None)])
 
 
-async def test_small_goodbyes_are_kept(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """DESIGN 4: settlement, link and connection get the goodbye that was given, not a second each."""
+async def test_short_close_timeouts_are_respected(virtual_clock: VirtualClock, tmp_path: Path) -> None:
+    """The settlement, the link and the connection do not round the timeout up to a second."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()
     started = 0.0
-    with Foreigner(database) as foreigner, trio.CancelScope() as scope:
-        foreigner.connection.execute("ROLLBACK")
+    with Foreigner(database) as lock_holder, trio.CancelScope() as scope:
+        lock_holder.connection.execute("ROLLBACK")
         async with (
             broker.connect(close_timeout=0.1),
             attached(broker.queue(database.table()), close_timeout=0.1) as link,
         ):
             received = [*await link.receive(2)]
-            foreigner.connection.execute("BEGIN IMMEDIATE")
+            lock_holder.connection.execute("BEGIN IMMEDIATE")
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(settle, link, received, [])
                 await trio.sleep(0.05)
@@ -153,7 +157,7 @@ async def test_small_goodbyes_are_kept(virtual_clock: VirtualClock, tmp_path: Pa
 
 
 class Hang:
-    """A disk that does not answer: a step of the database's thread hangs while it is shut."""
+    """Simulates an unresponsive disk by blocking one `SqliteConnection` method between `shut` and `open`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
         self._step = step
@@ -200,10 +204,8 @@ async def abandon(database: Database, hang: Hang) -> None:
     assert hang.hanging
 
 
-async def test_a_thread_that_hangs_is_left_alone_with_its_connection(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """DESIGN 4: no unbounded shield: `run` ends within its goodbye, and the thread closes the file when it ends."""
+async def test_a_hung_thread_is_abandoned_with_its_connection(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The broker exits within the close timeout, and the thread closes the file when it resumes."""
     database = Database(tmp_path / "q.db").create()
     hang = Hang(monkeypatch, "_look")
     await abandon(database, hang)
@@ -213,8 +215,9 @@ async def test_a_thread_that_hangs_is_left_alone_with_its_connection(
         pass
 
 
-def test_a_thread_that_ends_after_trio_ends_quietly(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """It has nobody to tell any more; that is no error in the thread, and the file is closed."""
+def test_a_thread_that_outlives_trio_closes_the_file_without_error(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     uncaught: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", uncaught.append)
     database = Database(tmp_path / "q.db").create()
@@ -225,8 +228,8 @@ def test_a_thread_that_ends_after_trio_ends_quietly(monkeypatch: pytest.MonkeyPa
     assert uncaught == []
 
 
-async def test_a_file_that_hangs_at_open_is_left_alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Start-up can be cancelled within the goodbye, whatever the disk does; what was opened late is closed."""
+async def test_a_hung_connect_can_be_cancelled(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The file is closed if it opens later."""
     database = Database(tmp_path / "q.db").create()
     hang = Hang(monkeypatch, "_connect")
     hang.shut()
@@ -244,34 +247,34 @@ async def test_a_file_that_hangs_at_open_is_left_alone(monkeypatch: pytest.Monke
     await until(lambda: hang.closed)
 
 
-# --- a life that ends
+# --- a broken connection
 
 
-async def half_broken(broker: SqlBroker, database: Database) -> None:
+async def break_publishing_connection(broker: SqlBroker, database: Database) -> None:
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         (received,) = await link.receive(1)
         with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.until_broken)
                 await trio.testing.wait_all_tasks_blocked()
-                publishing: Any = broker.life.publishing
+                publishing: Any = broker.connection.publishing
                 publishing._end(ConnectionBroken("a disk hiccup"))
                 publishing._change()
                 assert received.token == (1, database.row()["locked_until"], 2)
 
 
-async def test_an_idle_link_hears_that_its_life_is_over(tmp_path: Path) -> None:
-    """`until_broken` raises at once, and the goodbye is said on the connection that is well."""
+async def test_an_idle_link_notices_a_broken_connection(tmp_path: Path) -> None:
+    """`until_broken` raises immediately, and the rows are released on the connection that still works."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     with pytest.raises(BaseExceptionGroup) as caught:
-        await half_broken(database.broker(poll_interval=3600.0), database)
+        await break_publishing_connection(database.broker(poll_interval=3600.0), database)
     assert caught.group_contains(ConnectionBroken, match="'test': a disk hiccup")
     assert (database.row()["attempt"], database.row()["locked_until"]) == (1, None)
 
 
 async def test_superseded_rows_are_forgotten(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """What a link was told to forget is claimed again when its lease has ended; what it holds does not grow."""
+    """A forgotten row is claimed again after its lease expires, and the link does not accumulate entries."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     link: Any

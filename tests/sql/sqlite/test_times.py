@@ -1,6 +1,6 @@
-"""Times in another form than their column's type says: a default, a value, a declaration; and the first attempt."""
+"""Validation of time columns (types, defaults and stored values) and of the attempt column's default."""
 
-# ruff: noqa: S608 -- texts of the tests' own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JOBS: Table[bytes] = Table(
 INDEX = "CREATE INDEX jobs_due ON jobs (due, id) WHERE done IS NULL"
 
 
-def made(path: Path, due: str = "REAL NOT NULL DEFAULT 0", tries: str = "INTEGER", **others: str) -> Database:
+def make_database(path: Path, due: str = "REAL NOT NULL DEFAULT 0", tries: str = "INTEGER", **others: str) -> Database:
     database = Database(path / "q.db")
     lock, done = others.get("lock", "REAL"), others.get("done", "REAL")
     database.run(
@@ -41,7 +41,7 @@ def made(path: Path, due: str = "REAL NOT NULL DEFAULT 0", tries: str = "INTEGER
     return database
 
 
-async def refusal(database: Database) -> str:
+async def attach_error(database: Database) -> str:
     queue = database.broker().queue(JOBS)
     async with queue.broker.connect():
         with pytest.raises(LinkRefused) as refused:
@@ -79,12 +79,14 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("kind", "default"), WRONG)
-async def test_a_default_in_another_form_is_refused(kind: str, default: str, tmp_path: Path) -> None:
-    """Whatever it is spelled like: what it gives is looked at; the refusal names column, default and way out."""
-    said = await refusal(made(tmp_path, f"{kind} NOT NULL DEFAULT {default}"))
-    assert said.startswith(f"subscription 'test', table 'jobs': column 'due' (retry_after) is {kind}, which holds ")
-    assert f"its default {default.removeprefix('(').removesuffix(')')}" in said or f"its default {default}" in said
-    assert said.endswith(f"declare it {kind} NOT NULL DEFAULT {DEFAULTS[kind]}")
+async def test_a_default_in_the_wrong_format_is_refused(kind: str, default: str, tmp_path: Path) -> None:
+    """The default is evaluated, so its spelling does not matter. The error names column, default and remedy."""
+    message = await attach_error(make_database(tmp_path, f"{kind} NOT NULL DEFAULT {default}"))
+    assert message.startswith(f"subscription 'test', table 'jobs': column 'due' (retry_after) is {kind}, which holds ")
+    assert (
+        f"its default {default.removeprefix('(').removesuffix(')')}" in message or f"its default {default}" in message
+    )
+    assert message.endswith(f"declare it {kind} NOT NULL DEFAULT {DEFAULTS[kind]}")
 
 
 RIGHT = [
@@ -103,11 +105,10 @@ RIGHT = [
 
 
 @pytest.mark.parametrize(("kind", "default"), RIGHT)
-async def test_a_default_in_the_right_form_is_delivered(
+async def test_a_default_in_the_right_format_is_accepted(
     kind: str, default: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Attached without a word, and what is inserted by anybody is due as it says."""
-    database = made(tmp_path, f"{kind} NOT NULL DEFAULT {default}", "INTEGER NOT NULL DEFAULT 1")
+    database = make_database(tmp_path, f"{kind} NOT NULL DEFAULT {default}", "INTEGER NOT NULL DEFAULT 1")
     database.run("INSERT INTO jobs (body) VALUES ('x')")
     async with open_link(database.broker().queue(JOBS)) as link:
         if "hour" not in default:
@@ -117,8 +118,7 @@ async def test_a_default_in_the_right_form_is_delivered(
 
 
 @pytest.mark.parametrize("kind", TIMES)
-def test_the_present_time_as_a_default(kind: str) -> None:
-    """The default that is recommended gives what the encoder writes, to a few milliseconds."""
+def test_the_recommended_default_matches_the_encoded_current_time(kind: str) -> None:
     before = times.now()
     value = evaluate(kind, DEFAULTS[kind])
     earliest, latest = ENCODERS[kind](before - 2_000), ENCODERS[kind](times.now() + 2_000)
@@ -143,32 +143,30 @@ def test_the_present_time_as_a_default(kind: str) -> None:
         ({"due": "TIMESTAMP NOT NULL"}, "column 'due' (retry_after) is declared TIMESTAMP"),
     ],
 )
-async def test_a_time_that_is_declared_otherwise(others: dict[str, str], reason: str, tmp_path: Path) -> None:
-    """S-12.3: refused when a link attaches, with the way out."""
-    assert reason in await refusal(made(tmp_path, **others))
+async def test_an_unsuitable_time_column_is_refused(others: dict[str, str], reason: str, tmp_path: Path) -> None:
+    assert reason in await attach_error(make_database(tmp_path, **others))
 
 
 @pytest.mark.parametrize("default", ["0", "2", "(0)", "'none'", "1.5", "-1"])
-async def test_the_first_attempt_is_one(default: str, tmp_path: Path) -> None:
-    """A column that starts elsewhere would make a cap of three four calls, or two."""
-    said = await refusal(made(tmp_path, tries=f"INTEGER NOT NULL DEFAULT {default}"))
-    assert "column 'tries' (attempt) has the default" in said
-    assert said.endswith("declare it INTEGER NOT NULL DEFAULT 1")
+async def test_an_attempt_default_other_than_one_is_refused(default: str, tmp_path: Path) -> None:
+    """It would change the number of handler calls that `max_attempts` allows."""
+    message = await attach_error(make_database(tmp_path, tries=f"INTEGER NOT NULL DEFAULT {default}"))
+    assert "column 'tries' (attempt) has the default" in message
+    assert message.endswith("declare it INTEGER NOT NULL DEFAULT 1")
 
 
 @pytest.mark.parametrize(
     "tries", ["INTEGER DEFAULT 1", "INT DEFAULT (1)", "INTEGER DEFAULT NULL", "INTEGER DEFAULT '1'"]
 )
-async def test_attempts_that_start_at_one(tries: str, tmp_path: Path) -> None:
-    """NULL counts as 1."""
-    database = made(tmp_path, tries=tries)
+async def test_an_attempt_default_of_one_or_null_is_accepted(tries: str, tmp_path: Path) -> None:
+    database = make_database(tmp_path, tries=tries)
     database.run("INSERT INTO jobs (body) VALUES ('x')")
     async with open_link(database.broker().queue(JOBS)) as link:
         (received,) = await link.receive(1)
         assert (received.delivery.attempt, received.token[2]) == (1, 2)
 
 
-# --- a value of another form
+# --- values in the wrong format
 
 VALUES = [
     ("REAL", "datetime('now')"),
@@ -182,11 +180,11 @@ VALUES = [
 
 
 @pytest.mark.parametrize(("kind", "value"), VALUES)
-async def test_a_value_in_another_form_is_told(
+async def test_a_value_in_the_wrong_format_is_logged_on_attach(
     kind: str, value: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One warning when the link attaches, naming column, form and value; the other rows go on."""
-    database = made(tmp_path, f"{kind} NOT NULL DEFAULT {DEFAULTS[kind]}")
+    """One warning names the column, the expected format and the value."""
+    database = make_database(tmp_path, f"{kind} NOT NULL DEFAULT {DEFAULTS[kind]}")
     database.run(f"INSERT INTO jobs (body, due) VALUES ('odd', {value}), ('odd', {value})")
     async with open_link(database.broker().queue(JOBS)):
         pass
@@ -195,12 +193,12 @@ async def test_a_value_in_another_form_is_told(
     assert repr(database.run("SELECT due FROM jobs")[0][0]) in record.message
 
 
-async def test_a_value_that_comes_later_is_told_too(
+async def test_a_wrong_value_inserted_later_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever writes another form after the link has attached: told once, at an idle claim, at most once a minute."""
+    """The check runs on an empty claim, at most once a minute."""
     monkeypatch.setattr(looked, "_MINUTE", 1)
-    database = made(tmp_path)
+    database = make_database(tmp_path)
     async with open_link(database.broker(0.01).queue(JOBS)) as link, trio.open_nursery() as nursery:
         nursery.start_soon(link.receive, 1)
         database.run("INSERT INTO jobs (body, due) VALUES ('never', datetime('now')), ('never', datetime('now'))")
@@ -215,9 +213,10 @@ async def test_a_value_that_comes_later_is_told_too(
 
 
 @pytest.mark.parametrize("kind", TIMES)
-async def test_our_own_times_are_in_form(kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Leases, the longest delay, the beginning of time, and finished rows of any form: not a word."""
-    database = made(tmp_path, f"{kind} NOT NULL DEFAULT {DEFAULTS[kind]}", lock=kind, done=kind)
+async def test_valid_times_and_finished_rows_cause_no_warning(
+    kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    database = make_database(tmp_path, f"{kind} NOT NULL DEFAULT {DEFAULTS[kind]}", lock=kind, done=kind)
     for due in (ENCODERS[kind](times.LAST), stored(0, kind), stored(1e9, kind)):
         database.run("INSERT INTO jobs (body, due, lock) VALUES ('x', ?, ?)", due, due)
     database.run("INSERT INTO jobs (body, due, done) VALUES ('x', 'long ago', ?)", stored(1e9, kind))
@@ -226,23 +225,23 @@ async def test_our_own_times_are_in_form(kind: str, tmp_path: Path, caplog: pyte
     assert caplog.records == []
 
 
-def test_the_condition_reads_no_more_than_the_newest_rows(tmp_path: Path) -> None:
-    """A look at a large table is bounded; a table WITHOUT ROWID is looked at from its beginning."""
+def test_the_format_check_reads_only_the_newest_rows(tmp_path: Path) -> None:
+    """This bounds its cost. A WITHOUT ROWID table is read from the beginning instead."""
     database = Database(tmp_path / "q.db")
     columns = "(id INTEGER PRIMARY KEY, body, due REAL, tries INTEGER, lock REAL, done REAL)"
     database.run(f"CREATE TABLE jobs {columns} WITHOUT ROWID")
     database.run("INSERT INTO jobs (id, due) VALUES (1, 'odd')")
-    assert odd(database) == {"due"}
+    assert malformed_columns(database) == {"due"}
     database.run("DROP TABLE jobs")
     database.run(f"CREATE TABLE jobs {columns}")
     database.run(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) "
         "INSERT INTO jobs (id, due) SELECT i, CASE i WHEN 1 THEN 'odd' ELSE 0 END FROM n"
     )
-    assert odd(database) == set()
+    assert malformed_columns(database) == set()
 
 
-def odd(database: Database) -> set[str]:
+def malformed_columns(database: Database) -> set[str]:
     with closing(sqlite3.connect(database.path)) as connection:
         schema: Any = read_schema(connection, "jobs")
         return set(odd_times(connection, JOBS, schema))

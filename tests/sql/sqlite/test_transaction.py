@@ -1,4 +1,4 @@
-"""Transactional mode on SQLite: a handler's transaction locks the file, and commits with its `Ack` alone."""
+"""Handler transactions on SQLite, which lock the file and commit only with `Ack`."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ NOTE = "INSERT INTO notes VALUES (?)"
 
 @pytest.fixture(params=[Database, Unleased], ids=["lease", "advisory"])
 def make(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[..., Database]:
-    """Makes the database of a form: with one row, and with notes for the handlers."""
+    """Return a factory for a database with one queued row and a `notes` table for handlers to write to."""
 
-    def made(**shape: Any) -> Database:
+    def make_database(**shape: Any) -> Database:
         database: Database = request.param(tmp_path / "jobs.db", **shape).create()
         database.run("CREATE TABLE notes (body BLOB)")
         database.add(b"a", group="jobs" if database.grouped else None)
         return database
 
-    return made
+    return make_database
 
 
 @pytest.fixture
@@ -46,15 +46,15 @@ def database(make: Callable[..., Database]) -> Database:
 
 
 LEASED = pytest.mark.parametrize("make", [Database], indirect=True, ids=["lease"])
-"""Of leases alone."""
+"""Runs a test with the lease strategy only."""
 
 
 def notes(database: Database) -> list[bytes]:
     return [row[0] for row in database.run("SELECT body FROM notes ORDER BY body")]
 
 
-def short(database: Database) -> ClaimStrategy:
-    """A claim that does not keep the test waiting when nobody works on it any more."""
+def short_claim(database: Database) -> ClaimStrategy:
+    """Return a claim strategy that frees an abandoned row quickly."""
     return KEY if isinstance(database, Unleased) else Lease(0.8)
 
 
@@ -63,9 +63,9 @@ async def write(delivery: Delivery[Any]) -> None:
         await connection.execute(NOTE, [delivery.body])
 
 
-async def handled(database: Database, handler: Handler, policy: Policy = Policy(), **how: Any) -> Ledger:
-    """Run until the row has had one outcome; the ledger."""
-    async with open_runtime(Subscription(database.queue(), handler, policy=policy, **how), grace=0.3) as runtime:
+async def run_until_outcome(database: Database, handler: Handler, policy: Policy = Policy(), **options: Any) -> Ledger:
+    """Run until the row has had one outcome, and return the ledger."""
+    async with open_runtime(Subscription(database.queue(), handler, policy=policy, **options), grace=0.3) as runtime:
         with trio.fail_after(15):
             while (ledger := runtime.ledger("jobs")).received - ledger.in_flight < 1:  # noqa: ASYNC110
                 await trio.sleep(0.01)
@@ -73,8 +73,8 @@ async def handled(database: Database, handler: Handler, policy: Policy = Policy(
 
 
 @pytest.mark.parametrize("marks", [False, True])
-async def test_what_is_written_commits_with_the_ack(make: Callable[..., Database], *, marks: bool) -> None:
-    """K-96, S-8.1: nobody sees it before the outcome; rows come back as `sqlite3` gives them."""
+async def test_writes_commit_with_the_ack(make: Callable[..., Database], *, marks: bool) -> None:
+    """Other connections do not see them earlier. Queries return rows as `sqlite3` does."""
     database = make(marks=marks)
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -86,14 +86,14 @@ async def test_what_is_written_commits_with_the_ack(make: Callable[..., Database
             assert await again.execute("SELECT count(*) FROM notes") == [(1,)]
         assert notes(database) == []
 
-    assert (await handled(database, handler)).acked == 1
+    assert (await run_until_outcome(database, handler)).acked == 1
     left = [row["processed_at"] is not None for row in database.rows()] if marks else database.rows()
     assert (notes(database), left) == ([b"a"], [True] if marks else [])
 
 
 @pytest.mark.parametrize("outcome", [Retry(), RetryAfter(3600.0), Drop(), ValueError("no")], ids=str)
-async def test_any_other_outcome_undoes_it_first(database: Database, outcome: Any) -> None:
-    """K-96, S-8.2, S-8.3: then it is settled as usual; the claims are counted, the writes are gone."""
+async def test_other_outcomes_roll_back_the_writes(database: Database, outcome: Any) -> None:
+    """The row is then settled as usual, and its attempts stay counted."""
     calls = 0
 
     async def handler(delivery: Delivery[bytes]) -> Outcome | None:
@@ -107,16 +107,13 @@ async def test_any_other_outcome_undoes_it_first(database: Database, outcome: An
         result: Outcome = outcome
         return result
 
-    await handled(database, handler, Policy(on_error=Retry()))
+    await run_until_outcome(database, handler, Policy(on_error=Retry()))
     assert notes(database) == []
     assert [row["attempt"] for row in database.rows()] == ([] if isinstance(outcome, Drop) else [1 + calls])
 
 
 @pytest.mark.parametrize("grouped", [False, True], ids=["to_a_table", "to_a_group"])
-async def test_what_is_moved_to_the_dead_letter_has_written_nothing(
-    make: Callable[..., Database], *, grouped: bool
-) -> None:
-    """K-96, S-4.6: the cap moves the row, and the writes are gone."""
+async def test_dead_lettering_rolls_back_the_writes(make: Callable[..., Database], *, grouped: bool) -> None:
     database = make(grouped=grouped)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -131,8 +128,8 @@ async def test_what_is_moved_to_the_dead_letter_has_written_nothing(
     assert [row["payload"] for row in database.rows("jobs" if grouped else "dead")] == [b"a"]
 
 
-async def test_a_letter_before_the_verb_does_not_wait_for_the_handlers_transaction(database: Database) -> None:
-    """S-8.2: a publisher as dead letter, in the same file: the writes are undone before it publishes."""
+async def test_the_transaction_is_rolled_back_before_a_dead_letter_is_published(database: Database) -> None:
+    """The publisher writes to the same file and would otherwise wait for the lock."""
     source = database.queue()
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -148,8 +145,8 @@ async def test_a_letter_before_the_verb_does_not_wait_for_the_handlers_transacti
 
 
 @pytest.mark.parametrize("within", [None, 0.3], ids=["cancelled", "too_slow"])
-async def test_a_statement_that_runs_for_long_is_interrupted(database: Database, within: float | None) -> None:
-    """K-96: cancellation and `within=` reach a statement in its thread; nothing is written."""
+async def test_a_long_running_statement_is_interrupted(database: Database, within: float | None) -> None:
+    """Both cancellation and `within=` interrupt the statement in its thread."""
     begun = trio.Event()
     endless = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
@@ -159,9 +156,9 @@ async def test_a_statement_that_runs_for_long_is_interrupted(database: Database,
             begun.set()
             await connection.execute(endless)
 
-    told = Subscription(database.queue(), handler, policy=Policy(on_error=Drop()), within=within)
+    subscription = Subscription(database.queue(), handler, policy=Policy(on_error=Drop()), within=within)
     with trio.fail_after(15):
-        async with open_runtime(told, grace=0.1) as runtime:
+        async with open_runtime(subscription, grace=0.1) as runtime:
             if within is None:
                 await begun.wait()
             else:  # a stall may end the handler before it has begun
@@ -170,8 +167,7 @@ async def test_a_statement_that_runs_for_long_is_interrupted(database: Database,
     assert [(row["attempt"], row.get("locked_until")) for row in database.rows()] == ([] if within else [(2, None)])
 
 
-async def test_a_handler_cannot_end_it(database: Database) -> None:
-    """S-8.4: neither by SQL, nor by an object that was kept; a statement that failed has changed nothing."""
+async def test_a_handler_cannot_end_the_transaction_or_use_it_later(database: Database) -> None:
     kept: list[Any] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -192,7 +188,7 @@ async def test_a_handler_cannot_end_it(database: Database) -> None:
         with pytest.raises(TransactionUsageError):
             await connection.execute("SELECT 1")
 
-    assert (await handled(database, handler)).acked == 1
+    assert (await run_until_outcome(database, handler)).acked == 1
     connection, delivery = kept
     with pytest.raises(TransactionUsageError):
         await connection.execute("SELECT 1")
@@ -201,8 +197,8 @@ async def test_a_handler_cannot_end_it(database: Database) -> None:
     assert notes(database) == [b"a"]
 
 
-async def test_what_an_error_has_rolled_back_is_not_acked(database: Database) -> None:
-    """S-8.3: ON CONFLICT ROLLBACK ends the whole transaction: nothing is written after it, nothing is acked."""
+async def test_a_transaction_rolled_back_by_an_error_is_not_acked(database: Database) -> None:
+    """ON CONFLICT ROLLBACK ends the whole transaction, so no further statement may run."""
     database.run("CREATE UNIQUE INDEX once ON notes (body)")
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -213,7 +209,7 @@ async def test_what_an_error_has_rolled_back_is_not_acked(database: Database) ->
             with pytest.raises(sqlite3.OperationalError, match="no further statements can run"):
                 await connection.execute(NOTE, [b"b"])
 
-    ledger = await handled(database, handler)
+    ledger = await run_until_outcome(database, handler)
     assert (ledger.acked, ledger.superseded) == (0, 1)
     assert (notes(database), len(database.rows())) == ([], 1)
 
@@ -222,8 +218,10 @@ async def test_what_an_error_has_rolled_back_is_not_acked(database: Database) ->
 
 
 @LEASED
-async def test_the_lease_rests_while_the_transaction_is_open(virtual_clock: VirtualClock, database: Database) -> None:
-    """DESIGN 6: a handler of several lease lengths is not cancelled, and nothing is written to its row meanwhile."""
+async def test_the_lease_needs_no_extension_during_the_transaction(
+    virtual_clock: VirtualClock, database: Database
+) -> None:
+    """A handler that runs for several lease periods is not cancelled, and its row is not updated."""
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
@@ -239,10 +237,10 @@ async def test_the_lease_rests_while_the_transaction_is_open(virtual_clock: Virt
 
 
 @LEASED
-async def test_it_begins_behind_an_extension_that_is_under_way(
+async def test_the_transaction_waits_for_a_running_extension(
     virtual_clock: VirtualClock, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-5.4: else the extension would wait for the lock of the transaction, and the Ack for the extension."""
+    """Otherwise the extension would wait for the transaction's lock, and the `Ack` for the extension."""
     gate, written = Gate(monkeypatch), trio.Event()
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -266,8 +264,7 @@ async def test_it_begins_behind_an_extension_that_is_under_way(
     assert (notes(database), database.rows()) == ([b"a"], [])
 
 
-async def test_a_claim_that_was_lost_before_it_began_is_found_out_by_the_ack(database: Database) -> None:
-    """S-8.3: 0 rows were touched: everything is rolled back, the row is as somebody else has left it."""
+async def test_ack_rolls_back_if_the_claim_was_already_lost(database: Database) -> None:
     async with open_link(database.queue()) as link:
         (received,) = await link.receive(1)
         database.run("UPDATE jobs SET attempt = 9")
@@ -280,12 +277,10 @@ async def test_a_claim_that_was_lost_before_it_began_is_found_out_by_the_ack(dat
 @pytest.mark.parametrize(
     "trigger", ["SELECT RAISE(IGNORE)", "SELECT RAISE(ABORT, 'closed')", "SELECT RAISE(ROLLBACK, 'closed')"]
 )
-async def test_an_ack_that_the_table_refuses_gives_the_file_free(
-    virtual_clock: VirtualClock, database: Database, trigger: str
-) -> None:
-    """DESIGN 6, S-3.3: it keeps nobody waiting; the row comes back when its lease ends, or after a second."""
+async def test_a_rejected_ack_unlocks_the_file(virtual_clock: VirtualClock, database: Database, trigger: str) -> None:
+    """The row is redelivered when its lease expires or, with advisory locks, after a second."""
     database.run(f"CREATE TRIGGER no BEFORE DELETE ON jobs BEGIN {trigger}; END")
-    async with open_runtime(Subscription(database.queue(short(database)), write), grace=0.3) as runtime:
+    async with open_runtime(Subscription(database.queue(short_claim(database)), write), grace=0.3) as runtime:
         await until(lambda: runtime.ledger("jobs").superseded, 15)
         assert notes(database) == []
         database.run("DROP TRIGGER no")
@@ -297,8 +292,9 @@ async def test_an_ack_that_the_table_refuses_gives_the_file_free(
 
 
 @pytest.mark.parametrize(("concurrency", "limit"), [(2, None), (1, 2)])
-async def test_where_more_are_in_hand_there_is_none(database: Database, concurrency: int, limit: int | None) -> None:
-    """DESIGN 6: at concurrency 1 alone; the error says what to do."""
+async def test_a_transaction_requires_a_single_delivery_in_flight(
+    database: Database, concurrency: int, limit: int | None
+) -> None:
     errors: list[Exception] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -313,8 +309,7 @@ async def test_where_more_are_in_hand_there_is_none(database: Database, concurre
     assert "this subscription allows 2; use a Subscription with concurrency=1" in str(errors[0])
 
 
-async def test_a_batch_of_more_than_one_has_none(database: Database) -> None:
-    """S-6.4."""
+async def test_a_transaction_is_refused_in_a_batch(database: Database) -> None:
     errors: list[Exception] = []
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
@@ -333,8 +328,7 @@ async def test_a_batch_of_more_than_one_has_none(database: Database) -> None:
     assert why in str(errors[0])
 
 
-async def test_one_after_the_other_has_one(database: Database) -> None:
-    """S-8.5: each on a connection as if it were new."""
+async def test_each_transaction_gets_a_fresh_connection(database: Database) -> None:
     database.add(b"b", b"c")
     found: list[Any] = []
 
@@ -349,10 +343,10 @@ async def test_one_after_the_other_has_one(database: Database) -> None:
     assert (notes(database), found) == ([b"a", b"b", b"c"], [(0,)] * 3)
 
 
-async def test_a_publish_of_the_handlers_own_would_wait_for_itself(
+async def test_publishing_during_the_handlers_transaction_is_refused(
     virtual_clock: VirtualClock, database: Database
 ) -> None:
-    """DESIGN 6: it is refused at once, in the block and behind it; another task's waits until it is over."""
+    """It would deadlock, both inside the block and after it. Other tasks wait for the transaction to end."""
     source = database.queue()
     publisher = broker_of(source).publisher(database.table("dead"))
     refused: list[Exception] = []
@@ -384,10 +378,9 @@ async def test_a_publish_of_the_handlers_own_would_wait_for_itself(
     assert [row["payload"] for row in database.rows("dead")] == [b"before", b"beside", b"behind"]
 
 
-async def test_a_file_that_others_keep_locked_is_told(
+async def test_a_lock_timeout_fails_the_transaction_but_keeps_the_claim(
     virtual_clock: VirtualClock, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-8.5: after the patience a clear error, which the policy answers; the lease is as it was."""
     monkeypatch.setattr("links.sql.sqlite.lender.PATIENCE", 0.5)
     async with open_link(database.queue()) as link:
         (received,) = await link.receive(1)
@@ -402,8 +395,7 @@ async def test_a_file_that_others_keep_locked_is_told(
     assert notes(database) == [b"a"]
 
 
-async def test_one_that_is_left_unsettled_locks_nothing_any_more(database: Database) -> None:
-    """S-8.2, S-8.5: its writes are undone, and the next claim finds the file free, and the row."""
+async def test_releasing_a_delivery_rolls_back_and_unlocks_the_file(database: Database) -> None:
     async with open_link(database.queue()) as link:
         (received,) = await link.receive(1)
         received.started = True
@@ -415,17 +407,16 @@ async def test_one_that_is_left_unsettled_locks_nothing_any_more(database: Datab
     assert notes(database) == []
 
 
-async def test_one_that_is_let_go_while_it_begins_keeps_nothing_locked(
+async def test_forgetting_a_delivery_during_begin_leaves_the_file_unlocked(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-8.4: who waits for it gets none, and the file is free for others."""
     tries = 0
-    really = SqliteConnection.open
+    original = SqliteConnection.open
 
     def opening(connection: SqliteConnection) -> None:
         nonlocal tries
         tries += 1
-        really(connection)
+        original(connection)
 
     async def refused(delivery: Delivery[Any]) -> None:
         with pytest.raises((TransactionUsageError, OperationFailed)):
@@ -447,15 +438,14 @@ async def test_one_that_is_let_go_while_it_begins_keeps_nothing_locked(
 
 
 async def test_no_connection_outlives_its_delivery(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S-8.5: whatever became of it, its file is closed."""
     opened: list[SqliteConnection] = []
-    made = SqliteConnection._beside
+    original = SqliteConnection._beside
 
-    def beside(connection: SqliteConnection) -> SqliteConnection:
-        opened.append(made(connection))
+    def record_connection(connection: SqliteConnection) -> SqliteConnection:
+        opened.append(original(connection))
         return opened[-1]
 
-    monkeypatch.setattr(SqliteConnection, "_beside", beside)
+    monkeypatch.setattr(SqliteConnection, "_beside", record_connection)
     calls = 0
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -474,12 +464,12 @@ async def test_no_connection_outlives_its_delivery(database: Database, monkeypat
     assert len(database.rows()) == 1
 
 
-# --- weather
+# --- fault injection
 
 
-async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(database: Database) -> None:
-    """S-8.1: row and note change together: in any weather each row has one note."""
-    dice = random.Random(7)  # noqa: S311 -- weather, not secrecy
+async def test_each_row_is_committed_once_despite_random_cancellation(database: Database) -> None:
+    """Deleting the row and inserting its note are atomic."""
+    rng = random.Random(7)  # noqa: S311 -- not used for security
     database.run("DELETE FROM jobs")
     rounds = sized(fast=8, full=8, long=60)
     bodies = [b"%03d" % number for number in range(3 * rounds)]
@@ -488,10 +478,10 @@ async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(datab
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         async with transaction(delivery) as connection:
             await connection.execute(NOTE, [delivery.body])
-            await trio.sleep(dice.uniform(0, 0.005))
-        if dice.random() < 0.2:
+            await trio.sleep(rng.uniform(0, 0.005))
+        if rng.random() < 0.2:
             raise ValueError("bad luck")
-        return Retry() if dice.random() < 0.2 else Ack()
+        return Retry() if rng.random() < 0.2 else Ack()
 
     def both() -> list[bytes]:
         return [
@@ -500,14 +490,14 @@ async def test_every_row_is_handled_and_written_once_whatever_is_cancelled(datab
 
     cancelled = 0
     for _ in range(rounds):
-        queue = database.queue(short(database))
+        queue = database.queue(short_claim(database))
         with trio.CancelScope() as scope:
             async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), close_timeout=10.0):
-                scope.relative_deadline = dice.uniform(0, 0.04)  # cancelled amid anything
+                scope.relative_deadline = rng.uniform(0, 0.04)  # cancel at an arbitrary point
                 await trio.sleep_forever()
         cancelled += scope.cancelled_caught
         assert both() == bodies
-    queue = database.queue(short(database))
+    queue = database.queue(short_claim(database))
     async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry()))):
         await until(lambda: not database.rows(), 30)
     assert notes(database) == bodies

@@ -1,6 +1,6 @@
-"""What SQLite's columns may look like: their order, their types, their keys, and what else a table does by itself."""
+"""SQLite table variations: column order, types, ids, triggers and constraints."""
 
-# ruff: noqa: S608 -- texts of the tests' own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ JOBS: Table[bytes] = Table(
 )
 
 
-def made(path: Path, columns: str, *, dead: bool = False, end: str = "") -> Database:
+def make_database(path: Path, columns: str, *, dead: bool = False, end: str = "") -> Database:
     database = Database(path / "q.db")
     for name in ("jobs", "dead") if dead else ("jobs",):
         database.run(f"CREATE TABLE {name} ({columns}) {end}")
@@ -52,10 +52,10 @@ def made(path: Path, columns: str, *, dead: bool = False, end: str = "") -> Data
 
 @pytest.mark.parametrize("first", COLUMNS)
 @pytest.mark.parametrize("end", ["", "STRICT"])
-async def test_any_column_may_stand_first(first: str, end: str, tmp_path: Path) -> None:
-    """Up to SQLite 3.40 RETURNING gave integers as floats behind a REAL first column: counts and tokens stay whole."""
+async def test_any_column_can_come_first(first: str, end: str, tmp_path: Path) -> None:
+    """Up to SQLite 3.40, RETURNING turned integers into floats if the first column was REAL."""
     names = [first, *(name for name in COLUMNS if name != first)]
-    database = made(tmp_path, ", ".join(f"{name} {COLUMNS[name]}" for name in names), dead=True, end=end)
+    database = make_database(tmp_path, ", ".join(f"{name} {COLUMNS[name]}" for name in names), dead=True, end=end)
     policy = Policy(max_attempts=2, dead_letter="dead")
     queue = database.broker().queue(JOBS)
     async with queue.broker.connect(), attached(queue, policy=policy) as link:
@@ -72,9 +72,9 @@ async def test_any_column_may_stand_first(first: str, end: str, tmp_path: Path) 
 
 @pytest.mark.parametrize("key", [2**53 + 1, 2**63 - 1, -(2**63)])
 @pytest.mark.parametrize("kind", ["INTEGER PRIMARY KEY", "INT NOT NULL UNIQUE"])
-async def test_an_id_keeps_every_bit(key: int, kind: str, tmp_path: Path) -> None:
-    """An id beyond the whole numbers that a float holds is claimed, extended and settled, and no neighbour is."""
-    database = made(tmp_path, f"due REAL NOT NULL DEFAULT 0, id {kind}, body BLOB, lock REAL")
+async def test_a_large_id_keeps_its_precision(key: int, kind: str, tmp_path: Path) -> None:
+    """Rounding the id to a float could select a neighbouring row."""
+    database = make_database(tmp_path, f"due REAL NOT NULL DEFAULT 0, id {kind}, body BLOB, lock REAL")
     database.run("INSERT INTO jobs (id, body) VALUES (?, 'mine'), (?, 'other')", key, key ^ 1)
     database.run("UPDATE jobs SET due = ? WHERE id = ?", now() + 100, key ^ 1)
     table = Table("jobs", id="id", payload="body", retry_after="due", locked_until="lock")
@@ -86,10 +86,9 @@ async def test_an_id_keeps_every_bit(key: int, kind: str, tmp_path: Path) -> Non
     assert database.run("SELECT id, body FROM jobs") == [(key ^ 1, "other")]
 
 
-async def test_a_row_has_the_values_that_are_stored(tmp_path: Path) -> None:
-    """Row mode behind a REAL first column: whole numbers, whole floats, texts, blobs and NULL are what they are."""
+async def test_row_mode_preserves_types_after_a_real_first_column(tmp_path: Path) -> None:
     columns = "r REAL, id INTEGER PRIMARY KEY, i INTEGER, f REAL, t TEXT, b BLOB, n, lock REAL, made AS (i + 1) STORED"
-    database = made(tmp_path, columns)
+    database = make_database(tmp_path, columns)
     database.run("INSERT INTO jobs (r, id, i, f, t, b) VALUES (1.5, 7, ?, 2.0, '3', x'00ff')", 2**60 + 1)
     table = Table("jobs", id="id", locked_until="lock")
     async with open_link(database.broker().queue(table)) as link:
@@ -120,24 +119,22 @@ async def test_a_row_has_the_values_that_are_stored(tmp_path: Path) -> None:
         ("PRIMARY KEY NOT NULL", [1, 1.5, "x", b"x"]),
     ],
 )
-async def test_a_key_of_any_type(kind: str, keys: list[Any], tmp_path: Path) -> None:
-    """Each row is claimed once, extended, put back, claimed again and moved; the others are left alone."""
-    database = made(tmp_path, f"id {kind}, body BLOB, lock REAL", dead=True)
+async def test_the_id_can_have_any_type(kind: str, keys: list[Any], tmp_path: Path) -> None:
+    database = make_database(tmp_path, f"id {kind}, body BLOB, lock REAL", dead=True)
     for key in keys:
         database.run("INSERT INTO jobs VALUES (?, ?, NULL)", key, repr(key).encode())
     table = Table("jobs", id="id", payload="body", locked_until="lock")
     async with open_link(database.broker().queue(table)) as link:
-        for verb in (PutBack(count=False), MoveToTable("dead")):
+        for action in (PutBack(count=False), MoveToTable("dead")):
             received = await link.receive(10)
             assert sorted(bodies(received)) == sorted(repr(key).encode() for key in keys)
             assert await link.extend(received) == []
-            assert await link.settle([settlement_for(each, verb) for each in received]) == [None] * len(keys)
+            assert await link.settle([settlement_for(each, action) for each in received]) == [None] * len(keys)
     assert database.rows() == []
     assert len(database.rows("dead")) == len(keys)
 
 
-async def test_reserved_words_and_quotes_as_names(tmp_path: Path) -> None:
-    """Words of SQL, and every kind of quote that SQLite knows, name columns through every verb."""
+async def test_column_names_can_be_keywords_or_contain_quotes(tmp_path: Path) -> None:
     names = ("order", "it's", 'say "x"', "back`tick", "[box]", "rowid", "true")
     quoted = ['"' + name.replace('"', '""') + '"' for name in names]
     kinds = (
@@ -149,7 +146,7 @@ async def test_reserved_words_and_quotes_as_names(tmp_path: Path) -> None:
         "TEXT",
         "INTEGER NOT NULL DEFAULT 0",
     )
-    database = made(tmp_path, ", ".join(map(" ".join, zip(quoted, kinds, strict=True))), dead=True)
+    database = make_database(tmp_path, ", ".join(map(" ".join, zip(quoted, kinds, strict=True))), dead=True)
     key, body, lock, tries, done, lane, rank = names
     table = Table(
         "jobs",
@@ -163,8 +160,8 @@ async def test_reserved_words_and_quotes_as_names(tmp_path: Path) -> None:
     )
     queue = database.broker().queue(table)
     async with open_link(queue) as link:
-        for letter in (b"a", b"b"):
-            await broker_of(queue).publisher(table).publish(letter, key="k")
+        for payload in (b"a", b"b"):
+            await broker_of(queue).publisher(table).publish(payload, key="k")
         received = await link.receive(2)
         assert ([each.delivery.key for each in received], await link.extend(received)) == (["k", "k"], [])
         assert await link.settle(
@@ -179,12 +176,12 @@ def database_rows(database: Database, name: str) -> list[dict[str, Any]]:
     return [dict(zip(columns, row, strict=True)) for row in database.run(f"SELECT * FROM {name}")]
 
 
-# --- what a table does by itself
+# --- triggers and constraints
 
 
 async def test_a_trigger_may_rewrite_the_lease(tmp_path: Path) -> None:
-    """The token is what is stored, not what was written: rounded up to whole seconds here, at claim and extension."""
-    database = made(tmp_path, "id INTEGER PRIMARY KEY, body BLOB, lock REAL, tries INTEGER NOT NULL DEFAULT 1")
+    """The token uses the stored expiry, which this trigger rounds up on every claim and extension."""
+    database = make_database(tmp_path, "id INTEGER PRIMARY KEY, body BLOB, lock REAL, tries INTEGER NOT NULL DEFAULT 1")
     database.run(
         "CREATE TRIGGER whole AFTER UPDATE OF lock ON jobs WHEN NEW.lock <> round(NEW.lock) + 1 "
         "BEGIN UPDATE jobs SET lock = round(NEW.lock) + 1 WHERE id = NEW.id; END"
@@ -200,9 +197,8 @@ async def test_a_trigger_may_rewrite_the_lease(tmp_path: Path) -> None:
     assert database.rows() == []
 
 
-async def test_a_trigger_may_pass_a_row_over(tmp_path: Path) -> None:
-    """RAISE(IGNORE) in a trigger: that row was not leased, so it is not handed out; the others are."""
-    database = made(tmp_path, "id INTEGER PRIMARY KEY, body BLOB, lock REAL")
+async def test_a_row_is_skipped_if_a_trigger_suppresses_its_claim(tmp_path: Path) -> None:
+    database = make_database(tmp_path, "id INTEGER PRIMARY KEY, body BLOB, lock REAL")
     database.run("CREATE TRIGGER not_two BEFORE UPDATE ON jobs WHEN OLD.id = 2 BEGIN SELECT RAISE(IGNORE); END")
     database.run("INSERT INTO jobs (body) VALUES ('a'), ('b'), ('c')")
     table = Table("jobs", id="id", payload="body", locked_until="lock")
@@ -213,10 +209,12 @@ async def test_a_trigger_may_pass_a_row_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["CHECK (tries < 3 OR body <> 'bad')", "index", "trigger"])
-async def test_a_row_that_cannot_be_claimed_keeps_no_other_back(what: str, tmp_path: Path) -> None:
-    """A CHECK, a unique index over held rows, a trigger that raises: each row is leased by itself then."""
+async def test_an_unclaimable_row_does_not_block_others(what: str, tmp_path: Path) -> None:
+    """After a constraint or trigger rejects the claim, the rows are leased one by one."""
     check = f", {what}" if what.startswith("CHECK") else ""
-    database = made(tmp_path, f"id INTEGER PRIMARY KEY, body TEXT, lock REAL, tries INTEGER NOT NULL DEFAULT 1{check}")
+    database = make_database(
+        tmp_path, f"id INTEGER PRIMARY KEY, body TEXT, lock REAL, tries INTEGER NOT NULL DEFAULT 1{check}"
+    )
     database.run("INSERT INTO jobs (body, tries) VALUES ('a', 1), ('bad', 2), ('c', 1), ('d', 1)")
     if what == "index":
         database.run("CREATE UNIQUE INDEX one ON jobs (body) WHERE lock IS NOT NULL AND body = 'bad'")
@@ -231,26 +229,25 @@ async def test_a_row_that_cannot_be_claimed_keeps_no_other_back(what: str, tmp_p
     assert [row["tries"] for row in database.rows() if row["id"] == 2] == [2]
 
 
-async def test_a_claim_of_nothing_but_such_a_row_finds_nothing(tmp_path: Path) -> None:
-    """The only row cannot be claimed: the queue is degraded, says why, and nothing was written."""
-    database = made(tmp_path, "id INTEGER PRIMARY KEY, body TEXT, lock REAL CHECK (lock IS NULL)")
+async def test_the_link_is_degraded_if_its_only_row_is_unclaimable(tmp_path: Path) -> None:
+    database = make_database(tmp_path, "id INTEGER PRIMARY KEY, body TEXT, lock REAL CHECK (lock IS NULL)")
     database.run("INSERT INTO jobs (body) VALUES ('a')")
     table = Table("jobs", id="id", payload="body", locked_until="lock")
-    said: list[str | None] = []
+    reasons: list[str | None] = []
     async with open_link(database.broker().queue(table)) as link:
-        link.degraded = lambda _, why: said.append(why)
+        link.degraded = lambda _, why: reasons.append(why)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(link.receive, 1)
-            await until(lambda: said)
+            await until(lambda: reasons)
             nursery.cancel_scope.cancel()
-    assert "CHECK constraint failed" in (said[0] or "")
+    assert "CHECK constraint failed" in (reasons[0] or "")
     assert [row["lock"] for row in database.rows()] == [None]
 
 
 @pytest.mark.parametrize("answer", ["REPLACE", "IGNORE", "FAIL", "ROLLBACK"])
-async def test_a_constraint_may_not_settle_by_itself(answer: str, tmp_path: Path) -> None:
-    """ON CONFLICT … in the table would lose a row without a word: what we write is written OR ABORT."""
-    database = made(
+async def test_table_conflict_clauses_are_overridden(answer: str, tmp_path: Path) -> None:
+    """An ON CONFLICT clause could silently lose a row, so the library writes with OR ABORT."""
+    database = make_database(
         tmp_path,
         f"id TEXT PRIMARY KEY ON CONFLICT {answer}, body TEXT UNIQUE ON CONFLICT {answer}, lock REAL",
         dead=True,
@@ -273,8 +270,10 @@ async def test_a_constraint_may_not_settle_by_itself(answer: str, tmp_path: Path
 
 
 async def test_a_held_row_is_not_replaced_by_a_claim(tmp_path: Path) -> None:
-    """A unique constraint with ON CONFLICT REPLACE over what a claim writes would delete another row."""
-    database = made(tmp_path, "id INTEGER PRIMARY KEY, body TEXT, lock REAL, tries INTEGER UNIQUE ON CONFLICT REPLACE")
+    """ON CONFLICT REPLACE on a column that the claim updates would delete another row."""
+    database = make_database(
+        tmp_path, "id INTEGER PRIMARY KEY, body TEXT, lock REAL, tries INTEGER UNIQUE ON CONFLICT REPLACE"
+    )
     database.run("INSERT INTO jobs (body, tries) VALUES ('a', 1), ('b', 2)")
     table = Table("jobs", id="id", payload="body", locked_until="lock", attempt="tries")
     async with open_link(database.broker().queue(table)) as link:
@@ -286,9 +285,11 @@ TALLY = "CREATE TRIGGER tally AFTER INSERT ON {} BEGIN SELECT 1; END"
 
 
 @pytest.mark.parametrize("where", ["jobs", "dead"])
-async def test_a_table_that_replaces_and_has_triggers_is_refused(where: str, tmp_path: Path) -> None:
-    """Beside a trigger nothing can be written OR ABORT: the other row would be gone without a word."""
-    database = made(tmp_path, "id INTEGER PRIMARY KEY, body TEXT UNIQUE on  conflict\nReplace, lock REAL", dead=True)
+async def test_on_conflict_replace_with_triggers_is_refused(where: str, tmp_path: Path) -> None:
+    """OR ABORT cannot be used on a table with triggers, so a conflict would silently delete a row."""
+    database = make_database(
+        tmp_path, "id INTEGER PRIMARY KEY, body TEXT UNIQUE on  conflict\nReplace, lock REAL", dead=True
+    )
     table = Table("jobs", id="id", payload="body", locked_until="lock", generated=("id",))
     queue = database.broker().queue(table)
     async with queue.broker.connect(), attached(queue, policy=Policy(max_attempts=2, dead_letter="dead")):
@@ -303,10 +304,9 @@ async def test_a_table_that_replaces_and_has_triggers_is_refused(where: str, tmp
     assert [row["body"] for row in database.rows(where)] == ["one"]
 
 
-async def test_a_table_that_only_speaks_of_it_is_taken(tmp_path: Path) -> None:
-    """In a comment or a text, or in the triggers' own statements."""
+async def test_on_conflict_replace_in_comments_strings_or_other_tables_is_accepted(tmp_path: Path) -> None:
     columns = "id INTEGER PRIMARY KEY, /* not ON CONFLICT REPLACE */ body TEXT DEFAULT 'ON CONFLICT REPLACE', lock REAL"
-    database = made(tmp_path, columns + " -- ON CONFLICT REPLACE\n")
+    database = make_database(tmp_path, columns + " -- ON CONFLICT REPLACE\n")
     database.run("CREATE TABLE tally (id UNIQUE ON CONFLICT REPLACE)")
     database.run("CREATE TRIGGER tally AFTER INSERT ON jobs BEGIN INSERT OR REPLACE INTO tally VALUES (1); END")
     table = Table("jobs", id="id", payload="body", locked_until="lock", generated=("id",))
@@ -316,9 +316,8 @@ async def test_a_table_that_only_speaks_of_it_is_taken(tmp_path: Path) -> None:
         assert bodies(await link.receive(1)) == [b"one"]
 
 
-async def test_a_view_is_no_queue(tmp_path: Path) -> None:
-    """S-12.3: a view, also one with triggers in the place of updates, is refused and named as one."""
-    database = made(tmp_path, "id INTEGER PRIMARY KEY, body TEXT, lock REAL")
+async def test_a_view_is_refused(tmp_path: Path) -> None:
+    database = make_database(tmp_path, "id INTEGER PRIMARY KEY, body TEXT, lock REAL")
     database.run("CREATE VIEW open AS SELECT * FROM jobs")
     queue = database.broker().queue(Table("open", id="id", payload="body", locked_until="lock"))
     async with queue.broker.connect():
@@ -334,7 +333,7 @@ async def test_a_view_is_no_queue(tmp_path: Path) -> None:
                 pass
 
 
-# --- keys that nothing fills
+# --- id generation
 
 
 @pytest.mark.parametrize(
@@ -349,10 +348,10 @@ async def test_a_view_is_no_queue(tmp_path: Path) -> None:
         ("id INT PRIMARY KEY NOT NULL DEFAULT NULL", ("id",), "is rejected"),
     ],
 )
-async def test_a_key_that_nothing_fills_is_refused(
+async def test_an_id_that_is_not_generated_is_refused(
     columns: str, generated: tuple[str, ...], lost: str, tmp_path: Path
 ) -> None:
-    """INTEGER PRIMARY KEY DESC and WITHOUT ROWID are no keys that SQLite fills; the way out says what is."""
+    """SQLite generates no id for INTEGER PRIMARY KEY DESC or in a WITHOUT ROWID table."""
     end = "" if columns.endswith("WITHOUT ROWID") else ")"
     database = Database(tmp_path / "q.db")
     database.run(f"CREATE TABLE jobs (body, lock REAL, {columns}{end}")
@@ -378,9 +377,9 @@ async def test_a_key_that_nothing_fills_is_refused(
         "id TEXT PRIMARY KEY, body, lock REAL",
     ],
 )
-async def test_a_key_that_something_fills(columns: str, tmp_path: Path) -> None:
-    """The database, or for a text the publisher."""
-    database = made(tmp_path, columns)
+async def test_a_generated_id_is_accepted(columns: str, tmp_path: Path) -> None:
+    """The database generates the id or, for a text column without a default, the publisher does."""
+    database = make_database(tmp_path, columns)
     table = Table("jobs", id="id", payload="body", locked_until="lock")
     queue = database.broker().queue(table)
     async with open_link(queue) as link:
@@ -391,9 +390,9 @@ async def test_a_key_that_something_fills(columns: str, tmp_path: Path) -> None:
         assert await link.settle(finish(received)) == [None, None]
 
 
-async def test_rows_without_an_id_are_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A text key may be NULL in SQLite: such rows are never delivered, stand in nobody's way, and are told of."""
-    database = made(tmp_path, "id TEXT PRIMARY KEY, body, lock REAL")
+async def test_rows_with_a_null_id_are_skipped_and_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """SQLite allows NULL in a text primary key."""
+    database = make_database(tmp_path, "id TEXT PRIMARY KEY, body, lock REAL")
     database.run("INSERT INTO jobs VALUES (NULL, 'lost', NULL), ('7', 'behind', NULL)")
     table = Table("jobs", id="id", payload="body", locked_until="lock")
     async with open_link(database.broker().queue(table)) as link:

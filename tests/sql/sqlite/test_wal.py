@@ -1,4 +1,4 @@
-"""What befalls the files of a database while it is in use: nothing is confirmed that is not there."""
+"""Database files that are removed, replaced or full while in use: a lost write is never confirmed."""
 
 import os
 import shutil
@@ -25,54 +25,57 @@ from tests.support.sqlite_fixtures import Database, attached, bodies, finish, op
 pytestmark = pytest.mark.sqlite
 
 
-def beside(path: Path, suffix: str) -> Path:
+def sibling(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 
 
 def closed_by_another_process(path: Path) -> None:
-    """Closing any descriptor of the file drops this process's locks; then one SELECT of another takes the log away."""
-    shutil.copyfile(path, beside(path, ".copy"))
+    """Make another process delete the WAL.
+
+    Closing any descriptor of the file releases this process's locks, so the other process believes it is the last user.
+    """
+    shutil.copyfile(path, sibling(path, ".copy"))
     script = (
         "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('SELECT * FROM jobs').fetchall(); c.close()"
     )
     subprocess.run([sys.executable, "-c", script, str(path)], check=True)
 
 
-def replaced(path: Path) -> None:
-    shutil.copyfile(path, beside(path, ".new"))
-    beside(path, ".new").rename(path)
+def replace_database(path: Path) -> None:
+    shutil.copyfile(path, sibling(path, ".new"))
+    sibling(path, ".new").rename(path)
 
 
-def another_log(path: Path) -> None:
-    beside(path, "-wal").rename(beside(path, "-old"))
-    beside(path, "-wal").touch()
+def replace_wal(path: Path) -> None:
+    sibling(path, "-wal").rename(sibling(path, "-old"))
+    sibling(path, "-wal").touch()
 
 
-def another_folder(path: Path) -> None:
+def replace_directory(path: Path) -> None:
     path.parent.rename(path.parent.with_name("elsewhere"))
     path.parent.mkdir()
 
 
-TAKEN: dict[str, Callable[[Path], object]] = {
+FILE_FAULTS: dict[str, Callable[[Path], object]] = {
     "another process": closed_by_another_process,
-    "rm wal": lambda path: beside(path, "-wal").unlink(),
-    "rm shm": lambda path: beside(path, "-shm").unlink(),
-    "mv wal": lambda path: beside(path, "-wal").rename(beside(path, "-old")),
-    "another wal": another_log,
-    "replaced": replaced,
-    "mv folder": another_folder,
+    "rm wal": lambda path: sibling(path, "-wal").unlink(),
+    "rm shm": lambda path: sibling(path, "-shm").unlink(),
+    "mv wal": lambda path: sibling(path, "-wal").rename(sibling(path, "-old")),
+    "another wal": replace_wal,
+    "replaced": replace_database,
+    "mv folder": replace_directory,
 }
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """The errors of a group: the caller's and the broker's end may come together."""
+    """Flatten an exception group. The caller and the broker may fail together."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for each in error.exceptions for leaf in leaves(each)]
     return [error]
 
 
-def broken(error: BaseException, what: str) -> bool:
-    """Does it say that, and nothing but that a connection broke?"""
+def is_connection_error(error: BaseException, what: str) -> bool:
+    """Return whether every error is a broken link or connection whose message contains `what`."""
     return all(isinstance(leaf, (LinkBroken, ConnectionBroken)) and what in str(leaf) for leaf in leaves(error))
 
 
@@ -81,7 +84,7 @@ async def publish(broker: SqlBroker, database: Database, how: str, confirmed: li
     async with broker.connect():
         await publisher.publish(b"first")
         confirmed.append(b"first")
-        TAKEN[how](database.path)
+        FILE_FAULTS[how](database.path)
         for number in range(5):
             await publisher.publish(b"%d" % number)
             confirmed.append(b"%d" % number)
@@ -92,40 +95,41 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "here" / "q.db"
 
 
-@pytest.mark.parametrize("how", TAKEN)
-async def test_a_publish_into_nothing_is_not_confirmed(how: str, tmp_path: Path) -> None:
-    """The life breaks loudly with the first that may be lost."""
+@pytest.mark.parametrize("how", FILE_FAULTS)
+async def test_a_publish_to_a_removed_file_is_not_confirmed(how: str, tmp_path: Path) -> None:
+    """The connection breaks on the first message that might be lost."""
     database = Database(folder(tmp_path)).create()
     confirmed: list[bytes] = []
     with pytest.raises((LinkBroken, ConnectionBroken, ExceptionGroup)) as caught:
         await publish(database.broker(), database, how, confirmed)
-    assert broken(caught.value, "a database file")
+    assert is_connection_error(caught.value, "a database file")
     assert confirmed == [b"first"]
 
 
 async def settle(database: Database, how: str) -> None:
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(1)
-        TAKEN[how](database.path)
+        FILE_FAULTS[how](database.path)
         with pytest.raises(ConnectionBroken, match="a database file"):
             await link.settle(finish(received))
         await trio.sleep_forever()
 
 
-@pytest.mark.parametrize("how", TAKEN)
-async def test_a_settlement_into_nothing_is_unknown(how: str, tmp_path: Path) -> None:
-    """No verdict, but the end of the life; and that is heard by the broker's owner."""
+@pytest.mark.parametrize("how", FILE_FAULTS)
+async def test_a_settlement_in_a_removed_file_breaks_the_connection(how: str, tmp_path: Path) -> None:
     database = Database(folder(tmp_path)).create()
     database.add(b"a", b"b")
     with pytest.raises((LinkBroken, ConnectionBroken, ExceptionGroup)) as caught:
         await settle(database, how)
-    assert broken(caught.value, "a database file")
+    assert is_connection_error(caught.value, "a database file")
 
 
-async def test_a_lasting_quiet_is_believed_and_its_end_is_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While nothing changes in the folder one look is one stat; a change is seen by the next."""
+async def test_files_are_rechecked_when_their_directory_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While the directory is unchanged, each check costs one `stat` call."""
     database = Database(tmp_path / "q.db").create()
-    looked: list[Any] = []
+    checked: list[Any] = []
     identity = files._identity
     monkeypatch.setattr(files, "_QUIET", 0)
     with closing(sqlite3.connect(database.path)) as connection:
@@ -134,19 +138,21 @@ async def test_a_lasting_quiet_is_believed_and_its_end_is_seen(tmp_path: Path, m
         watch = SqliteWatch(database.path, identity(str(database.path)))
 
         def counted(name: str) -> tuple[int, int]:
-            looked.append(name)
+            checked.append(name)
             return identity(name)
 
         monkeypatch.setattr(files, "_identity", counted)
         for _ in range(20):
             assert watch.look() is None
-        assert len(looked) <= 6
-        beside(database.path, "-wal").rename(beside(database.path, "-old"))
+        assert len(checked) <= 6
+        sibling(database.path, "-wal").rename(sibling(database.path, "-old"))
         assert watch.look() == "a database file is no longer accessible: q.db-wal: No such file or directory"
 
 
-async def test_a_folder_that_keeps_no_time_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its time is believed for a second at most, and not at all where the path is a symbolic link."""
+async def test_a_change_is_detected_even_if_the_directory_mtime_is_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The modification time is trusted for at most a second, and never if the path is a symlink."""
     database = Database(tmp_path / "q.db").create()
     monkeypatch.setattr(files, "_QUIET", 0)
     monkeypatch.setattr(files, "_OFTEN", 0.0)
@@ -156,20 +162,19 @@ async def test_a_folder_that_keeps_no_time_is_found_out(tmp_path: Path, monkeypa
         watch = SqliteWatch(database.path, files._identity(str(database.path)))
         assert watch.look() is None
         before = tmp_path.stat()
-        beside(database.path, "-wal").rename(beside(database.path, "-old"))
+        sibling(database.path, "-wal").rename(sibling(database.path, "-old"))
         os.utime(tmp_path, ns=(before.st_atime_ns, before.st_mtime_ns))
         assert watch.look() is not None
 
 
-async def test_a_link_that_is_turned_elsewhere_is_seen(tmp_path: Path) -> None:
-    """The broker's path is a symbolic link, and now it names another file."""
+async def test_a_retargeted_symlink_is_detected(tmp_path: Path) -> None:
     one = Database(tmp_path / "one.db").create()
     other = Database(tmp_path / "other.db").create()
     link = tmp_path / "link.db"
     link.symlink_to(one.path)
     broker = SqlBroker(f"sqlite:///{link}")
 
-    async def turned() -> None:
+    async def retarget() -> None:
         async with broker.connect():
             await broker.publisher(one.table()).publish(b"1")
             link.unlink()
@@ -177,8 +182,8 @@ async def test_a_link_that_is_turned_elsewhere_is_seen(tmp_path: Path) -> None:
             await broker.publisher(one.table()).publish(b"2")
 
     with pytest.raises((LinkBroken, ConnectionBroken, ExceptionGroup)) as caught:
-        await turned()
-    assert broken(caught.value, "replaced while in use: link.db")
+        await retarget()
+    assert is_connection_error(caught.value, "replaced while in use: link.db")
 
 
 MAINTENANCE = (
@@ -192,8 +197,8 @@ MAINTENANCE = (
 
 
 @pytest.mark.parametrize("statement", MAINTENANCE)
-async def test_maintenance_by_another_process_ends_nothing(statement: str, tmp_path: Path) -> None:
-    """The files stay the same ones; what cannot be done beside us is refused to the other, not to us."""
+async def test_maintenance_by_another_connection_does_not_break_the_link(statement: str, tmp_path: Path) -> None:
+    """The files keep their identity. If there is a conflict, the maintenance statement fails."""
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(20)])
     async with open_link(database.broker().queue(database.table())) as link:
@@ -208,8 +213,7 @@ async def test_maintenance_by_another_process_ends_nothing(statement: str, tmp_p
     assert database.rows() == []
 
 
-async def test_a_reader_that_keeps_its_snapshot_holds_nobody_up(tmp_path: Path) -> None:
-    """It sees what was there; the queue goes on."""
+async def test_a_long_running_reader_does_not_block_the_queue(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     with closing(sqlite3.connect(database.path, isolation_level=None)) as reader:
@@ -224,8 +228,8 @@ async def test_a_reader_that_keeps_its_snapshot_holds_nobody_up(tmp_path: Path) 
 # --- a full disk
 
 
-def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Connections that cannot let their file grow."""
+def limit_growth(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limit new connections to growing the database by 20 pages."""
     connect = SqliteConnection._connect
 
     def connecting(self: SqliteConnection) -> None:
@@ -237,15 +241,15 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_full_disk_confirms_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A publish is not accepted, a move not applied; what needs no room is said, and the life goes on."""
+    """Publishes and moves fail, but the connection survives and settlements that need no space succeed."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a" * 20_000, b"b")
     published = 0
-    small(monkeypatch)
+    limit_growth(monkeypatch)
     broker = database.broker()
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         one, other = await link.receive(2)
-        with pytest.raises(PublishNotAccepted, match="full"):  # noqa: PT012 -- how many were confirmed is asked
+        with pytest.raises(PublishNotAccepted, match="full"):  # noqa: PT012 -- the loop counts confirmed publishes
             for published in range(100):  # noqa: B007 -- as above
                 await broker.publisher(database.table()).publish(b"x" * 3_000)
         verdicts = await link.settle([settlement_for(one, MoveToTable("dead")), *finish([other])])
@@ -256,14 +260,14 @@ async def test_a_full_disk_confirms_nothing(tmp_path: Path, monkeypatch: pytest.
     assert (len(database.rows()), database.rows("dead")) == (published, [])
 
 
-class Commit(SqliteSession):
+class FailingCommit(SqliteSession):
     """A connection whose COMMIT may fail."""
 
     fails = 0
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
-        if sql == "COMMIT" and Commit.fails:
-            Commit.fails -= 1
+        if sql == "COMMIT" and FailingCommit.fails:
+            FailingCommit.fails -= 1
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
             raise error
@@ -271,20 +275,19 @@ class Commit(SqliteSession):
 
 
 async def test_a_commit_that_fails_confirms_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A claim, an extension and a giving back are broken calls, a verb is not applied, a publish not accepted."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     connect: Any = sqlite3.connect
-    monkeypatch.setattr(sqlite3, "connect", lambda *args, **kw: connect(*args, **{**kw, "factory": Commit}))
+    monkeypatch.setattr(sqlite3, "connect", lambda *args, **kw: connect(*args, **{**kw, "factory": FailingCommit}))
     broker = database.broker()
     async with broker.connect(), attached(broker.queue(database.table())) as link:
-        monkeypatch.setattr(Commit, "fails", 9)
+        monkeypatch.setattr(FailingCommit, "fails", 9)
         with pytest.raises(OperationFailed, match="full"):
             await link.receive(1)
-        Commit.fails = 0
+        FailingCommit.fails = 0
         received = await link.receive(1)
         token = received[0].token
-        Commit.fails = 99
+        FailingCommit.fails = 99
         for call in (link.extend(received), link.receive(1)):
             with pytest.raises(OperationFailed, match="full"):
                 await call
@@ -292,26 +295,26 @@ async def test_a_commit_that_fails_confirms_nothing(tmp_path: Path, monkeypatch:
         assert isinstance(verdict, NotApplied)
         with pytest.raises(PublishNotAccepted, match="full"):
             await broker.publisher(database.table()).publish(b"x")
-        Commit.fails = 0
+        FailingCommit.fails = 0
         assert received[0].token == token
         assert await link.settle(finish(received)) == [None]
         assert bodies(await link.receive(1)) == [b"b"]
     assert [row["locked_until"] for row in database.rows()] == [None]
 
 
-class Stuck(Commit):
-    """And then its ROLLBACK fails too, so that the transaction stays open."""
+class FailingRollback(FailingCommit):
+    """A connection whose ROLLBACK may also fail, leaving the transaction open."""
 
     rolls_back = True
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
-        if sql == "ROLLBACK" and not Stuck.rolls_back:
+        if sql == "ROLLBACK" and not FailingRollback.rolls_back:
             raise sqlite3.OperationalError("no rollback")
         return super().execute(sql, parameters)
 
 
 async def test_a_rollback_that_fails_ends_the_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What would stand in the next transaction by mistake is closed with its connection; nothing of it is written."""
+    """Otherwise the uncommitted writes would become part of the next transaction."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     connect: Any = sqlite3.connect
@@ -319,24 +322,23 @@ async def test_a_rollback_that_fails_ends_the_connection(tmp_path: Path, monkeyp
 
     async def claim() -> None:
         async with broker.connect(), attached(broker.queue(database.table())) as link:
-            monkeypatch.setattr(Commit, "fails", 1)
-            monkeypatch.setattr(Stuck, "rolls_back", False)
+            monkeypatch.setattr(FailingCommit, "fails", 1)
+            monkeypatch.setattr(FailingRollback, "rolls_back", False)
             with pytest.raises(ConnectionBroken, match="full"):
                 await link.receive(1)
             await trio.sleep_forever()
 
     with monkeypatch.context() as patch:
-        patch.setattr(sqlite3, "connect", lambda *args, **kw: connect(*args, **{**kw, "factory": Stuck}))
+        patch.setattr(sqlite3, "connect", lambda *args, **kw: connect(*args, **{**kw, "factory": FailingRollback}))
         with pytest.raises(ConnectionBroken, match="full"):
             await claim()
     assert (database.row()["locked_until"], database.row()["attempt"]) == (None, 1)
-    monkeypatch.setattr(Stuck, "rolls_back", True)
+    monkeypatch.setattr(FailingRollback, "rolls_back", True)
     async with open_link(database.broker().queue(database.table())) as link:
         assert bodies(await link.receive(1)) == [b"a"]
 
 
-async def test_a_disk_that_is_full_at_the_opening_is_weather(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody has said no: the next life may open it."""
+async def test_a_full_disk_on_connect_is_a_transient_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     class Full(SqliteSession):
         def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
