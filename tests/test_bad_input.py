@@ -1,4 +1,4 @@
-"""What a user gets wrong: each is refused where it was written, by a text that names the argument and what is legal."""
+"""Invalid input is rejected early, with an error that names the argument and its valid values."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from links.sql import (
 )
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Hold, Outcome, Policy, Retry, RetryAfter, Scheduled
 
-SECRET = "hunter2"  # noqa: S105 -- shall be in no message
+SECRET = "hunter2"  # noqa: S105 -- must not appear in any error
 
 
 async def handler(delivery: Delivery[Any]) -> Outcome:
@@ -73,8 +73,8 @@ def sql_broker(url: Any = "sqlite:///orders.db", **options: Any) -> SqlBroker:
     return SqlBroker(url, **options)
 
 
-def sql_queue(described: Table[Any] | None = None, **options: Any) -> Any:
-    return sql_broker().queue(described or table(), **options)
+def sql_queue(definition: Table[Any] | None = None, **options: Any) -> Any:
+    return sql_broker().queue(definition or table(), **options)
 
 
 def sql_subscription(**options: Any) -> Any:
@@ -103,7 +103,7 @@ def test_a_count_is_a_whole_number_of_one_or_more(make: Callable[[Any], object],
     assert str(caught.value).endswith(f"not {value!r}")
 
 
-NO_SECONDS: list[object] = [math.nan, math.inf, -math.inf, "3", True, 10**400]
+INVALID_SECONDS: list[object] = [math.nan, math.inf, -math.inf, "3", True, 10**400]
 
 
 def short(value: object) -> str:
@@ -130,7 +130,7 @@ ZERO_OR_MORE: list[tuple[Callable[[Any], object], str]] = [
 @pytest.mark.parametrize(
     ("make", "name"), ABOVE_ZERO, ids=[f"{number}-{name}" for number, (_, name) in enumerate(ABOVE_ZERO)]
 )
-@pytest.mark.parametrize("value", [0, -1.0, *NO_SECONDS], ids=short)
+@pytest.mark.parametrize("value", [0, -1.0, *INVALID_SECONDS], ids=short)
 def test_a_duration_is_finite_and_above_zero(make: Callable[[Any], object], name: str, value: object) -> None:
     with pytest.raises(ValueError, match=f"{name}.* must be a finite number of seconds above 0, not "):
         make(value)
@@ -139,7 +139,7 @@ def test_a_duration_is_finite_and_above_zero(make: Callable[[Any], object], name
 @pytest.mark.parametrize(
     ("make", "name"), ZERO_OR_MORE, ids=[f"{number}-{name}" for number, (_, name) in enumerate(ZERO_OR_MORE)]
 )
-@pytest.mark.parametrize("value", [-0.001, *NO_SECONDS], ids=short)
+@pytest.mark.parametrize("value", [-0.001, *INVALID_SECONDS], ids=short)
 def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name: str, value: object) -> None:
     with pytest.raises(ValueError, match=f"{name}.* must be a finite number of seconds, 0 or more, not "):
         make(value)
@@ -173,7 +173,7 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
         (lambda: sql_broker("sqlite:///:memory:"), ["url must be", "memory"]),
         (lambda: sql_broker(f"sqlite:///a.db?key={SECRET}"), ["url must be", "without a query string"]),
         (lambda: sql_broker(None), ["url must be", "sqlite:///"]),
-        # half a cap where both halves are needed
+        # an incomplete or unenforceable retry limit
         (lambda: sql_subscription(max_attempts=3), ["dead_letter must be a name", "max_attempts=3", "both or neither"]),
         (lambda: sql_subscription(dead_letter="dead"), ["max_attempts must be a whole number, 1 or more", "'dead'"]),
         (
@@ -186,7 +186,7 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
             lambda: sql_subscription(max_attempts=3, dead_letter="orders"),
             ["dead_letter must not be the subscription's own queue 'orders'"],
         ),
-        # a form that the database has not
+        # options that the broker or table does not support
         (lambda: sql_queue(claim=RowLock()), ["claim must be Lease(seconds) or AdvisoryLock(key), not RowLock("]),
         (lambda: sql_queue(claim=AdvisoryLock("order-{id}")), ["claim must be Lease(seconds)"]),
         (lambda: sql_queue(table(locked_until=None)), ["locked_until", "'orders' has no locked_until column"]),
@@ -208,7 +208,9 @@ def test_a_delay_is_finite_and_not_negative(make: Callable[[Any], object], name:
         (lambda: Runtime(subscription(), subscription()), ["two subscriptions are named 'orders'", "name="]),
     ],
 )
-def test_a_mistake_is_a_value_error_that_says_what_is_legal(make: Callable[[], object], fragments: list[str]) -> None:
+def test_an_invalid_argument_raises_a_value_error_that_explains_it(
+    make: Callable[[], object], fragments: list[str]
+) -> None:
     with pytest.raises(ValueError, match=re.escape(fragments[0])) as caught:
         make()
     for fragment in fragments:
@@ -216,17 +218,16 @@ def test_a_mistake_is_a_value_error_that_says_what_is_legal(make: Callable[[], o
     assert SECRET not in f"{caught.value!r} {caught.value.__cause__!r} {caught.value.__context__!r}"
 
 
-# --- a handler that returns something that is no outcome
+# --- invalid handler return values
 
-NO_OUTCOMES = ["ack", 1, True, Ack, [Ack()], DeadLetter(), Exception("returned, not raised")]
+INVALID_OUTCOMES = ["ack", 1, True, Ack, [Ack()], DeadLetter(), Exception("returned, not raised")]
 
 
 @pytest.mark.memory
-@pytest.mark.parametrize("result", NO_OUTCOMES, ids=repr)
-async def test_what_is_no_outcome_is_a_type_error_answered_by_the_policy(
+@pytest.mark.parametrize("result", INVALID_OUTCOMES, ids=repr)
+async def test_an_invalid_return_value_is_a_type_error_handled_by_the_policy(
     result: Any, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """`failures` answer it as they answer any exception; the text names what came and what may come."""
     broker, errors = MemoryBroker(), list[Exception]()
 
     def answer(delivery: Delivery[Any], error: Exception) -> Drop:
@@ -237,8 +238,8 @@ async def test_what_is_no_outcome_is_a_type_error_answered_by_the_policy(
         return result
 
     broker.fill("orders", [b"1"])
-    mistaken = Subscription(broker.queue("orders"), wrong, policy=Policy(failures={TypeError: answer}))
-    async with open_runtime(mistaken) as run:
+    faulty = Subscription(broker.queue("orders"), wrong, policy=Policy(failures={TypeError: answer}))
+    async with open_runtime(faulty) as run:
         await broker.until_empty("orders")
     assert run.ledger("orders").dropped == 1
     (error,) = errors
@@ -247,8 +248,7 @@ async def test_what_is_no_outcome_is_a_type_error_answered_by_the_policy(
 
 
 @pytest.mark.memory
-async def test_what_is_no_outcome_fails_fast_by_default(autojump_clock: trio.testing.MockClock) -> None:
-    """Without a cap or an answer the runtime ends, with the delivery unsettled: it is there for the next one."""
+async def test_an_invalid_return_value_fails_fast_by_default(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
 
     async def wrong(delivery: Delivery[bytes]) -> Any:
@@ -262,24 +262,24 @@ async def test_what_is_no_outcome_fails_fast_by_default(autojump_clock: trio.tes
     assert isinstance(failed, HandlerFailed)
     assert isinstance(failed.__cause__, TypeError)
     assert "not 'ack'" in str(failed.__cause__)
-    assert [letter.body for letter in broker.ready("orders")] == [b"1"]
+    assert [message.body for message in broker.ready("orders")] == [b"1"]
 
 
 @pytest.mark.memory
-async def test_a_batch_answers_for_the_element_that_got_no_outcome(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_invalid_outcome_in_a_batch_fails_only_its_delivery(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
 
     async def wrong(deliveries: list[Delivery[bytes]]) -> Any:
         return [Ack() if delivery.body == b"1" else "ack" for delivery in deliveries]
 
     broker.fill("orders", [b"1", b"2"])
-    mistaken = BatchSubscription(broker.queue("orders"), wrong, size=2, policy=Policy(on_error=Drop()))
-    async with open_runtime(mistaken) as run:
+    faulty = BatchSubscription(broker.queue("orders"), wrong, size=2, policy=Policy(on_error=Drop()))
+    async with open_runtime(faulty) as run:
         await broker.until_empty("orders")
     assert (run.ledger("orders").acked, run.ledger("orders").dropped) == (1, 1)
 
 
-async def test_run_once_says_the_same() -> None:
+async def test_run_once_rejects_an_invalid_return_value() -> None:
     async def wrong(delivery: Delivery[bytes]) -> Any:
         return "ack"
 
@@ -290,7 +290,7 @@ async def test_run_once_says_the_same() -> None:
         await run_once(wrong, make_delivery(b""))
 
 
-# --- a database that is not as described
+# --- mismatched, damaged and locked databases
 
 COLUMNS = {
     "id": "INTEGER PRIMARY KEY",
@@ -318,31 +318,30 @@ def database(path: Path, without: str | None = None, **types: str) -> Path:
     return path
 
 
-async def refused(path: Path, described: Table[Any], group: str | None = None) -> str:
-    """What `open_runtime` says."""
-    source = SqlBroker(f"sqlite:///{path}").queue(described, group=group)
+async def refusal_text(path: Path, definition: Table[Any], group: str | None = None) -> str:
+    """Return the text of the `LinkRefused` that `open_runtime` raises."""
+    source = SqlBroker(f"sqlite:///{path}").queue(definition, group=group)
     with pytest.raises(LinkRefused) as caught:
         async with open_runtime(Subscription(source, handler, name="billing")):
-            raise AssertionError("it started")
+            raise AssertionError("the runtime started")
     return str(caught.value)
 
 
 @pytest.mark.sqlite
 @pytest.mark.parametrize("column", [column for column in COLUMNS if column != "id"])
 async def test_a_missing_column_is_refused_at_start_up(column: str, tmp_path: Path) -> None:
-    """Bare out of `open_runtime`, naming subscription, table, column, role, and what to do."""
-    said = await refused(database(tmp_path / "shop.db", without=column), FULL, "books")
+    text = await refusal_text(database(tmp_path / "shop.db", without=column), FULL, "books")
     role = next(role for role, mapped in FULL.roles.items() if mapped == column)
     for fragment in ("'billing'", "'orders'", repr(column), f"role {role}", "add the column"):
-        assert fragment in said
+        assert fragment in text
 
 
 @pytest.mark.sqlite
 async def test_a_missing_table_is_refused_at_start_up(tmp_path: Path) -> None:
     path = database(tmp_path / "shop.db")
-    said = await refused(path, Table("invoices", id="id", payload="body", locked_until="lease"))
+    text = await refusal_text(path, Table("invoices", id="id", payload="body", locked_until="lease"))
     for fragment in ("'billing'", "'invoices'", "no such table"):
-        assert fragment in said
+        assert fragment in text
 
 
 @pytest.mark.sqlite
@@ -355,17 +354,17 @@ async def test_a_missing_table_is_refused_at_start_up(tmp_path: Path) -> None:
         ({"id": "INTEGER"}, ["'id'", "PRIMARY KEY or UNIQUE"]),
     ],
 )
-async def test_a_column_of_no_use_is_refused_at_start_up(
+async def test_an_unusable_column_is_refused_at_start_up(
     types: dict[str, str], fragments: list[str], tmp_path: Path
 ) -> None:
-    said = await refused(database(tmp_path / "shop.db", **types), FULL, "books")
+    text = await refusal_text(database(tmp_path / "shop.db", **types), FULL, "books")
     for fragment in ("'billing'", "'orders'", *fragments):
-        assert fragment in said
+        assert fragment in text
 
 
 @pytest.mark.sqlite
-async def test_two_refusals_leave_together(tmp_path: Path) -> None:
-    """Each names its own subscription; no delivery is taken by the one that could have started."""
+async def test_two_refusals_are_raised_together(tmp_path: Path) -> None:
+    """The subscription that could have started receives nothing."""
     broker = SqlBroker(f"sqlite:///{database(tmp_path / 'shop.db', without='body')}")
     other = SqlBroker(f"sqlite:///{tmp_path / 'missing.db'}")
     memory = MemoryBroker()
@@ -376,7 +375,7 @@ async def test_two_refusals_leave_together(tmp_path: Path) -> None:
             Subscription(other.queue(table()), handler, name="shipping"),
             Subscription(memory.queue("orders"), handler, name="fine"),
         ):
-            raise AssertionError("it started")
+            raise AssertionError("the runtime started")
     billing, shipping = sorted(map(str, caught.value.exceptions), key=lambda text: "missing.db" in text)
     assert all(type(error) is LinkRefused for error in caught.value.exceptions)
     assert "'billing'" in billing
@@ -393,23 +392,22 @@ async def test_two_refusals_leave_together(tmp_path: Path) -> None:
     ],
     ids=["corrupt", "missing"],
 )
-async def test_a_file_that_is_no_database_is_refused(
+async def test_a_corrupt_or_missing_database_file_is_refused(
     content: bytes | None, fragments: list[str], tmp_path: Path
 ) -> None:
-    """The error names the file, and the file is left as it was."""
+    """The error names the file, which is neither changed nor created."""
     path = tmp_path / "shop.db"
     if content is not None:
         path.write_bytes(content)
-    said = await refused(path, table())
+    text = await refusal_text(path, table())
     for fragment in ("shop.db", *fragments):
-        assert fragment in said
+        assert fragment in text
     assert (path.read_bytes() if content is not None else None) == content
     assert path.exists() == (content is not None)
 
 
 @pytest.mark.sqlite
-async def test_a_database_that_is_damaged_in_use_is_a_clear_error(tmp_path: Path) -> None:
-    """Its pages overwritten, `publish` confirms nothing, and the connection ends with an error that names the file."""
+async def test_damaged_pages_fail_the_publish_and_the_connection_with_the_file_name(tmp_path: Path) -> None:
     path = database(tmp_path / "shop.db")
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.executemany("INSERT INTO orders (body) VALUES (?)", [(b"x" * 500,)] * 100)
@@ -432,25 +430,24 @@ async def test_a_database_that_is_damaged_in_use_is_a_clear_error(tmp_path: Path
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A locked file is waited for 0.3 s, not 10."""
+def short_lock_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait 0.3 s for a locked database instead of 10 s."""
     for module in (thread_writer, queue, lease_link, patience, publisher):
         monkeypatch.setattr(module, "PATIENCE", 0.3)
 
 
 @pytest.mark.sqlite
 @pytest.mark.slow
-async def test_a_locked_database_is_waited_for_and_nothing_is_lost(impatient: None, tmp_path: Path) -> None:
-    """While another process holds the lock `publish` is refused by a text that says so, and stores nothing; the runtime
-    lives on and handles what is there when the lock is gone.
-    """
+async def test_a_locked_database_refuses_publishes_and_consuming_resumes_afterwards(
+    short_lock_timeout: None, tmp_path: Path
+) -> None:
     path = database(tmp_path / "shop.db")
     broker = SqlBroker(f"sqlite:///{path}", poll_interval=0.05)
-    handled, came = list[bytes](), trio.Event()
+    handled, received = list[bytes](), trio.Event()
 
     async def handle(delivery: Delivery[bytes]) -> None:
         handled.append(delivery.body)
-        came.set()
+        received.set()
 
     source = broker.queue(table())
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
@@ -462,15 +459,15 @@ async def test_a_locked_database_is_waited_for_and_nothing_is_lost(impatient: No
             other.execute("INSERT INTO orders (body) VALUES (?)", (b"theirs",))
             other.execute("COMMIT")
             with trio.fail_after(20):
-                await came.wait()
+                await received.wait()
         assert run.ledger("orders").balanced
     assert handled == [b"theirs"]
 
 
 @pytest.mark.sqlite
 @pytest.mark.slow
-async def test_a_database_that_is_locked_at_start_up_is_weather(impatient: None, tmp_path: Path) -> None:
-    """Start-up waits as long as it takes, also where the lock outlasts several attempts to attach."""
+async def test_a_lock_at_start_up_is_a_transient_failure(short_lock_timeout: None, tmp_path: Path) -> None:
+    """The lock outlasts several attempts to attach."""
     path = database(tmp_path / "shop.db")
     broker = SqlBroker(f"sqlite:///{path}", poll_interval=0.05)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
@@ -489,25 +486,24 @@ async def test_a_database_that_is_locked_at_start_up_is_weather(impatient: None,
 
 @pytest.mark.sqlite
 @pytest.mark.slow
-async def test_a_lock_between_two_attaches_is_weather(impatient: None, tmp_path: Path) -> None:
-    """A file that is locked while a link attaches breaks that attempt, not the runtime: the next one attaches."""
+async def test_a_lock_during_attach_is_a_transient_failure(short_lock_timeout: None, tmp_path: Path) -> None:
     path = database(tmp_path / "shop.db")
     broker = SqlBroker(f"sqlite:///{path}", poll_interval=0.05)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         async with broker.connect():
             other.execute("BEGIN IMMEDIATE")
-            broke = trio.Event()
+            disconnected = trio.Event()
 
-            def hear(event: Event) -> None:
+            def observer(event: Event) -> None:
                 if isinstance(event, Disconnected):
-                    broke.set()
+                    disconnected.set()
 
             async def release() -> None:
-                await broke.wait()
+                await disconnected.wait()
                 other.execute("COMMIT")
 
             with trio.fail_after(20):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(release)
-                    async with open_runtime(Subscription(broker.queue(table()), handler), observers=[hear]) as run:
+                    async with open_runtime(Subscription(broker.queue(table()), handler), observers=[observer]) as run:
                         assert run.statistics()["orders"].restarts >= 1

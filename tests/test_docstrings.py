@@ -1,4 +1,4 @@
-"""What `help()` and an editor show: every field by its name, and no number of a rule that a reader has no book for."""
+"""Docstrings document every field and argument, and do not cite documents that readers do not have."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ from settlement import Delivery, Hold, Ledger, OutgoingMessage, Plan, Policy
 from tests.support.source_code import PATHS, for_each, imports_and_docstrings, name_of
 
 RULE = re.compile(r"\b(?:[A-Z]-[0-9]+(?:\.[0-9]+)?|DESIGN|CORE|SPEC)\b|(?<=\s)\([0-9]\.[0-9]+\)")
-"""The number of a rule, or the name of a page that is not delivered: C-1.2, K-50, DESIGN 3.4, (3.6)."""
+"""Matches a rule number or the name of an unpublished design document."""
 
 
 MODULES = {name_of(path): path for path in PATHS}
 
 
 def docstrings(path: Path) -> Iterator[tuple[int, str]]:
-    """Every text that stands where a docstring may: of a module, a class, a function, or below a field."""
+    """Yield the line number and text of each module, class, function and attribute docstring."""
     for statement in imports_and_docstrings(path):
         match statement:
             case ast.Expr(value=ast.Constant(value=str(text))):
                 yield statement.lineno, text
 
 
-def values() -> list[type[Any]]:
-    """The public classes of these modules that are made of fields."""
+def public_attrs_classes() -> list[type[Any]]:
+    """Return the library's public attrs classes."""
     found: list[type[Any]] = []
     for name in MODULES:
         for each, value in inspect.getmembers(importlib.import_module(name), inspect.isclass):
@@ -48,31 +48,27 @@ def values() -> list[type[Any]]:
 
 
 def test_no_docstring_cites_a_rule() -> None:
-    """A docstring says what holds; the number of a rule stands in a comment or in a test."""
     assert not [(name_of(path), line, text) for path in PATHS for line, text in docstrings(path) if RULE.search(text)]
 
 
-@pytest.mark.parametrize("text", ["said so (C-1.2).", "K-1 to K-9", "as DESIGN 3 has it", "stops the line (3.6)"])
-def test_what_a_rule_looks_like(text: str) -> None:
-    """The check above would find these."""
+@pytest.mark.parametrize("text", ["is required (C-1.2).", "K-1 to K-9", "see DESIGN 3 for this", "is retried (3.6)"])
+def test_the_rule_pattern_matches_citations(text: str) -> None:
     assert RULE.search(text)
 
 
-@pytest.mark.parametrize("text", ["a value that is no UTF-8", "AMQP", "RabbitMQ (4.3 or 4.0)", "RetryAfter(1.5)"])
-def test_what_is_no_rule(text: str) -> None:
-    """The check above lets these be."""
+@pytest.mark.parametrize("text", ["a value that is not UTF-8", "AMQP", "RabbitMQ (4.3 or 4.0)", "RetryAfter(1.5)"])
+def test_the_rule_pattern_ignores_ordinary_text(text: str) -> None:
     assert not RULE.search(text)
 
 
-@for_each(values())
-def test_a_value_tells_its_fields(value: type[Any]) -> None:
-    """`help(Policy)` says what each of its fields means."""
+@for_each(public_attrs_classes())
+def test_an_attrs_class_documents_its_fields(value: type[Any]) -> None:
     public = [field.alias for field in attrs.fields(value) if not field.name.startswith("_")]
-    told = re.findall(
+    documented = re.findall(
         r"^ {4}(\w+): \S", inspect.cleandoc(value.__doc__ or "").partition("Attributes:\n")[2], re.MULTILINE
     )
 
-    assert told == public
+    assert documented == public
 
 
 @pytest.mark.parametrize(
@@ -85,11 +81,11 @@ def test_a_value_tells_its_fields(value: type[Any]) -> None:
     ],
     ids=lambda enum: f"{enum.__module__}.{enum.__name__}",
 )
-def test_a_choice_tells_its_members(enum: type[Enum]) -> None:
-    """`help(FinalStatus)` says what each line means: in its docstring, or by its value."""
-    told = re.findall(r"^ {4}(\w+): \S", inspect.cleandoc(enum.__doc__ or ""), re.MULTILINE)
+def test_an_enum_documents_its_members(enum: type[Enum]) -> None:
+    """A member whose value is a descriptive phrase needs no docstring entry."""
+    documented = re.findall(r"^ {4}(\w+): \S", inspect.cleandoc(enum.__doc__ or ""), re.MULTILINE)
 
-    assert all(each.name in told or (isinstance(each.value, str) and " " in each.value) for each in enum)
+    assert all(each.name in documented or (isinstance(each.value, str) and " " in each.value) for each in enum)
 
 
 @pytest.mark.parametrize(
@@ -104,16 +100,14 @@ def test_a_choice_tells_its_members(enum: type[Enum]) -> None:
         links.memory.MemoryBroker("memory").queue,
     ],
 )
-def test_a_call_tells_its_arguments(call: Any) -> None:
-    """What a newcomer calls first says each of its arguments."""
-    told = re.findall(r"^ {4}\*?(\w+): \S", inspect.getdoc(call) or "", re.MULTILINE)
+def test_an_entry_point_documents_its_arguments(call: Any) -> None:
+    documented = re.findall(r"^ {4}\*?(\w+): \S", inspect.getdoc(call) or "", re.MULTILINE)
 
-    assert set(inspect.signature(call).parameters) <= set(told)
+    assert set(inspect.signature(call).parameters) <= set(documented)
 
 
-def test_what_a_newcomer_meets_is_among_them() -> None:
-    """The list above is of everything: it has what the first hour needs."""
-    met = {
+def test_class_discovery_finds_the_main_public_classes() -> None:
+    expected = {
         Delivery,
         OutgoingMessage,
         Policy,
@@ -127,4 +121,4 @@ def test_what_a_newcomer_meets_is_among_them() -> None:
         links.abc.Received,
     }
 
-    assert met <= set(values())
+    assert expected <= set(public_attrs_classes())

@@ -74,7 +74,7 @@ trio.run(main)
 def test_six_processes_share_a_file_and_two_are_killed(
     tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
-    """Every row is finished, none is lost, a repeat is explained by a kill, and nobody hears of a locked database."""
+    """Every row is processed, only a kill causes duplicates, and no process reports a locked database."""
     database = tmp_path / "jobs.db"
     with closing(sqlite3.connect(database)) as connection:
         connection.execute(
@@ -109,9 +109,9 @@ def test_six_processes_share_a_file_and_two_are_killed(
     assert all(finished is not None and locked is None for _, finished, locked in rows)
 
     assert [process.returncode for process in processes] == [-signal.SIGKILL] * KILLED + [0] * (PROCESSES - KILLED), out
-    complaints = "".join(log.with_suffix(".err").read_text() for log in logs)
-    assert "database is locked" not in complaints
-    assert "Traceback" not in complaints
+    stderr = "".join(log.with_suffix(".err").read_text() for log in logs)
+    assert "database is locked" not in stderr
+    assert "Traceback" not in stderr
 
     seen: dict[int, list[int]] = defaultdict(list)
     for number, log in enumerate(logs):
@@ -121,7 +121,7 @@ def test_six_processes_share_a_file_and_two_are_killed(
     repeated = {row: numbers for row, numbers in seen.items() if len(numbers) > 1}
     unexplained = {row: numbers for row, numbers in repeated.items() if not any(n < KILLED for n in numbers)}
     assert unexplained == {}
-    # a killed process had at most its limit of 8 in hand, and 8 more on the wire of the hop that was cut
+    # A killed process had at most 8 deliveries in flight, and 8 more in the database call that was interrupted.
     repeats = sum(len(numbers) - 1 for numbers in repeated.values())
     report_measurement(f"{ROWS} rows, {PROCESSES} processes, {KILLED} of them killed: {repeats} repeats")
     assert repeats <= KILLED * 16

@@ -1,4 +1,4 @@
-"""After every scenario the books are held against the broker: whatever a test looked at, nothing else went wrong."""
+"""Fixtures for the actor tests, including a check of all ledgers and brokers after each test."""
 
 import random
 from collections.abc import Iterator
@@ -12,26 +12,26 @@ from links.memory import MemoryBroker, replay
 
 @pytest.fixture(autouse=True)
 def balanced(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """DESIGN 0.6 and 3.9: at every stop the books balance, nothing is in hand, and nothing is unsettled at a broker."""
+    """After each test, check that the ledgers balance and that no delivery is in flight or unsettled at a broker."""
     runtimes: list[Runtime] = []
     brokers: list[MemoryBroker] = []
-    make_runtime, make_broker = Runtime.__init__, MemoryBroker.__init__
+    init_runtime, init_broker = Runtime.__init__, MemoryBroker.__init__
 
-    def a_runtime(self: Runtime, *args: Any, **options: Any) -> None:
-        make_runtime(self, *args, **options)
+    def track_runtime(self: Runtime, *args: Any, **options: Any) -> None:
+        init_runtime(self, *args, **options)
         runtimes.append(self)
 
-    def a_broker(self: MemoryBroker, *args: Any, **options: Any) -> None:
-        make_broker(self, *args, **{"log": True, **options})
+    def track_broker(self: MemoryBroker, *args: Any, **options: Any) -> None:
+        init_broker(self, *args, **{"log": True, **options})
         brokers.append(self)
 
-    monkeypatch.setattr(Runtime, "__init__", a_runtime)
-    monkeypatch.setattr(MemoryBroker, "__init__", a_broker)
+    monkeypatch.setattr(Runtime, "__init__", track_runtime)
+    monkeypatch.setattr(MemoryBroker, "__init__", track_broker)
     yield
     for runtime in runtimes:
         for name, statistics in runtime.statistics().items():
-            books = runtime.ledger(name)
-            assert books.balanced, f"{name}: {books.deliveries}; {books.copies}"
+            ledger = runtime.ledger(name)
+            assert ledger.balanced, f"{name}: {ledger.deliveries}; {ledger.copies}"
             assert (statistics.in_flight, statistics.waiting, statistics.attached) == (0, 0, False), name
     for broker in brokers:
         assert not broker.is_open
@@ -43,5 +43,5 @@ def balanced(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def longest_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The dice are as bad as can be: each backoff takes the whole of its time."""
+    """Fix the jitter so that every backoff takes its maximum time."""
     monkeypatch.setattr(random, "random", lambda: 1.0)

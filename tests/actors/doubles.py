@@ -48,31 +48,31 @@ Clock: TypeAlias = trio.testing.MockClock
 Handler: TypeAlias = Callable[[Delivery[bytes]], Awaitable[Outcome | None]]
 
 
-# --- words
+# --- helpers
 
 
 def numbered(count: int) -> list[bytes]:
     return [b"%d" % number for number in range(count)]
 
 
-def bodies(letters: Iterable[OutgoingMessage | Delivery[Any]]) -> list[bytes]:
-    return [letter.body for letter in letters]
+def bodies(messages: Iterable[OutgoingMessage | Delivery[Any]]) -> list[bytes]:
+    return [message.body for message in messages]
 
 
-def ledger_counts(books: Ledger) -> dict[str, int]:
-    """What a ledger counts, without its zeros."""
-    return {field.alias: count for field in attrs.fields(type(books)) if (count := getattr(books, field.name))}
+def ledger_counts(ledger: Ledger) -> dict[str, int]:
+    """Return the ledger's nonzero counters."""
+    return {field.alias: count for field in attrs.fields(type(ledger)) if (count := getattr(ledger, field.name))}
 
 
 def answers(
     *outcomes: Outcome | Exception | None, then: Outcome | Exception | None = None, taking: float = 0.0
 ) -> Handler:
-    """A handler that gives one after the other, and `then` ever after; each call takes so long."""
-    left = list(outcomes)
+    """Build a handler that returns or raises each of `outcomes`, and `then` afterwards. Calls last `taking` seconds."""
+    remaining = list(outcomes)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome | None:
         await trio.sleep(taking)
-        answer = left.pop(0) if left else then
+        answer = remaining.pop(0) if remaining else then
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -81,7 +81,7 @@ def answers(
 
 
 def stored(broker: MemoryBroker, name: str) -> list[bytes]:
-    """What is in the queue, ready or later."""
+    """Return the bodies of the queue's ready and delayed messages."""
     return bodies([*broker.ready(name), *broker.delayed(name)])
 
 
@@ -90,7 +90,7 @@ def acked(runtime: Runtime, name: str = "q") -> int:
 
 
 def rejected(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
-    """A table in which a copy waits after its original was rejected, as AMQP's default."""
+    """Plan as AMQP does by default: `RetryAfter` rejects the original and publishes a copy after the delay."""
     match outcome:
         case RetryAfter(delay):
             return Plan(
@@ -107,7 +107,7 @@ def rejected(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
 
 
 def settled_on_arrival(outcome: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
-    """The table of a source that settles on arrival."""
+    """Plan for an at-most-once source."""
     match outcome:
         case RetryAfter(delay):
             return Plan(
@@ -117,18 +117,18 @@ def settled_on_arrival(outcome: Ending, delivery: Delivery[Any], _: Policy) -> P
             return Plan(FinalStatus.REFUSED, None, notice=Unsayable(type(outcome).__name__))
 
 
-# --- a transport that does as it is told
+# --- scripted transport
 
 
 class ScriptedBroker(Broker):
     """A connection that can hang while it closes, and whose publishers can hang or fail."""
 
-    def __init__(self, name: str = "stage", *, closing: float = 0.0, publishing: float = 0.0) -> None:
+    def __init__(self, name: str = "scripted", *, closing: float = 0.0, publishing: float = 0.0) -> None:
         super().__init__(name)
         self.closing = closing
         self.publishing = publishing
         self.errors: list[LinkError] = []
-        """What the next publishes raise."""
+        """The errors that the next publishes raise."""
         self.published: list[tuple[float, str, OutgoingMessage]] = []
 
     async def run(
@@ -151,16 +151,16 @@ class ScriptedPublisher(Publisher):
         self.broker = self._broker = broker
         self.name = name
 
-    async def send(self, letter: OutgoingMessage) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         await self._broker.until_up()
         await trio.sleep(self._broker.publishing)
         if self._broker.errors:
             raise self._broker.errors.pop(0)
-        self._broker.published.append((trio.current_time(), self.name, letter))
+        self._broker.published.append((trio.current_time(), self.name, message))
 
 
 class ScriptedQueue(Source[bytes]):
-    """A source with a script: what it hands out, what it decides, and how long each call takes (`math.inf`: hangs)."""
+    """A source with scripted messages, plans and call durations. A duration of `math.inf` makes the call hang."""
 
     def __init__(
         self,
@@ -168,7 +168,7 @@ class ScriptedQueue(Source[bytes]):
         messages: Iterable[bytes] = (),
         *,
         name: str = "q",
-        table: Callable[[Ending, Delivery[Any], Policy], Plan[Any]] | None = None,
+        planner: Callable[[Ending, Delivery[Any], Policy], Plan[Any]] | None = None,
         at_most_once: bool = False,
         lease: float | None = None,
         settles: SettlementMode = SettlementMode.TOGETHER,
@@ -176,7 +176,7 @@ class ScriptedQueue(Source[bytes]):
         copies: int = 100,
         settling: float = 0.0,
         extending: float = 0.0,
-        giving_back: float = 0.0,
+        releasing: float = 0.0,
         detaching: float = 0.0,
         verdicts: Iterable[Verdict] = (),
         link: Callable[[ScriptedQueue], Link[bytes]] | None = None,
@@ -187,16 +187,16 @@ class ScriptedQueue(Source[bytes]):
         self.at_most_once = at_most_once
         self.lease = lease
         self.copies = copies
-        self.table = table or (settled_on_arrival if at_most_once else rejected)
+        self.planner = planner or (settled_on_arrival if at_most_once else rejected)
         self.messages = list(messages)
-        self.settling, self.extending, self.giving_back, self.detaching = settling, extending, giving_back, detaching
+        self.settling, self.extending, self.releasing, self.detaching = settling, extending, releasing, detaching
         self.verdicts = list(verdicts)
-        self.said: list[tuple[bytes, str]] = []
-        self.given_back: list[bytes] = []
-        self.lives = 0
-        self.most = 0
+        self.settled: list[tuple[bytes, str]] = []
+        self.released: list[bytes] = []
+        self.sessions = 0
+        self.peak = 0
         self.overlaps = 0
-        """How often an extension began while a settlement of the same delivery was on the wire."""
+        """How many lease extensions started while the same delivery was being settled."""
         self._limit = limit
         self._link = link or ScriptedLink
 
@@ -204,7 +204,7 @@ class ScriptedQueue(Source[bytes]):
         return self._limit
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-        return self.table(outcome, delivery, policy)
+        return self.planner(outcome, delivery, policy)
 
     @asynccontextmanager
     async def attach(
@@ -218,7 +218,7 @@ class ScriptedQueue(Source[bytes]):
         size: int = 1,
     ) -> AsyncGenerator[Link[bytes], None]:
         await trio.lowlevel.checkpoint()
-        self.lives += 1
+        self.sessions += 1
         try:
             yield self._link(self)
         finally:
@@ -232,14 +232,14 @@ class ScriptedLink(Link[bytes]):
         self._settling: set[Received[Any]] = set()
         self._held = 0
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         queue = self._queue
         await trio.lowlevel.checkpoint()
         while not queue.messages:
             await trio.sleep(0.01 if queue.messages else 1.0)
-        taken, queue.messages = queue.messages[:room], queue.messages[room:]
+        taken, queue.messages = queue.messages[:limit], queue.messages[limit:]
         self._held += len(taken)
-        queue.most = max(queue.most, self._held)
+        queue.peak = max(queue.peak, self._held)
         expires = None if queue.lease is None else trio.current_time() + queue.lease
         return [Received(self._delivery(body), None, expires) for body in taken]
 
@@ -260,18 +260,18 @@ class ScriptedLink(Link[bytes]):
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         queue = self._queue
-        asked = {order.received for order in settlements}
-        self._settling |= asked
+        pending = {settlement.received for settlement in settlements}
+        self._settling |= pending
         try:
             await trio.sleep(queue.settling)
         finally:
-            self._settling -= asked
+            self._settling -= pending
         self._held -= len(settlements)
         verdicts = [queue.verdicts.pop(0) if queue.verdicts else None for _ in settlements]
-        for order, verdict in zip(settlements, verdicts, strict=True):
-            assert order.plan.verb is not None
+        for settlement, verdict in zip(settlements, verdicts, strict=True):
+            assert settlement.plan.verb is not None
             if verdict is None:
-                queue.said.append((order.received.delivery.body, order.plan.verb))
+                queue.settled.append((settlement.received.delivery.body, settlement.plan.verb))
         return verdicts
 
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
@@ -284,8 +284,8 @@ class ScriptedLink(Link[bytes]):
         return ()
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        await trio.sleep(self._queue.giving_back)
-        self._queue.given_back += [received.delivery.body for received in unsettled]
+        await trio.sleep(self._queue.releasing)
+        self._queue.released += [received.delivery.body for received in unsettled]
 
 
 HANGS = math.inf
@@ -296,12 +296,12 @@ class RecordingLink(ScriptedLink):
 
     def __init__(self, queue: ScriptedQueue) -> None:
         super().__init__(queue)
-        self.handed: list[Received[bytes]] = []
+        self.delivered: list[Received[bytes]] = []
         self.forgotten: list[bytes] = []
 
-    async def receive(self, room: int) -> Sequence[Received[bytes]]:
-        received = await super().receive(room)
-        self.handed += received
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        received = await super().receive(limit)
+        self.delivered += received
         return received
 
     def forget(self, received: Received[bytes]) -> None:
@@ -311,7 +311,7 @@ class RecordingLink(ScriptedLink):
 class RevokingQueue(ScriptedQueue):
     """A queue that can revoke deliveries in flight."""
 
-    told: RecordingLink
+    current_link: RecordingLink
     lost: Lost
 
     def __init__(self, broker: ScriptedBroker, messages: Any, **options: Any) -> None:
@@ -324,8 +324,8 @@ class RevokingQueue(ScriptedQueue):
         self.lost = lost
         async with super().attach(subscription, lost, *arguments, **options) as link:
             assert isinstance(link, RecordingLink)
-            self.told = link
+            self.current_link = link
             yield link
 
-    def take_back(self, number: int, line: FinalStatus = FinalStatus.SUPERSEDED) -> None:
-        self.lost(self.told.handed[number], line)
+    def revoke(self, number: int, status: FinalStatus = FinalStatus.SUPERSEDED) -> None:
+        self.lost(self.current_link.delivered[number], status)

@@ -1,4 +1,4 @@
-"""actors.backlog: the seam between a link and its workers."""
+"""The backlog, which passes deliveries from a link to its workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from links.abc import Received
 from settlement import Delivery
 
 
-def some(count: int) -> list[Received[bytes]]:
+def make_received(count: int) -> list[Received[bytes]]:
     return [
         Received(
             Delivery(
@@ -34,10 +34,10 @@ async def work(backlog: Backlog, name: int, taken: list[tuple[int, str]], *, pau
 
 @pytest.mark.parametrize("spreads", [False, True])
 @pytest.mark.parametrize("pause", [False, True])
-async def test_everything_is_taken_once_in_order(
+async def test_every_delivery_is_taken_once_in_order(
     spreads: bool, pause: bool, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Arrival order, by however many workers; all of them work where handlers wait."""
+    """If the handlers wait, all workers get a share."""
     backlog, taken = Backlog(spreads=spreads), list[tuple[int, str]]()
     with trio.fail_after(1000.0):
         async with trio.open_nursery() as nursery:
@@ -45,7 +45,7 @@ async def test_everything_is_taken_once_in_order(
                 nursery.start_soon(partial(work, backlog, name, taken, pause=pause))
             await trio.testing.wait_all_tasks_blocked()
             for size in (1, 40, 3, 0, 17):
-                backlog.put(some(size))
+                backlog.put(make_received(size))
                 await trio.sleep(20.0)
             backlog.close()
     ids = [each for size in (1, 40, 3, 0, 17) for each in map(str, range(size))]
@@ -58,13 +58,13 @@ async def test_everything_is_taken_once_in_order(
 
 
 async def test_one_worker_wakes_the_next(autojump_clock: trio.testing.MockClock) -> None:
-    """Handlers that never wait wake at most two workers, whatever comes; a link that spreads wakes as many as come."""
+    """`put` wakes at most two workers, unless the link sets `spreads`: then it wakes one per delivery."""
     for spreads, expected in ((False, 2), (True, 8)):
-        backlog, begun = Backlog(spreads=spreads), list[int]()
+        backlog, started = Backlog(spreads=spreads), list[int]()
 
-        async def worker(name: int, backlog: Backlog = backlog, begun: list[int] = begun) -> None:
+        async def worker(name: int, backlog: Backlog = backlog, started: list[int] = started) -> None:
             while await backlog.receive() is not None:
-                begun.append(name)
+                started.append(name)
                 while backlog.take() is not None:
                     pass
 
@@ -72,7 +72,7 @@ async def test_one_worker_wakes_the_next(autojump_clock: trio.testing.MockClock)
             for name in range(8):
                 nursery.start_soon(worker, name)
             await trio.testing.wait_all_tasks_blocked()
-            backlog.put(some(100))
+            backlog.put(make_received(100))
             assert backlog._woken == expected
             await trio.testing.wait_all_tasks_blocked()
             assert (backlog._woken, len(backlog)) == (0, 0)
@@ -80,8 +80,9 @@ async def test_one_worker_wakes_the_next(autojump_clock: trio.testing.MockClock)
 
 
 @pytest.mark.parametrize("spreads", [False, True])
-async def test_no_cancel_loses_a_wake(spreads: bool, autojump_clock: trio.testing.MockClock) -> None:
-    """Workers that are cancelled while they wait, at any moment, leave the others awake for what is there."""
+async def test_cancelling_a_waiting_worker_does_not_lose_a_wakeup(
+    spreads: bool, autojump_clock: trio.testing.MockClock
+) -> None:
     for moment in range(6):
         backlog, taken = Backlog(spreads=spreads), list[tuple[int, str]]()
         with trio.fail_after(10.0):
@@ -92,20 +93,20 @@ async def test_no_cancel_loses_a_wake(spreads: bool, autojump_clock: trio.testin
                     name: int, backlog: Backlog = backlog, taken: list[tuple[int, str]] = taken
                 ) -> None:
                     with trio.CancelScope() as scope:
-                        scopes.append(scope)  # noqa: B023 -- of this round
+                        scopes.append(scope)  # noqa: B023 -- used only in this iteration
                         await work(backlog, name, taken, pause=True)
 
                 for name in range(4):
                     nursery.start_soon(cancelled, name)
                 await trio.testing.wait_all_tasks_blocked()
-                acts: list[Callable[[], None]] = [
-                    partial(backlog.put, some(3)),
+                actions: list[Callable[[], None]] = [
+                    partial(backlog.put, make_received(3)),
                     scopes[0].cancel,
                     scopes[1].cancel,
-                    partial(backlog.put, some(3)),
+                    partial(backlog.put, make_received(3)),
                 ]
-                for act in acts[moment % 4 :] + acts[: moment % 4]:
-                    act()
+                for action in actions[moment % 4 :] + actions[: moment % 4]:
+                    action()
                     if moment > 3:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(4.0)
@@ -115,10 +116,9 @@ async def test_no_cancel_loses_a_wake(spreads: bool, autojump_clock: trio.testin
         assert len(taken) == 6
 
 
-async def test_the_rest_is_given_back_and_nobody_waits_for_ever(autojump_clock: trio.testing.MockClock) -> None:
-    """After `close` a worker that comes gets None, now and later."""
+async def test_a_closed_empty_backlog_always_returns_none(autojump_clock: trio.testing.MockClock) -> None:
     backlog = Backlog(spreads=False)
-    backlog.put(some(5))
+    backlog.put(make_received(5))
     assert len(backlog.take_all()) == 5
     backlog.close()
     assert await backlog.receive() is None

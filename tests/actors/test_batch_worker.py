@@ -1,4 +1,4 @@
-"""actors.batch_worker: sizes, waits, outcomes and failures of batches (C-7.4 to C-7.7, OQ-28)."""
+"""Batch subscriptions: sizes, waiting times, outcomes and failures."""
 
 import logging
 from collections.abc import Sequence
@@ -17,14 +17,13 @@ class Oops(Exception):
     pass
 
 
-async def nothing(batch: list[Delivery[bytes]]) -> None:
+async def ack_all(batch: list[Delivery[bytes]]) -> None:
     await trio.lowlevel.checkpoint()
 
 
 @pytest.mark.parametrize("size", [1, 3, 7, 100])
 @pytest.mark.parametrize("settles", SettlementMode)
 async def test_batches_have_1_to_size_elements(size: int, settles: SettlementMode, autojump_clock: Clock) -> None:
-    """C-7.4: the handler gets 1 to `size` elements, in arrival order, never an empty list."""
     broker = MemoryBroker()
     broker.fill("q", numbered(20))
     batches: list[list[bytes]] = []
@@ -42,7 +41,7 @@ async def test_batches_have_1_to_size_elements(size: int, settles: SettlementMod
 
 
 async def test_a_batch_closes_on_size_or_wait(autojump_clock: Clock) -> None:
-    """C-7.7: a batch closes on size, or on `wait` after its first element, whichever comes first."""
+    """`wait` is measured from the first delivery of the batch."""
     broker = MemoryBroker()
     batches: list[tuple[float, int]] = []
 
@@ -63,10 +62,9 @@ async def test_a_batch_closes_on_size_or_wait(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("outcome", [None, Ack(), Drop(), [None, Ack(), Drop()]])
-async def test_one_outcome_for_all_or_one_each(
+async def test_a_handler_returns_one_outcome_for_the_batch_or_one_per_delivery(
     outcome: Outcome | Sequence[Outcome | None] | None, autojump_clock: Clock
 ) -> None:
-    """C-7.5: one outcome for all, or one per element in order; `None` is `Ack`, for all or for one."""
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
 
@@ -81,8 +79,7 @@ async def test_one_outcome_for_all_or_one_each(
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_mixed_outcomes(concurrency: int, autojump_clock: Clock) -> None:
-    """C-7.5: each element has its own outcome, with before-steps and copies, and its own cap."""
+async def test_outcomes_and_the_retry_limit_apply_per_delivery(concurrency: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
     policy = Policy(max_attempts=2, dead_letter="dead")
@@ -110,10 +107,9 @@ async def test_mixed_outcomes(concurrency: int, autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize(("given", "acked", "retried"), [([], 0, 3), ([Ack()], 1, 2), ([Ack()] * 5, 3, 0)])
-async def test_a_list_of_the_wrong_length(
+async def test_a_wrong_number_of_outcomes_is_logged_and_deliveries_without_one_are_retried(
     given: list[Outcome], acked: int, retried: int, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """C-7.5: elements without an outcome are retried, one error is logged."""
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     first = True
@@ -134,8 +130,8 @@ async def test_a_list_of_the_wrong_length(
 
 
 @pytest.mark.parametrize("bodies_", [[b"1", b"x", b"2"], [b"x", b"y"]])
-async def test_undecodable_elements_are_settled_alone(bodies_: list[bytes], autojump_clock: Clock) -> None:
-    """C-7.6: they are taken out and settled by the decode policy; if none is left the handler is not called."""
+async def test_undecodable_messages_are_settled_separately(bodies_: list[bytes], autojump_clock: Clock) -> None:
+    """If no message can be decoded, the handler is not called."""
     broker = MemoryBroker()
     broker.fill("q", bodies_)
     seen: list[list[int]] = []
@@ -155,8 +151,7 @@ async def test_undecodable_elements_are_settled_alone(bodies_: list[bytes], auto
         assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
-async def test_a_failure_is_answered_for_each_element(autojump_clock: Clock) -> None:
-    """OQ-28: the error policy is applied to every element."""
+async def test_the_error_policy_applies_to_each_delivery(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     asked: list[bytes] = []
@@ -177,7 +172,6 @@ async def test_a_failure_is_answered_for_each_element(autojump_clock: Clock) -> 
 
 
 async def test_fail_fast_leaves_the_whole_batch_unsettled(autojump_clock: Clock) -> None:
-    """OQ-28: fail-fast leaves all unsettled."""
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
 
@@ -194,8 +188,7 @@ async def test_fail_fast_leaves_the_whole_batch_unsettled(autojump_clock: Clock)
 
 
 @pytest.mark.parametrize("answer", ["ack", 5, Ack, {Ack()}, (outcome for outcome in [Ack()])])
-async def test_what_is_no_outcome_is_a_failure_of_each(answer: object, autojump_clock: Clock) -> None:
-    """DESIGN 2, C-1.1: a value that is neither an outcome nor a sequence of them is a `TypeError` for each element."""
+async def test_an_invalid_return_value_is_a_type_error_for_each_delivery(answer: object, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
 
@@ -209,8 +202,7 @@ async def test_what_is_no_outcome_is_a_failure_of_each(answer: object, autojump_
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
-async def test_within_bounds_a_batch(autojump_clock: Clock) -> None:
-    """DESIGN 2: `within=` limits one call of the handler, also of a batch."""
+async def test_within_limits_a_batch_handler_call(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
 
@@ -226,8 +218,7 @@ async def test_within_bounds_a_batch(autojump_clock: Clock) -> None:
     assert runtime.ledger("q").dropped == 2
 
 
-async def test_the_limit_is_enough_for_full_batches(autojump_clock: Clock) -> None:
-    """DESIGN 3.1: for batches the limit is × `size`, so that each handler can have its share."""
+async def test_the_default_limit_allows_a_full_batch_per_handler(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(100))
     sizes: set[int] = set()
@@ -244,7 +235,7 @@ async def test_the_limit_is_enough_for_full_batches(autojump_clock: Clock) -> No
 
 @pytest.mark.parametrize("end", ["drain", "cancel"])
 async def test_a_cancelled_batch_is_unsettled(end: str, autojump_clock: Clock) -> None:
-    """DESIGN 4, rows 'grace over' and 'user cancels': every element is unsettled, whatever the handler answers then."""
+    """An outcome that the handler returns after cancellation is ignored."""
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
 
@@ -262,8 +253,8 @@ async def test_a_cancelled_batch_is_unsettled(end: str, autojump_clock: Clock) -
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
 
 
-async def test_a_batch_whose_lease_is_lost(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'lease lost': leases of a batch are kept while it gathers and runs; lost, it says nothing."""
+async def test_a_batch_that_loses_its_leases_is_superseded(autojump_clock: Clock) -> None:
+    """Until renewals hang, the leases are renewed both while the batch fills and while it is processed."""
     queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=9.0)
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
@@ -274,28 +265,26 @@ async def test_a_batch_whose_lease_is_lost(autojump_clock: Clock) -> None:
         queue.extending = HANGS
         await trio.sleep(20.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 2}
-    assert queue.said == []
+    assert queue.settled == []
 
 
-async def test_at_concurrency_1_a_batch_is_said_before_the_next_begins(autojump_clock: Clock) -> None:
-    """DESIGN 3.1: at concurrency 1 the slot returns when the verbs were said, for a batch too."""
+async def test_at_concurrency_1_a_batch_is_settled_before_the_next_starts(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(6), settling=1.0)
-    said: list[int] = []
+    settled_counts: list[int] = []
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
-        said.append(len(queue.said))
+        settled_counts.append(len(queue.settled))
         await trio.sleep(0.1)
 
     async with open_runtime(BatchSubscription(queue, handler, size=3), grace=60.0):
         await trio.sleep(0.5)
         await trio.sleep(20.0)
-    assert said == [0, 3]
+    assert settled_counts == [0, 3]
 
 
-async def test_a_batch_is_said_together(autojump_clock: Clock) -> None:
-    """DESIGN 3.2: the settler takes all that is ready: the verbs of a batch do not wait for one another."""
+async def test_the_deliveries_of_a_batch_are_settled_together(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(6), settling=1.0)
-    async with open_runtime(BatchSubscription(queue, nothing, size=6), grace=60.0) as runtime:
+    async with open_runtime(BatchSubscription(queue, ack_all, size=6), grace=60.0) as runtime:
         await trio.sleep(0.5)
         runtime.drain()
         await runtime.finished()
@@ -303,19 +292,18 @@ async def test_a_batch_is_said_together(autojump_clock: Clock) -> None:
     assert runtime.ledger("q").acked == 6
 
 
-def test_what_a_batch_subscription_refuses() -> None:
-    """C-7.4: size is mandatory, 1 or more; a wait is 0 or more."""
+def test_batch_subscription_validates_size_and_wait() -> None:
     queue = MemoryBroker().queue("q")
     for error, options in (("size", {"size": 0}), ("wait", {"size": 1, "wait": -1.0}), ("size", {"size": True})):
         with pytest.raises(ValueError, match=error):
-            BatchSubscription(queue, nothing, **options)  # pyright: ignore[reportCallIssue, reportArgumentType]
+            BatchSubscription(queue, ack_all, **options)  # pyright: ignore[reportCallIssue, reportArgumentType]
     with pytest.raises(TypeError):
-        BatchSubscription(queue, nothing)  # type: ignore[call-overload]
+        BatchSubscription(queue, ack_all)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_a_batch_that_needs_more_room_than_there_is(concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 3.7: the elements of a batch take room one by one; those that were given room are said meanwhile."""
+async def test_a_batch_may_exceed_the_capacity_for_retry_copies(concurrency: int, autojump_clock: Clock) -> None:
+    """Deliveries reserve capacity one at a time. Those that have it are settled while the others wait."""
     queue = ScriptedQueue(ScriptedBroker(), numbered(5), copies=2)
 
     async def handler(batch: list[Delivery[bytes]]) -> RetryAfter:
@@ -327,8 +315,9 @@ async def test_a_batch_that_needs_more_room_than_there_is(concurrency: int, auto
     assert ledger_counts(runtime.ledger("q")) == {"received": 5, "delayed": 5, "owed": 5, "published": 5}
 
 
-async def test_grace_ends_while_a_batch_waits_for_room(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: grace over leaves those elements unsettled, at once, also those whose turn comes after it."""
+async def test_deliveries_waiting_for_copy_capacity_stay_unsettled_after_the_grace_period(
+    autojump_clock: Clock,
+) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(5), copies=2, settling=2.0)
 
     async def handler(batch: list[Delivery[bytes]]) -> RetryAfter:
@@ -348,8 +337,9 @@ async def test_grace_ends_while_a_batch_waits_for_room(autojump_clock: Clock) ->
 
 
 @pytest.mark.parametrize("lost", ["connection", "lease"])
-async def test_a_batch_that_loses_one_delivery_gives_back_its_mates(lost: str, autojump_clock: Clock) -> None:
-    """DESIGN 4, rows 'lease lost', 'own connection breaks': the batch says nothing, so the others go back at once."""
+async def test_a_batch_that_loses_one_delivery_releases_the_others_immediately(
+    lost: str, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(9))
     batches: list[list[tuple[bytes, int]]] = []
@@ -372,7 +362,7 @@ async def test_a_batch_that_loses_one_delivery_gives_back_its_mates(lost: str, a
             store.return_unsettled(link.release(next(iter(link.unsettled))), "lease expired")
             await trio.sleep(2.0)  # until the next extension
         await trio.sleep(0.1)
-        # the first three again, each delivery counted, for its handler was called; no others before them
+        # The same three come next. The handler was called for them, so each has used an attempt.
         first = [(body, 1) for body in numbered(3)]
         assert batches == [first, [(body, 2) for body, _ in first]]
         assert broker.held("q") == ["1", "2", "3"]

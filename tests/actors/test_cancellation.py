@@ -1,6 +1,6 @@
-"""An outside cancel, Ctrl-C and crashes: everything ends in time, nothing is said, nothing is hidden (DESIGN 4)."""
+"""Cancellation, Ctrl-C and crashes stop the runtime in bounded time, settle nothing and hide no error."""
 
-# ruff: noqa: PT012 -- a scenario raises where it ends
+# ruff: noqa: PT012 -- the exception is raised when the block exits
 
 import signal
 
@@ -17,10 +17,9 @@ from tests.faults.schedule import sized
 
 @pytest.mark.parametrize("hanging", ["settling", "extending", "detaching", "publishing", "closing", "all"])
 @pytest.mark.parametrize("settles", SettlementMode)
-async def test_an_outside_cancel_ends_within_two_goodbyes(
+async def test_cancellation_takes_at_most_two_close_timeouts(
     hanging: str, settles: SettlementMode, autojump_clock: Clock
 ) -> None:
-    """DESIGN 4: lives, copies, connections: 2 × `close_timeout` in all, also when all of them hang."""
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(6), lease=9.0, settles=settles, limit=6)
     handler = answers(RetryAfter(100.0), Ack(), taking=2.0)
@@ -40,8 +39,7 @@ async def test_an_outside_cancel_ends_within_two_goodbyes(
     assert runtime.ledger("q").received == 6
 
 
-async def test_the_order_of_goodbyes(autojump_clock: Clock) -> None:
-    """DESIGN 4: goodbyes run from the inside out: a copy of a verb cut off by the cancel still finds its connection."""
+async def test_connections_stay_open_for_the_retry_copies_of_interrupted_settlements(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     broker.slow_settlements("q", HANGS)
@@ -50,14 +48,13 @@ async def test_the_order_of_goodbyes(autojump_clock: Clock) -> None:
             Subscription(broker.queue("q", delays=Copies()), answers(then=RetryAfter(9.0)), concurrency=3)
         ) as runtime:
             await trio.sleep_forever()
-    books = runtime.ledger("q")
-    assert books.unknown >= 1
-    assert (books.owed, books.published) == (books.unknown, books.unknown)
+    ledger = runtime.ledger("q")
+    assert ledger.unknown >= 1
+    assert (ledger.owed, ledger.published) == (ledger.unknown, ledger.unknown)
 
 
-@pytest.mark.parametrize("again", range(sized(fast=5, full=25, long=25)))
-async def test_a_cancel_at_any_moment_of_a_busy_service(again: int, autojump_clock: Clock) -> None:
-    """DESIGN 0.6: whenever a cancel comes, every message is accepted, in a queue, or published again: none is gone."""
+@pytest.mark.parametrize("iteration", range(sized(fast=5, full=25, long=25)))
+async def test_cancelling_a_busy_service_loses_no_message(iteration: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(60))
     policy = Policy(max_attempts=3, dead_letter="dead")
@@ -70,19 +67,18 @@ async def test_a_cancel_at_any_moment_of_a_busy_service(again: int, autojump_clo
         return (Ack(), Retry(), RetryAfter(0.3), RetryAfter(40.0))[int(delivery.body) % 4]
 
     queue = broker.queue(
-        "q", delays=Copies(), lease=10.0, settles=SettlementMode.TOGETHER if again % 2 else SettlementMode.ALONE
+        "q", delays=Copies(), lease=10.0, settles=SettlementMode.TOGETHER if iteration % 2 else SettlementMode.ALONE
     )
-    with trio.move_on_after(0.083 * (again + 1)):
-        async with open_runtime(Subscription(queue, handler, policy=policy, concurrency=1 + again % 5)) as runtime:
+    with trio.move_on_after(0.083 * (iteration + 1)):
+        async with open_runtime(Subscription(queue, handler, policy=policy, concurrency=1 + iteration % 5)) as runtime:
             await trio.sleep_forever()
-    books = runtime.ledger("q")
-    assert books.lost == 0
+    ledger = runtime.ledger("q")
+    assert ledger.lost == 0
     found = {*stored(broker, "q"), *stored(broker, "dead")}
-    assert 60 - books.acked - books.unknown <= len(found) <= 60 - books.acked
+    assert 60 - ledger.acked - ledger.unknown <= len(found) <= 60 - ledger.acked
 
 
-async def test_a_sibling_that_crashes_drops_everything(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'a sibling crashes': everything in hand is unsettled; the sibling's error alone leaves."""
+async def test_a_crash_in_a_sibling_task_leaves_deliveries_unsettled(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
 
@@ -100,8 +96,7 @@ async def test_a_sibling_that_crashes_drops_everything(autojump_clock: Clock) ->
     assert trio.current_time() == 2.0
 
 
-async def test_ctrl_c(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'Ctrl-C': `KeyboardInterrupt` is nobody's failure: it leaves, and the delivery is unsettled."""
+async def test_keyboard_interrupt_bypasses_the_policy_and_leaves_the_delivery_unsettled(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
 
@@ -117,7 +112,6 @@ async def test_ctrl_c(autojump_clock: Clock) -> None:
 
 
 def test_the_library_installs_no_signal_handler() -> None:
-    """DESIGN 2: the library installs no signal handler."""
     before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     during: dict[int, object] = {}
 
@@ -130,8 +124,7 @@ def test_the_library_installs_no_signal_handler() -> None:
     assert {number: signal.getsignal(number) for number in before} == before
 
 
-async def test_a_failure_leaves_the_others_unsettled(autojump_clock: Clock) -> None:
-    """DESIGN 2: `FailFast` leaves its own delivery and all others unsettled, and ends at once."""
+async def test_fail_fast_stops_immediately_and_leaves_all_deliveries_unsettled(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
     with pytest.raises(ExceptionGroup) as caught:
@@ -152,8 +145,7 @@ async def test_a_failure_leaves_the_others_unsettled(autojump_clock: Clock) -> N
     assert trio.current_time() == 1.0
 
 
-async def test_a_failure_gives_copies_a_goodbye(autojump_clock: Clock) -> None:
-    """DESIGN 4: also when the runtime fails the waiting copies get one bounded attempt."""
+async def test_retry_copies_are_published_when_the_runtime_fails(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
     queue = broker.queue("q", delays=Copies())
@@ -171,10 +163,7 @@ async def test_a_failure_gives_copies_a_goodbye(autojump_clock: Clock) -> None:
     }
 
 
-async def test_a_connection_that_gives_up_takes_the_runtime_with_it(autojump_clock: Clock) -> None:
-    """DESIGN 4: only the connection's supervisor counts `ConnectionBroken` and gives up; then copies are lost, in
-    time.
-    """
+async def test_a_connection_that_gives_up_stops_the_runtime_and_loses_retry_copies(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
@@ -193,16 +182,15 @@ async def test_a_connection_that_gives_up_takes_the_runtime_with_it(autojump_clo
 
 
 async def test_the_ledger_balances_at_every_moment(autojump_clock: Clock) -> None:
-    """DESIGN 0.6: the books balance at every moment, not only at a stop, also when an observer looks."""
     broker = MemoryBroker()
     broker.fill("q", numbered(50))
-    looked = 0
+    checks = 0
 
     def balanced(_: object = None) -> None:
-        nonlocal looked
-        looked += 1
-        books = runtime.ledger("q")
-        assert books.balanced, f"{books.deliveries}; {books.copies}"
+        nonlocal checks
+        checks += 1
+        ledger = runtime.ledger("q")
+        assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"
 
     async def handler(delivery: Delivery[bytes]) -> Ack | RetryAfter:
         balanced()
@@ -214,12 +202,11 @@ async def test_the_ledger_balances_at_every_moment(autojump_clock: Clock) -> Non
     runtime = Runtime(Subscription(queue, handler, concurrency=5), observers=[balanced])
     with trio.move_on_after(4.0):
         await runtime.run()
-    assert looked > 500
+    assert checks > 500
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_a_cancel_spends_no_attempt_of_what_was_not_started(concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'user cancels': unsettled; an attempt is a handler's, so three Ctrl-C cost the others none."""
+async def test_cancellation_uses_no_attempt_of_an_unstarted_delivery(concurrency: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
     policy = Policy(max_attempts=3, dead_letter="dead")

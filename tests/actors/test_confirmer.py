@@ -1,6 +1,6 @@
-"""actors.confirmer: a verb that gets no answer is booked when it is proved; place and copy do not wait for that
-(DESIGN 6,
-AMQP: *written* and *proved* are kept apart).
+"""On links without a reply to each settlement (AMQP), the ledger records a settlement once it is confirmed.
+
+Freeing the in-flight slot and scheduling the retry copy do not wait for the confirmation.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from settlement import Ack, Delivery, Retry, RetryAfter
 from tests.actors.doubles import Clock, ScriptedBroker, ScriptedLink, ScriptedQueue, answers, ledger_counts, numbered
 
 
-class ProvingLink(ScriptedLink):
-    """Its other side shows what it saw when the test says so."""
+class ConfirmingLink(ScriptedLink):
+    """A link whose settlements are confirmed when the test allows it."""
 
     proves = True
 
-    def __init__(self, queue: ScriptedQueue, tests: Peer) -> None:
+    def __init__(self, queue: ScriptedQueue, peer: Peer) -> None:
         super().__init__(queue)
-        self._peer = tests
+        self._peer = peer
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         verdicts = await super().settle(settlements)
-        self._peer.heard += [order.received.delivery.body for order in settlements]
+        self._peer.settled += [settlement.received.delivery.body for settlement in settlements]
         return verdicts
 
     async def flush(self) -> None:
@@ -37,7 +37,7 @@ class ProvingLink(ScriptedLink):
         await self._peer.writes.wait()
 
     async def proved(self) -> None:
-        self._peer.asked += 1
+        self._peer.requests += 1
         await self._peer.answers.wait()
         if self._peer.error is not None:
             raise self._peer.error
@@ -47,29 +47,28 @@ class ProvingLink(ScriptedLink):
 
 
 class Peer:
-    """The other side, as a test sees it."""
+    """The broker's side of the link, controlled by the test."""
 
     def __init__(self) -> None:
-        self.heard: list[bytes] = []
+        self.settled: list[bytes] = []
         self.forgotten: list[bytes] = []
-        self.asked = 0
+        self.requests = 0
         self.flushes = 0
         self.writes = trio.Event()
         self.writes.set()
         self.answers = trio.Event()
         self.error: Exception | None = None
 
-    def link(self) -> Callable[[ScriptedQueue], ProvingLink]:
-        return partial(ProvingLink, tests=self)
+    def link(self) -> Callable[[ScriptedQueue], ConfirmingLink]:
+        return partial(ConfirmingLink, peer=self)
 
 
-async def test_booked_when_proved(autojump_clock: Clock) -> None:
-    """What was said and not proved is in hand; with the proof it is in its line."""
+async def test_a_delivery_is_in_flight_until_its_settlement_is_confirmed(autojump_clock: Clock) -> None:
     peer = Peer()
     queue = ScriptedQueue(ScriptedBroker(), [b"x", b"y"], link=peer.link())
     async with open_runtime(Subscription(queue, answers(Ack(), Retry()))) as runtime:
         await trio.sleep(5.0)
-        assert peer.heard == [b"x", b"y"]
+        assert peer.settled == [b"x", b"y"]
         assert ledger_counts(runtime.ledger("q")) == {"received": 2, "in_flight": 2}
         peer.answers.set()
         await trio.sleep(1.0)
@@ -77,23 +76,22 @@ async def test_booked_when_proved(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-async def test_places_return_before_the_proof(concurrency: int, autojump_clock: Clock) -> None:
-    """The limit is 8, and 40 messages are handled while nothing is proved; one proof then serves them all."""
+async def test_in_flight_slots_are_freed_before_confirmation(concurrency: int, autojump_clock: Clock) -> None:
+    """With a limit of 8, all 40 messages are handled before the first confirmation. Two requests confirm them all."""
     peer = Peer()
     queue = ScriptedQueue(ScriptedBroker(), numbered(40), link=peer.link())
     async with open_runtime(Subscription(queue, answers(), concurrency=concurrency)) as runtime:
         await trio.sleep(5.0)
-        assert sorted(peer.heard) == sorted(numbered(40))
-        asked = peer.asked
+        assert sorted(peer.settled) == sorted(numbered(40))
+        requests = peer.requests
         peer.answers.set()
         await trio.sleep(1.0)
         assert ledger_counts(runtime.ledger("q")) == {"received": 40, "acked": 40}
-    assert asked == 1
-    assert peer.asked == 2
+    assert requests == 1
+    assert peer.requests == 2
 
 
-async def test_at_concurrency_1_the_next_handler_waits_until_the_verb_is_written(autojump_clock: Clock) -> None:
-    """DESIGN 3.1: the slot returns when the verb was said, and a verb in a buffer is not."""
+async def test_at_concurrency_1_the_next_handler_waits_until_the_settlement_is_flushed(autojump_clock: Clock) -> None:
     peer, handled = Peer(), list[bytes]()
     peer.answers.set()
     peer.writes = trio.Event()
@@ -105,13 +103,13 @@ async def test_at_concurrency_1_the_next_handler_waits_until_the_verb_is_written
 
     async with open_runtime(Subscription(queue, handler)):
         await trio.sleep(5.0)
-        assert (handled, peer.heard) == ([b"x"], [b"x"])
+        assert (handled, peer.settled) == ([b"x"], [b"x"])
         peer.writes.set()
         await trio.sleep(1.0)
         assert handled == [b"x", b"y"]
 
 
-async def test_more_handlers_do_not_wait_for_the_write(autojump_clock: Clock) -> None:
+async def test_above_concurrency_1_handlers_do_not_wait_for_a_flush(autojump_clock: Clock) -> None:
     peer = Peer()
     peer.answers.set()
     queue = ScriptedQueue(ScriptedBroker(), numbered(20), link=peer.link())
@@ -121,8 +119,9 @@ async def test_more_handlers_do_not_wait_for_the_write(autojump_clock: Clock) ->
 
 
 @pytest.mark.parametrize("error", [LinkBroken("cut"), ConnectionBroken("cut")])
-async def test_a_break_before_the_proof_is_unknown(error: Exception, autojump_clock: Clock) -> None:
-    """Written and unproved at a break: *unknown*; an earlier proof stands, and the next life says nothing of it."""
+async def test_a_link_failure_makes_only_unconfirmed_settlements_unknown(
+    error: Exception, autojump_clock: Clock
+) -> None:
     peer = Peer()
     peer.answers.set()
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], link=peer.link())
@@ -138,11 +137,10 @@ async def test_a_break_before_the_proof_is_unknown(error: Exception, autojump_cl
         assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 1, "unknown": 2}
         if isinstance(error, LinkBroken):
             await trio.sleep(5.0)
-            assert queue.lives == 2
+            assert queue.sessions == 2
 
 
-async def test_the_drain_waits_for_the_proof(autojump_clock: Clock) -> None:
-    """A drain ends when everything is proved."""
+async def test_a_drain_waits_for_confirmation(autojump_clock: Clock) -> None:
     peer = Peer()
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], link=peer.link())
     async with open_runtime(Subscription(queue, answers())) as runtime:
@@ -154,39 +152,41 @@ async def test_the_drain_waits_for_the_proof(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
-async def test_a_drain_that_gets_no_proof_ends_with_its_grace(autojump_clock: Clock) -> None:
+async def test_a_drain_without_confirmation_ends_in_bounded_time(autojump_clock: Clock) -> None:
     peer = Peer()
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], link=peer.link())
     async with open_runtime(Subscription(queue, answers()), grace=3.0, close_timeout=2.0) as runtime:
         await trio.sleep(1.0)
-        began = trio.current_time()
-    assert trio.current_time() - began <= 3.0 + 2 * 2.0
+        start = trio.current_time()
+    assert trio.current_time() - start <= 3.0 + 2 * 2.0
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unknown": 1}
 
 
-@pytest.mark.parametrize("proved", [True, False])
-async def test_a_copy_goes_out_once_proved_or_not(proved: bool, autojump_clock: Clock) -> None:
-    """The copy is owed when its original was said to be rejected; that nobody knows whether it was heard (a break)
-    makes no second one, and takes no second room.
+@pytest.mark.parametrize("confirmed", [True, False])
+async def test_a_retry_copy_is_published_once_with_or_without_confirmation(
+    confirmed: bool, autojump_clock: Clock
+) -> None:
+    """The copy is scheduled when the rejection is sent. A later link failure neither duplicates it nor reserves more
+    capacity.
     """
     peer, broker = Peer(), ScriptedBroker()
     queue = ScriptedQueue(broker, [b"x", b"y"], link=peer.link(), copies=1)
     async with open_runtime(Subscription(queue, answers(RetryAfter(2.0), RetryAfter(2.0)), concurrency=2)) as runtime:
         await trio.sleep(1.0)
-        if not proved:
+        if not confirmed:
             peer.error = LinkBroken("cut")
         peer.answers.set()
         await trio.sleep(0.5)
         peer.error = None
         await trio.sleep(20.0)
-    books = ledger_counts(runtime.ledger("q"))
-    assert (books.get("delayed", 0), books.get("unknown", 0)) == ((2, 0) if proved else (0, 1))
-    copies = 2 if proved else 1
-    assert (books["owed"], books["published"], len(broker.published)) == (copies, copies, copies)
+    counts = ledger_counts(runtime.ledger("q"))
+    assert (counts.get("delayed", 0), counts.get("unknown", 0)) == ((2, 0) if confirmed else (0, 1))
+    copies = 2 if confirmed else 1
+    assert (counts["owed"], counts["published"], len(broker.published)) == (copies, copies, copies)
 
 
-async def test_refused_verdicts_are_booked_at_once(autojump_clock: Clock) -> None:
-    """What was not said needs no proof: said again, or, where its sender had let go of it, *refused*: it is gone."""
+async def test_failed_settlements_do_not_wait_for_confirmation(autojump_clock: Clock) -> None:
+    """`NotApplied` is retried, and `AlreadySettled` is recorded as refused immediately."""
     peer = Peer()
     queue = ScriptedQueue(
         ScriptedBroker(), numbered(3), link=peer.link(), verdicts=[AlreadySettled("settled"), NotApplied("no")]
@@ -199,12 +199,12 @@ async def test_refused_verdicts_are_booked_at_once(autojump_clock: Clock) -> Non
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "refused": 1, "acked": 2}
 
 
-async def test_at_most_once_the_link_hears_when_a_handler_has_ended(autojump_clock: Clock) -> None:
-    """Nothing is said and nothing is proved; the credit of a delivery follows its handler (A-5.5)."""
+async def test_an_at_most_once_link_is_notified_when_a_handler_ends(autojump_clock: Clock) -> None:
+    """There is no settlement to send, so the link needs `forget` to replenish its credit."""
     peer = Peer()
     queue = ScriptedQueue(ScriptedBroker(), numbered(3), link=peer.link(), at_most_once=True)
     async with open_runtime(Subscription(queue, answers(), concurrency=2)) as runtime:
         await trio.sleep(1.0)
     assert sorted(peer.forgotten) == numbered(3)
-    assert (peer.heard, peer.asked) == ([], 0)
+    assert (peer.settled, peer.requests) == ([], 0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "refused": 3}

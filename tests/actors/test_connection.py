@@ -1,6 +1,6 @@
-"""actors.connection: one connection for all links of a broker, restarted after breaks, closed last (DESIGN 1, 4)."""
+"""The links of a broker share one connection, which is restarted after failures and closed last."""
 
-# ruff: noqa: PT012 -- a scenario raises where it ends
+# ruff: noqa: PT012 -- the exception is raised when the block exits
 
 import pytest
 import trio
@@ -14,8 +14,7 @@ from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, acked, an
 from tests.faults.schedule import sized
 
 
-async def test_a_broken_connection_brings_all_links_back(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'connection breaks': the lives end, what was in hand is unsettled, and all goes on in the next."""
+async def test_all_links_reattach_after_a_connection_failure(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     for name in "abc":
         broker.fill(name, numbered(5))
@@ -29,13 +28,12 @@ async def test_a_broken_connection_brings_all_links_back(autojump_clock: Clock) 
             assert runtime.statistics()[name].restarts == 1
             assert runtime.statistics()[name].degraded == ()
     for name in "abc":
-        books = runtime.ledger(name)
-        assert books.acked == 5
-        assert books.received == 5 + books.unsettled + books.unknown
+        ledger = runtime.ledger(name)
+        assert ledger.acked == 5
+        assert ledger.received == 5 + ledger.unsettled + ledger.unknown
 
 
-async def test_many_breaks_that_are_far_apart(autojump_clock: Clock) -> None:
-    """DESIGN 4: a connection that breaks every minute for a day is weather, not an end; links do not count it."""
+async def test_infrequent_connection_failures_never_stop_the_runtime(autojump_clock: Clock) -> None:
     broker, breaks = MemoryBroker(), sized(fast=30, full=80, long=300)
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         for number in range(breaks):
@@ -47,7 +45,7 @@ async def test_many_breaks_that_are_far_apart(autojump_clock: Clock) -> None:
 
 
 async def test_a_flapping_connection_gives_up_once(autojump_clock: Clock) -> None:
-    """DESIGN 4: the connection's supervisor gives up, by its broker's name, from the last break; links stay silent."""
+    """The error names the broker and is caused by the last failure. The links add no errors."""
     broker = MemoryBroker("far")
 
     with pytest.raises(ExceptionGroup) as caught:
@@ -60,15 +58,14 @@ async def test_a_flapping_connection_gives_up_once(autojump_clock: Clock) -> Non
     assert (error.name, type(error.__cause__)) == ("far", ConnectionBroken)
 
 
-async def test_observers_hear_of_connections_and_links(autojump_clock: Clock) -> None:
-    """DESIGN 1 (events): both are told by name when they attach and when they break."""
+async def test_observers_receive_connection_and_link_events(autojump_clock: Clock) -> None:
     broker = MemoryBroker("far")
-    heard: list[Event] = []
-    async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[heard.append]):
+    events: list[Event] = []
+    async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[events.append]):
         broker.sever_connection()
         await trio.sleep(5.0)
-    told = [(type(event), event.name) for event in heard if isinstance(event, Attached | Disconnected)]
-    assert sorted(told, key=str) == sorted(
+    changes = [(type(event), event.name) for event in events if isinstance(event, Attached | Disconnected)]
+    assert sorted(changes, key=str) == sorted(
         [
             (Attached, "far"),
             (Attached, "q"),
@@ -79,14 +76,13 @@ async def test_observers_hear_of_connections_and_links(autojump_clock: Clock) ->
         ],
         key=str,
     )
-    assert told[:2] == [(Attached, "far"), (Attached, "q")]
+    assert changes[:2] == [(Attached, "far"), (Attached, "q")]
 
 
 async def test_the_connection_closes_after_the_links(autojump_clock: Clock) -> None:
-    """DESIGN 4: the exits run from the inside out: links, copies, connections."""
     order: list[str] = []
 
-    class Told(ScriptedBroker):
+    class RecordingBroker(ScriptedBroker):
         async def run(  # noqa: ASYNC128 -- super calls started
             self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
         ) -> None:
@@ -95,20 +91,19 @@ async def test_the_connection_closes_after_the_links(autojump_clock: Clock) -> N
             finally:
                 order.append(f"connection {trio.current_time():g}")
 
-    queue = ScriptedQueue(Told(closing=1.0), [b"x"], detaching=1.0)
+    queue = ScriptedQueue(RecordingBroker(closing=1.0), [b"x"], detaching=1.0)
     async with open_runtime(Subscription(queue, answers(taking=3.0))):
         await trio.sleep(1.0)
     assert order == ["connection 5"]
     with trio.move_on_after(1.0):
         async with open_runtime(
-            Subscription(ScriptedQueue(Told(closing=1.0), [b"x"], detaching=1.0), answers(taking=9.0))
+            Subscription(ScriptedQueue(RecordingBroker(closing=1.0), [b"x"], detaching=1.0), answers(taking=9.0))
         ):
             await trio.sleep_forever()
     assert order == ["connection 5", "connection 8"]
 
 
-async def test_two_brokers_break_one_by_one(autojump_clock: Clock) -> None:
-    """DESIGN 1: each broker has its own supervised connection: the links of the other go on."""
+async def test_a_connection_failure_does_not_affect_another_broker(autojump_clock: Clock) -> None:
     one, two = MemoryBroker("one"), MemoryBroker("two")
     two.fill("q", [b"x"])
     async with open_runtime(
@@ -121,8 +116,8 @@ async def test_two_brokers_break_one_by_one(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("two.q")) == {"received": 1, "acked": 1}
 
 
-async def test_a_shared_connection_that_breaks_for_good(autojump_clock: Clock) -> None:
-    """DESIGN 2: `broker.connect()` is one life: its break cancels the block, and with it the runtime inside."""
+async def test_a_failure_under_connect_cancels_the_runtime(autojump_clock: Clock) -> None:
+    """`broker.connect()` does not reconnect."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with pytest.raises(ConnectionBroken):
@@ -133,8 +128,7 @@ async def test_a_shared_connection_that_breaks_for_good(autojump_clock: Clock) -
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
 
 
-async def test_a_shared_connection_that_lives_on(autojump_clock: Clock) -> None:
-    """DESIGN 2: `connected(broker)` keeps a broker connected through weather, and a runtime inside lives through it."""
+async def test_a_runtime_under_connected_survives_a_connection_failure(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
 

@@ -1,4 +1,4 @@
-"""What is marked as degraded, and for how long; what spends no patience, and what costs no lease."""
+"""When the degraded state ends, and which delays do not count against the outage limit or a lease."""
 
 from __future__ import annotations
 
@@ -15,23 +15,22 @@ from settlement import Delivery, Policy
 from tests.actors.doubles import Clock, answers, ledger_counts
 
 
-def test_a_mark_stays_until_the_last_one_has_no_trouble() -> None:
-    """Two wait for one closed dead letter: when one of them gives up, the other is still degraded."""
-    told: list[Event] = []
-    books = LedgerRecorder("q", EventDispatcher((told.append,)))
-    books.degrade("publishing to dead", "full", one := object())
-    books.degrade("publishing to dead", "full still", other := object())
+def test_an_operation_is_degraded_until_all_reporters_withdraw() -> None:
+    events: list[Event] = []
+    recorder = LedgerRecorder("q", EventDispatcher((events.append,)))
+    recorder.degrade("publishing to dead", "full", one := object())
+    recorder.degrade("publishing to dead", "full still", other := object())
 
-    books.withdraw("publishing to dead", one)
-    assert books.degraded == {"publishing to dead": "full still"}
-    books.withdraw("publishing to dead", other)
-    assert books.degraded == {}
-    assert [type(event) for event in told] == [Degraded, Recovered]
+    recorder.withdraw("publishing to dead", one)
+    assert recorder.degraded == {"publishing to dead": "full still"}
+    recorder.withdraw("publishing to dead", other)
+    assert recorder.degraded == {}
+    assert [type(event) for event in events] == [Degraded, Recovered]
 
 
 @pytest.mark.parametrize("severs", [1, 3])
-async def test_an_idle_link_is_well_as_soon_as_its_connection_is_back(severs: int, autojump_clock: Clock) -> None:
-    """A connection that breaks says nothing of the link: it need not do a thing before its mark goes (DESIGN 4)."""
+async def test_an_idle_link_recovers_as_soon_as_its_connection_is_back(severs: int, autojump_clock: Clock) -> None:
+    """The link itself did not fail, so it need not complete an operation first."""
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         for _ in range(severs):
@@ -45,8 +44,8 @@ async def test_an_idle_link_is_well_as_soon_as_its_connection_is_back(severs: in
             assert runtime.statistics()["q"].degraded == ()
 
 
-async def test_one_that_blocks_costs_the_others_no_lease(autojump_clock: Clock) -> None:
-    """Leases that ran out while the loop was blocked are asked for before they are given up (DESIGN 3.4)."""
+async def test_a_blocking_handler_does_not_lose_other_leases(autojump_clock: Clock) -> None:
+    """If a lease expired while the event loop was blocked, a renewal is tried before it counts as lost."""
     broker = MemoryBroker()
     broker.fill("q", [b"sleeps", b"blocks"])
     calls: list[bytes] = []
@@ -68,18 +67,18 @@ async def test_one_that_blocks_costs_the_others_no_lease(autojump_clock: Clock) 
 
 
 @pytest.mark.parametrize(("without", "decision"), [(0.0, GiveUp), (100.0, Restart)])
-def test_time_without_a_connection_spends_no_patience(without: float, decision: type[object]) -> None:
-    """`excused` seconds count for nobody: a link that could not be tried was not refused (DESIGN 4)."""
-    history = RestartPolicy(0.0)
-    history.exclude_time(without)
-    assert isinstance(history.failed(650.0, jitter=0.5), decision)
+def test_time_without_a_connection_does_not_count_as_an_outage(without: float, decision: type[object]) -> None:
+    policy = RestartPolicy(0.0)
+    policy.exclude_time(without)
+    assert isinstance(policy.failed(650.0, jitter=0.5), decision)
 
 
 @pytest.mark.parametrize(("attached", "decision"), [(True, Restart), (False, GiveUp)])
-def test_a_life_that_ended_with_its_connection_was_well_until_then(attached: bool, decision: type[object]) -> None:
-    """An excused life counts as well, if it had attached; one that had not is no better than none (DESIGN 4)."""
-    history = RestartPolicy(0.0)
+def test_connection_loss_resets_the_outage_timer_only_for_an_attached_link(
+    attached: bool, decision: type[object]
+) -> None:
+    policy = RestartPolicy(0.0)
     if attached:
-        history.attached()
-    history.connection_lost(500.0)
-    assert isinstance(history.failed(1000.0, jitter=0.5), decision)
+        policy.attached()
+    policy.connection_lost(500.0)
+    assert isinstance(policy.failed(1000.0, jitter=0.5), decision)

@@ -1,6 +1,4 @@
-"""actors.delay_timer: copies outlive lives, are early rather than lost, and lost only when the goodbye ends (DESIGN
-3.7).
-"""
+"""Retry copies survive reconnects, are published early at shutdown, and are lost only if the close timeout expires."""
 
 import logging
 from collections.abc import Sequence
@@ -27,23 +25,21 @@ from tests.actors.doubles import (
 )
 
 
-def times(broker: ScriptedBroker) -> list[float]:
+def publish_times(broker: ScriptedBroker) -> list[float]:
     return sorted(time for time, _, _ in broker.published)
 
 
-async def test_a_copy_goes_out_when_it_is_due(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: each copy is published at its own time, whatever the order in which they were owed."""
+async def test_each_copy_is_published_when_it_is_due(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(4))
     outcomes = [RetryAfter(delay) for delay in (50.0, 1.0, 20.0, 0.0)]
     async with open_runtime(Subscription(queue, answers(*outcomes))) as runtime:
         await trio.sleep(60.0)
-    assert times(broker) == [0.0, 1.0, 20.0, 50.0]
+    assert publish_times(broker) == [0.0, 1.0, 20.0, 50.0]
     assert ledger_counts(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
 
 
-async def test_copies_outlive_lives_and_connections(autojump_clock: Clock) -> None:
-    """DESIGN 0.3: *after* belongs to the subscription: it outlives lives, and the first life's end closes nothing."""
+async def test_copies_survive_link_and_connection_failures(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     queue = broker.queue("q", delays=Copies())
@@ -61,38 +57,38 @@ async def test_copies_outlive_lives_and_connections(autojump_clock: Clock) -> No
     assert ledger_counts(runtime.ledger("q")) == {"received": 7, "delayed": 3, "acked": 4, "owed": 3, "published": 3}
 
 
-async def test_room_blocks_the_next_verb(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: room is taken before the verb is ordered: with none, the delivery waits unsettled."""
+async def test_settlement_waits_for_copy_capacity(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(5), copies=2)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(10.0)), concurrency=5)) as runtime:
         await trio.sleep(5.0)
-        assert len(queue.said) == 2
+        assert len(queue.settled) == 2
         assert runtime.statistics()["q"].waiting == 2
         assert runtime.ledger("q").in_flight == 3
         await trio.sleep(10.0)
-        assert len(queue.said) == 4
+        assert len(queue.settled) == 4
         await trio.sleep(20.0)
-    assert times(broker) == [10.0, 10.0, 20.0, 20.0, 30.0]
+    assert publish_times(broker) == [10.0, 10.0, 20.0, 20.0, 30.0]
     assert runtime.ledger("q").published == 5
 
 
 @pytest.mark.parametrize("concurrency", [1, 5])
-async def test_grace_over_while_a_delivery_waits_for_room(concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 3.7: room is taken inside the delivery's scope: grace over leaves it unsettled."""
+async def test_a_delivery_waiting_for_capacity_stays_unsettled_after_the_grace_period(
+    concurrency: int, autojump_clock: Clock
+) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(5), copies=2)
     async with open_runtime(
         Subscription(queue, answers(then=RetryAfter(100.0)), concurrency=concurrency), grace=10.0
     ) as runtime:
         await trio.sleep(5.0)
-    books = runtime.ledger("q")
-    assert (books.received, books.delayed, books.unsettled) == (5, 2, 3)
-    assert (books.owed, books.published, books.lost) == (2, 2, 0)
+    ledger = runtime.ledger("q")
+    assert (ledger.received, ledger.delayed, ledger.unsettled) == (5, 2, 3)
+    assert (ledger.owed, ledger.published, ledger.lost) == (2, 2, 0)
 
 
-async def test_a_lease_is_kept_while_waiting_for_room(autojump_clock: Clock) -> None:
-    """DESIGN 3.7 and 3.4: a delivery that waits for room is renewed; one that is lost meanwhile gives no copy."""
+async def test_a_lease_is_renewed_while_waiting_for_capacity(autojump_clock: Clock) -> None:
+    """If the lease is lost during the wait, no copy is published."""
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(2), copies=1, lease=9.0)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(60.0)), concurrency=2)) as runtime:
@@ -115,21 +111,22 @@ async def test_a_lease_is_kept_while_waiting_for_room(autojump_clock: Clock) -> 
     }
 
 
-async def test_a_drain_waits_for_copies_within_grace(autojump_clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
-    """DESIGN 4, row 'drain, while a copy waits': due within grace waits, the rest is early at its end, one log line."""
+async def test_a_drain_waits_for_copies_due_within_the_grace_period(
+    autojump_clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The others are published early when the grace period ends, with a single log line."""
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(4))
     delays = [RetryAfter(delay) for delay in (8.0, 100.0, 200.0, 3.0)]
     async with open_runtime(Subscription(queue, answers(*delays)), grace=10.0) as runtime:
         await trio.sleep(1.0)
-    assert times(broker) == [3.0, 8.0, 11.0, 11.0]
+    assert publish_times(broker) == [3.0, 8.0, 11.0, 11.0]
     assert trio.current_time() == 11.0
     assert ledger_counts(runtime.ledger("q")) == {"received": 4, "delayed": 4, "owed": 4, "published": 4}
     assert len([record for record in caplog.records if "before they are due" in record.message]) == 1
 
 
-async def test_a_drain_ends_early_when_the_last_copy_is_out(autojump_clock: Clock) -> None:
-    """DESIGN 4: grace is a bound: a drain is over as soon as nothing is left."""
+async def test_a_drain_ends_when_the_last_copy_is_published(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, [b"x"])
     async with open_runtime(Subscription(queue, answers(RetryAfter(4.0))), grace=60.0):
@@ -138,8 +135,7 @@ async def test_a_drain_ends_early_when_the_last_copy_is_out(autojump_clock: Cloc
 
 
 @pytest.mark.parametrize("error", [PublishNotAccepted("closed"), LinkBroken("no confirmation")])
-async def test_a_failed_copy_is_published_again(error: LinkBroken, autojump_clock: Clock) -> None:
-    """DESIGN 3.7: an owed copy is published again with backoff until it is confirmed, also after a refused publish."""
+async def test_a_failed_publish_is_retried_with_backoff(error: LinkBroken, autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     broker.errors = [error] * 6
     queue = ScriptedQueue(broker, [b"x"])
@@ -155,7 +151,7 @@ async def test_a_failed_copy_is_published_again(error: LinkBroken, autojump_cloc
 
 
 async def test_a_copy_without_a_confirmation_is_published_twice(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: also after an *unknown* publish: twice beats lost; it counts once in the books."""
+    """A duplicate is better than a loss. The ledger counts the copy once."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.lose_confirmations("q", 1)
@@ -165,10 +161,9 @@ async def test_a_copy_without_a_confirmation_is_published_twice(autojump_clock: 
 
 
 @pytest.mark.parametrize("end", ["drain", "cancel"])
-async def test_a_copy_is_lost_when_the_goodbye_ends_first(
+async def test_copies_are_logged_as_lost_when_the_close_timeout_expires(
     end: str, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """DESIGN 3.7, 3.9: *lost* only if the goodbye ends first: counted, an error in the log, and in bounded time."""
     broker = ScriptedBroker(publishing=HANGS)
     queue = ScriptedQueue(broker, numbered(3))
     with trio.CancelScope() as scope:
@@ -183,8 +178,7 @@ async def test_a_copy_is_lost_when_the_goodbye_ends_first(
     assert [record.levelno for record in caplog.records if "lost" in record.message] == [logging.ERROR]
 
 
-async def test_an_outside_cancel_publishes_all_at_once(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'user cancels': waiting copies get one bounded attempt, all of them, early."""
+async def test_cancellation_publishes_all_copies_immediately(autojump_clock: Clock) -> None:
     broker = ScriptedBroker(publishing=0.5)
     queue = ScriptedQueue(broker, numbered(40), limit=40)
     with trio.move_on_after(1.0):
@@ -194,8 +188,7 @@ async def test_an_outside_cancel_publishes_all_at_once(autojump_clock: Clock) ->
     assert trio.current_time() < 6.0
 
 
-async def test_an_outside_cancel_tries_failed_copies_once_more(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'user cancels': one bounded attempt to publish *them all*, also those that wait for a backoff."""
+async def test_cancellation_retries_a_failed_copy_without_waiting_for_its_backoff(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, [b"x"])
     broker.errors = [PublishNotAccepted("closed")] * 1000
@@ -205,13 +198,12 @@ async def test_an_outside_cancel_tries_failed_copies_once_more(autojump_clock: C
             before = len(broker.errors)
             while len(broker.errors) == before:
                 await trio.sleep(0.1)
-            broker.errors = []  # the next attempt would be more than a goodbye away
+            broker.errors = []  # the backoff is now longer than the close timeout
             scope.cancel()
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
 
 
-async def test_a_refused_copy_in_a_goodbye_is_lost(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: a copy that is refused until the goodbye has ended is lost, and the end is in time."""
+async def test_a_copy_refused_until_the_close_timeout_is_lost(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with trio.move_on_after(3.0):
@@ -225,8 +217,7 @@ async def test_a_refused_copy_in_a_goodbye_is_lost(autojump_clock: Clock) -> Non
     assert trio.current_time() <= 11.0
 
 
-async def test_drain_with_a_broken_connection_and_owed_copies(autojump_clock: Clock) -> None:
-    """DESIGN 4, trap 'drain × broken connection × owed copies': the connection is restarted, the copies go out."""
+async def test_a_drain_reconnects_to_publish_pending_copies(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     async with open_runtime(
@@ -242,41 +233,38 @@ async def test_drain_with_a_broken_connection_and_owed_copies(autojump_clock: Cl
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
 
 
-async def test_a_drain_whose_settlement_hangs_with_a_copy_owed(autojump_clock: Clock) -> None:
-    """DESIGN 3.7 × 4: an order that is still on the wire at the very end is unknown; its copy goes out in the exits."""
-    for again in range(10):
+async def test_a_drain_publishes_the_copy_of_a_hanging_settlement(autojump_clock: Clock) -> None:
+    for iteration in range(10):
         broker = ScriptedBroker()
         queue = ScriptedQueue(broker, [b"x"], settling=HANGS)
         start = trio.current_time()
         async with open_runtime(Subscription(queue, answers(RetryAfter(1.0))), grace=3.0, close_timeout=2.0) as runtime:
             await trio.sleep(1.0)
-        assert trio.current_time() - start <= 8.0, again
-        books = runtime.ledger("q")
-        assert (books.unknown, books.owed, books.published) == (1, 1, 1)
+        assert trio.current_time() - start <= 8.0, iteration
+        ledger = runtime.ledger("q")
+        assert (ledger.unknown, ledger.owed, ledger.published) == (1, 1, 1)
 
 
-async def test_many_copies_take_no_more_room_than_there_is(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: never more copies wait than `max_waiting`, over many rounds."""
+async def test_waiting_copies_never_exceed_max_waiting(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(200))
-    most = 0
+    peak = 0
 
     async def handler(delivery: Delivery[bytes]) -> Ack | RetryAfter:
-        nonlocal most
-        most = max(most, runtime.statistics()["q"].waiting)
+        nonlocal peak
+        peak = max(peak, runtime.statistics()["q"].waiting)
         return RetryAfter(1.0) if delivery.attempt < 3 else Ack()
 
     queue = broker.queue("q", delays=Copies(max_waiting=7), limit=20)
     async with open_runtime(Subscription(queue, handler, concurrency=10)) as runtime:
         while acked(runtime) < 200:
             await trio.sleep(1.0)
-    assert most == 7
+    assert peak == 7
     assert runtime.ledger("q").published == 400
     assert stored(broker, "q") == []
 
 
-async def test_room_that_was_taken_returns_when_a_life_breaks(autojump_clock: Clock) -> None:
-    """DESIGN 3.7: an order that was not with the link when its life ended owes no copy, and its room returns."""
+async def test_a_link_failure_frees_the_capacity_reserved_by_unsent_settlements(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     broker.slow_settlements("q", HANGS)
@@ -292,23 +280,23 @@ async def test_room_that_was_taken_returns_when_a_life_breaks(autojump_clock: Cl
         broker.slow_settlements("q", 0.0)
         broker.sever("q")
         await trio.sleep(30.0)
-        books = runtime.ledger("q")
-        # one copy is owed for what was on the wire, so two of the three find room again
-        assert (books.unknown, books.unsettled, books.delayed, books.in_flight) == (1, 2, 2, 1)
-        assert books.waiting == 3
+        ledger = runtime.ledger("q")
+        # The interrupted settlement still needs its copy, which leaves capacity for two of the three redeliveries.
+        assert (ledger.unknown, ledger.unsettled, ledger.delayed, ledger.in_flight) == (1, 2, 2, 1)
+        assert ledger.waiting == 3
 
 
-async def test_a_copy_that_is_owed_after_the_goodbye_is_lost_in_the_books(autojump_clock: Clock) -> None:
-    """DESIGN 3.9, trap 'who closes what': a life that ends after its copies meets no closed channel, and is booked."""
+async def test_a_copy_scheduled_after_the_close_timeout_is_recorded_as_lost(autojump_clock: Clock) -> None:
+    """A link that outlives the delay timer must not fail on a closed channel."""
 
-    class Rude(ScriptedLink):
+    class UncancellableLink(ScriptedLink):
         async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
             with trio.CancelScope(shield=True):
                 await trio.sleep(60.0)
             await trio.lowlevel.checkpoint()
             return [None for _ in settlements]
 
-    queue = ScriptedQueue(ScriptedBroker(), [b"x"], link=Rude)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], link=UncancellableLink)
     async with open_runtime(Subscription(queue, answers(RetryAfter(9.0))), grace=1.0, close_timeout=2.0) as runtime:
         await trio.sleep(1.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unknown": 1, "owed": 1, "lost": 1}
@@ -317,8 +305,10 @@ async def test_a_copy_that_is_owed_after_the_goodbye_is_lost_in_the_books(autoju
 @pytest.mark.usefixtures("longest_backoff")
 @pytest.mark.parametrize("reopened", [0.5, 4.4])
 @pytest.mark.parametrize("closed", [2.0, 30.0, 300.0])
-async def test_copies_whose_queue_reopens_in_the_goodbye(closed: float, reopened: float, autojump_clock: Clock) -> None:
-    """DESIGN 3.7: *lost* only if the goodbye ends first: a long backoff is no reason, however long it has failed."""
+async def test_copies_are_published_if_the_queue_reopens_within_the_close_timeout(
+    closed: float, reopened: float, autojump_clock: Clock
+) -> None:
+    """This holds however long the backoff has grown."""
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
 
@@ -343,8 +333,9 @@ async def test_copies_whose_queue_reopens_in_the_goodbye(closed: float, reopened
 @pytest.mark.usefixtures("longest_backoff")
 @pytest.mark.parametrize("back", [1.0, 9.4])
 @pytest.mark.parametrize("away", [10.0, 100.0, 300.0])
-async def test_copies_whose_broker_is_back_in_the_goodbye(away: float, back: float, autojump_clock: Clock) -> None:
-    """DESIGN 4: a connection that is away in a drain is restarted while copies are owed, in the time that is left."""
+async def test_copies_are_published_if_the_broker_returns_within_the_close_timeout(
+    away: float, back: float, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     queue = broker.queue("q", delays=Copies())

@@ -1,4 +1,4 @@
-"""A drain, row by row of DESIGN 4: what is finished, what is given back, what hangs, and when it is over."""
+"""Draining: which deliveries are finished or released, and how long it takes when operations hang."""
 
 import logging
 
@@ -25,8 +25,9 @@ from tests.actors.doubles import (
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
-async def test_finished_within_grace_is_settled_normally(settles: SettlementMode, autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'drain, finished within grace': nothing dies; settled normally, and not a second longer."""
+async def test_handlers_that_finish_within_the_grace_period_settle_normally(
+    settles: SettlementMode, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
     queue = broker.queue("q", settles=settles)
@@ -36,20 +37,18 @@ async def test_finished_within_grace_is_settled_normally(settles: SettlementMode
     assert trio.current_time() == 9.0
 
 
-async def test_received_and_not_started_is_given_back_at_once(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'received but not started': workers pass it over; given back at once, not when the handlers end."""
+async def test_unstarted_deliveries_are_released_immediately(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(4), limit=4)
     async with open_runtime(Subscription(queue, answers(taking=10.0))) as runtime:
         await trio.sleep(1.0)
         runtime.drain()
         await trio.testing.wait_all_tasks_blocked()
-        assert sorted(queue.given_back) == numbered(4)[1:]
+        assert sorted(queue.released) == numbered(4)[1:]
         assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "in_flight": 1}
     assert ledger_counts(runtime.ledger("q")) == {"received": 4, "unsettled": 3, "acked": 1}
 
 
-async def test_what_was_given_back_counts_as_no_attempt(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'received but not started': memory takes it back uncounted, so that no attempt is spent."""
+async def test_a_released_delivery_uses_no_attempt(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     attempts: list[int] = []
@@ -64,9 +63,8 @@ async def test_what_was_given_back_counts_as_no_attempt(autojump_clock: Clock) -
     assert attempts == [1, 1, 1]
 
 
-@pytest.mark.parametrize("again", range(10))
-async def test_nothing_is_taken_after_a_drain_began(again: int, autojump_clock: Clock) -> None:
-    """DESIGN 4: the intake of all ends first: what arrives after `drain()` stays."""
+@pytest.mark.parametrize("iteration", range(10))
+async def test_nothing_is_received_after_a_drain_starts(iteration: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers(), concurrency=2)) as runtime:
         await trio.testing.wait_all_tasks_blocked()
@@ -77,8 +75,7 @@ async def test_nothing_is_taken_after_a_drain_began(again: int, autojump_clock: 
     assert runtime.ledger("q").received in (0, 3)
 
 
-async def test_grace_over_cancels_handlers(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'drain, grace over': handler scopes are cancelled, their deliveries unsettled, in bounded time."""
+async def test_handlers_are_cancelled_after_the_grace_period(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     queue = broker.queue("q", limit=3)
@@ -89,8 +86,7 @@ async def test_grace_over_cancels_handlers(autojump_clock: Clock) -> None:
     assert stored(broker, "q") == numbered(3)
 
 
-async def test_grace_of_zero(autojump_clock: Clock) -> None:
-    """DESIGN 4: a grace of 0 cancels handlers at once; what was ordered is still said."""
+async def test_a_zero_grace_period_still_completes_pending_settlements(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
     broker.slow_settlements("q", 2.0)
@@ -101,8 +97,7 @@ async def test_grace_of_zero(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 1, "unsettled": 1}
 
 
-async def test_grace_over_does_not_cancel_settlements(autojump_clock: Clock) -> None:
-    """DESIGN 3.5: grace over cancels handler scopes, not hand-overs: a slow settlement is finished in the goodbye."""
+async def test_settlements_may_finish_after_the_grace_period(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(3), settling=6.0, limit=3)
     async with open_runtime(
         Subscription(queue, answers(taking=0.5), concurrency=3), grace=2.0, close_timeout=9.0
@@ -111,23 +106,19 @@ async def test_grace_over_does_not_cancel_settlements(autojump_clock: Clock) -> 
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
 
 
-@pytest.mark.parametrize(
-    "hanging", ["settling", "extending", "giving_back", "detaching", "publishing", "closing", "all"]
-)
+@pytest.mark.parametrize("hanging", ["settling", "extending", "releasing", "detaching", "publishing", "closing", "all"])
 @pytest.mark.parametrize("settles", SettlementMode)
-async def test_a_drain_is_over_in_time_whatever_hangs(
+async def test_a_drain_ends_in_bounded_time_whatever_hangs(
     hanging: str, settles: SettlementMode, autojump_clock: Clock
 ) -> None:
-    """DESIGN 4: `grace` bounds everything up to the copies, then one `close_timeout` for last tries, one for the
-    exits.
-    """
+    """The bound is `grace`, plus one `close_timeout` for final attempts and one for closing."""
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, numbered(6), lease=30.0, settles=settles, limit=6)
     handler = answers(RetryAfter(1.0), Ack(), taking=2.0)
     subscription = Subscription(queue, handler, concurrency=2)
     async with open_runtime(subscription, grace=20.0, close_timeout=4.0) as runtime:
         await trio.sleep(1.0)
-        for call in ("settling", "extending", "giving_back", "detaching"):
+        for call in ("settling", "extending", "releasing", "detaching"):
             if hanging in (call, "all"):
                 setattr(queue, call, HANGS)
         for call in ("publishing", "closing"):
@@ -138,8 +129,9 @@ async def test_a_drain_is_over_in_time_whatever_hangs(
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
-async def test_a_drain_at_start_up(concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 2, trap 'drain at start-up': `run` reports started and returns; nothing was taken; the block goes on."""
+async def test_a_drain_during_startup_makes_run_report_started_and_return(
+    concurrency: int, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.break_attaches("r", 10**6)
@@ -147,12 +139,12 @@ async def test_a_drain_at_start_up(concurrency: int, autojump_clock: Clock) -> N
         Subscription(broker.queue("q"), answers(), concurrency=concurrency), Subscription(broker.queue("r"), answers())
     )
 
-    async def later() -> None:
+    async def drain_later() -> None:
         await trio.sleep(20.0)
         runtime.drain()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(later)
+        nursery.start_soon(drain_later)
         await nursery.start(runtime.run)
         assert trio.current_time() == 20.0
         await runtime.finished()
@@ -160,8 +152,7 @@ async def test_a_drain_at_start_up(concurrency: int, autojump_clock: Clock) -> N
     assert ledger_counts(runtime.ledger("q")) == {}
 
 
-async def test_a_drain_before_the_start(autojump_clock: Clock) -> None:
-    """DESIGN 2: `drain` may come before `run`; then that reports started and returns."""
+async def test_a_drain_before_run_makes_it_report_started_and_return(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     runtime = Runtime(Subscription(broker.queue("q"), answers()))
@@ -173,10 +164,9 @@ async def test_a_drain_before_the_start(autojump_clock: Clock) -> None:
     assert stored(broker, "q") == [b"x"]
 
 
-async def test_a_drain_during_start_up_is_not_said_to_run(
+async def test_a_runtime_drained_during_startup_does_not_log_that_it_is_consuming(
     autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """DESIGN 2: what was drained while it started never ran, and the log does not say so."""
     caplog.set_level(logging.INFO)
     runtime = Runtime(Subscription(MemoryBroker().queue("q"), answers()))
     runtime.drain()
@@ -185,16 +175,15 @@ async def test_a_drain_during_start_up_is_not_said_to_run(
     assert "draining" in caplog.text
 
 
-@pytest.mark.parametrize("what", ["sever", "sever_connection"])
-async def test_a_break_during_a_drain(what: str, autojump_clock: Clock) -> None:
-    """DESIGN 4: a link that breaks during a drain is not started again: its deliveries are unsettled, it ends."""
+@pytest.mark.parametrize("fault", ["sever", "sever_connection"])
+async def test_a_link_that_fails_during_a_drain_is_not_restarted(fault: str, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
     async with open_runtime(Subscription(broker.queue("q"), answers(taking=10.0), concurrency=2)) as runtime:
         await trio.sleep(1.0)
         runtime.drain()
         await trio.sleep(1.0)
-        if what == "sever":
+        if fault == "sever":
             broker.sever("q")
         else:
             broker.sever_connection()
@@ -204,16 +193,15 @@ async def test_a_break_during_a_drain(what: str, autojump_clock: Clock) -> None:
     assert stored(broker, "q") == numbered(2)
 
 
-@pytest.mark.parametrize("what", ["sever", "sever_connection", "refuse"])
-async def test_a_drain_between_two_lives(what: str, autojump_clock: Clock) -> None:
-    """DESIGN 4: a drain does not wait for a link that is not there."""
+@pytest.mark.parametrize("fault", ["sever", "sever_connection", "refuse"])
+async def test_a_drain_does_not_wait_for_a_detached_link(fault: str, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         broker.break_connects(10**6)
         broker.break_attaches("q", 10**6)
-        if what == "refuse":
+        if fault == "refuse":
             broker.refuse("q")
-        if what == "sever_connection":
+        if fault == "sever_connection":
             broker.sever_connection()
         else:
             broker.sever("q")
@@ -222,8 +210,7 @@ async def test_a_drain_between_two_lives(what: str, autojump_clock: Clock) -> No
     assert ledger_counts(runtime.ledger("q")) == {}
 
 
-async def test_drain_between_two_lives_with_copies(autojump_clock: Clock) -> None:
-    """DESIGN 4: a connection that is away when a drain begins is brought back while copies are owed."""
+async def test_a_drain_that_starts_while_disconnected_reconnects_for_pending_copies(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(
@@ -240,7 +227,6 @@ async def test_drain_between_two_lives_with_copies(autojump_clock: Clock) -> Non
 
 
 async def test_a_drain_ends_all_subscriptions(autojump_clock: Clock) -> None:
-    """DESIGN 4: drain is global; each subscription's handlers get the same grace."""
     broker = MemoryBroker()
     for name in "abc":
         broker.fill(name, [b"x"])
@@ -258,7 +244,6 @@ async def test_a_drain_ends_all_subscriptions(autojump_clock: Clock) -> None:
 
 
 async def test_a_handler_may_publish_during_a_drain(autojump_clock: Clock) -> None:
-    """DESIGN 4: connections close last, so what a handler publishes while a drain runs goes out."""
     here, there = MemoryBroker("here"), MemoryBroker("there")
     here.fill("q", [b"x"])
 
@@ -274,8 +259,7 @@ async def test_a_handler_may_publish_during_a_drain(autojump_clock: Clock) -> No
     assert stored(there, "out") == [b"done"]
 
 
-async def test_a_batch_that_waits_for_more_is_given_back(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'received but not started': so is a batch that was not handed to its handler yet."""
+async def test_a_batch_that_is_still_filling_is_released(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(3))
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
@@ -284,12 +268,11 @@ async def test_a_batch_that_waits_for_more_is_given_back(autojump_clock: Clock) 
     async with open_runtime(BatchSubscription(queue, handler, size=5, wait=100.0)) as runtime:
         await trio.sleep(1.0)
     assert trio.current_time() == 1.0
-    assert sorted(queue.given_back) == numbered(3)
+    assert sorted(queue.released) == numbered(3)
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "unsettled": 3}
 
 
-async def test_a_drain_from_inside_a_handler(autojump_clock: Clock) -> None:
-    """DESIGN 2: `drain` is a plain call, from anywhere; the handler that called it is finished and settled."""
+async def test_a_handler_may_start_a_drain_and_still_settle(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(5))
 
@@ -303,8 +286,7 @@ async def test_a_drain_from_inside_a_handler(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
 
 
-async def test_a_cancel_during_a_drain(autojump_clock: Clock) -> None:
-    """DESIGN 4: an outside cancel ends a drain: what is in hand is unsettled, at once."""
+async def test_cancellation_ends_a_drain_immediately(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
     with trio.move_on_after(5.0):
@@ -315,8 +297,9 @@ async def test_a_cancel_during_a_drain(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("moment", [0.0, 0.5, 1.0, 2.0, 3.7, 10.0])
-async def test_a_drain_at_any_moment_of_a_busy_service(moment: float, autojump_clock: Clock) -> None:
-    """DESIGN 0.6: whenever a drain comes, every message is accepted, in a queue, or in the dead letter, once."""
+async def test_draining_a_busy_service_neither_loses_nor_duplicates_messages(
+    moment: float, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(100))
     policy = Policy(max_attempts=3, dead_letter="dead")
@@ -328,18 +311,17 @@ async def test_a_drain_at_any_moment_of_a_busy_service(moment: float, autojump_c
     queue = broker.queue("q", delays=Copies(), lease=10.0)
     async with open_runtime(Subscription(queue, handler, policy=policy, concurrency=8), grace=5.0) as runtime:
         await trio.sleep(moment)
-    books = runtime.ledger("q")
-    assert (books.lost, books.unknown) == (0, 0)
+    ledger = runtime.ledger("q")
+    assert (ledger.lost, ledger.unknown) == (0, 0)
     found = [*stored(broker, "q"), *stored(broker, "dead")]
-    assert len(found) == len(set(found)) == 100 - books.acked
+    assert len(found) == len(set(found)) == 100 - ledger.acked
 
 
-@pytest.mark.parametrize("owed", [False, True])
-async def test_a_connection_is_restarted_only_while_copies_are_owed(owed: bool, autojump_clock: Clock) -> None:
-    """DESIGN 4: a connection that breaks during a drain is restarted only while copies are owed."""
+@pytest.mark.parametrize("pending", [False, True])
+async def test_a_drain_reconnects_only_if_copies_are_pending(pending: bool, autojump_clock: Clock) -> None:
     near, far = MemoryBroker("near"), MemoryBroker("far")
     near.fill("long", [b"x"])
-    if owed:
+    if pending:
         far.fill("q", [b"x"])
     attached: list[float] = []
 
@@ -359,5 +341,5 @@ async def test_a_connection_is_restarted_only_while_copies_are_owed(owed: bool, 
         far.sever_connection()
         await runtime.finished()
     assert trio.current_time() == 50.0
-    assert len(attached) == 1 + owed
-    assert runtime.ledger("q").published == owed
+    assert len(attached) == 1 + pending
+    assert runtime.ledger("q").published == pending

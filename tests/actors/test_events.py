@@ -1,4 +1,4 @@
-"""actors.events and actors.recorder: observers hear facts, one that fails ends the runtime, the books still balance."""
+"""The events that observers receive, and what happens when an observer raises."""
 
 import logging
 
@@ -14,7 +14,7 @@ from settlement.plans import CapReached
 from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, answers, ledger_counts, numbered
 
 
-async def a_busy_service(observer: object, *, cancel: bool = False) -> tuple[MemoryBroker, Ledger]:
+async def run_busy_service(observer: object, *, cancel: bool = False) -> tuple[MemoryBroker, Ledger]:
     broker = MemoryBroker()
     broker.fill("q", numbered(40))
     policy = Policy(max_attempts=3, dead_letter="dead")
@@ -39,23 +39,21 @@ async def a_busy_service(observer: object, *, cancel: bool = False) -> tuple[Mem
 
 
 @pytest.mark.parametrize("cancel", [False, True])
-async def test_an_observer_can_keep_the_same_books(cancel: bool, autojump_clock: Clock) -> None:
-    """DESIGN 3.9: the ledger is a fold over events: an observer's own fold ends with the same books."""
-    mine = Ledger()
+async def test_an_observer_can_rebuild_the_ledger_from_events(cancel: bool, autojump_clock: Clock) -> None:
+    rebuilt = Ledger()
 
     def observer(event: Event) -> None:
         if isinstance(event, Recorded):
-            mine.enter(event.entry)
+            rebuilt.enter(event.entry)
             if isinstance(event.entry, Took | Ended):
                 assert len(event.deliveries) == event.entry.count
 
-    _, books = await a_busy_service(observer, cancel=cancel)
-    assert mine == books
-    assert mine.balanced
+    _, ledger = await run_busy_service(observer, cancel=cancel)
+    assert rebuilt == ledger
+    assert rebuilt.balanced
 
 
-async def test_each_delivery_ends_in_exactly_one_line(autojump_clock: Clock) -> None:
-    """DESIGN 0.6: every delivery ends in exactly one line of the ledger."""
+async def test_each_delivery_has_exactly_one_final_status(autojump_clock: Clock) -> None:
     taken: list[Delivery[bytes]] = []
     ended: list[Delivery[bytes]] = []
 
@@ -69,24 +67,23 @@ async def test_each_delivery_ends_in_exactly_one_line(autojump_clock: Clock) -> 
                 case _:
                     pass
 
-    await a_busy_service(observer)
+    await run_busy_service(observer)
     assert len(taken) == len(ended) == len(set(ended))
     assert set(taken) == set(ended)
 
 
 @pytest.mark.parametrize("at", [1, 2, 3, 5, 8, 13, 21, 34, 55, 89])
-async def test_an_observer_that_raises_once(at: int, autojump_clock: Clock) -> None:
-    """DESIGN 2: an observer that raises ends the runtime as `ObserverFailed` from its error; the books balance."""
-    told = 0
+async def test_an_observer_error_stops_the_runtime_with_observer_failed(at: int, autojump_clock: Clock) -> None:
+    calls = 0
 
     def observer(event: Event) -> None:
-        nonlocal told
-        told += 1
-        if told == at:
+        nonlocal calls
+        calls += 1
+        if calls == at:
             raise KeyError(at)
 
     with pytest.raises((ExceptionGroup, ObserverFailed)) as caught:
-        await a_busy_service(observer)
+        await run_busy_service(observer)
     error = caught.value.exceptions[0] if isinstance(caught.value, ExceptionGroup) else caught.value
     assert isinstance(error, ObserverFailed)
     assert isinstance(error.__cause__, KeyError)
@@ -94,39 +91,36 @@ async def test_an_observer_that_raises_once(at: int, autojump_clock: Clock) -> N
 
 
 @pytest.mark.parametrize("kind", [Recorded, NoticeIssued, DrainStarted])
-async def test_an_observer_that_always_raises(kind: type[Event], autojump_clock: Clock) -> None:
-    """DESIGN 2 and 3.9: it is called to the end, the runtime fails once, and the books balance all the same."""
-    told: list[Event] = []
+async def test_repeated_observer_errors_report_the_first_event(kind: type[Event], autojump_clock: Clock) -> None:
+    events: list[Event] = []
 
     def observer(event: Event) -> None:
         if isinstance(event, kind):
-            told.append(event)
+            events.append(event)
             raise KeyError
 
     with pytest.raises((ExceptionGroup, ObserverFailed)) as caught:
-        await a_busy_service(observer)
+        await run_busy_service(observer)
     error = caught.value.exceptions[0] if isinstance(caught.value, ExceptionGroup) else caught.value
     assert isinstance(error, ObserverFailed)
-    assert error.event is told[0]
+    assert error.event is events[0]
 
 
-async def test_other_observers_go_on(autojump_clock: Clock) -> None:
-    """DESIGN 2: all observers are told, also after one of them has raised."""
+async def test_other_observers_are_notified_after_one_raises(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
-    heard: list[Event] = []
+    events: list[Event] = []
 
     def failing(event: Event) -> None:
         raise KeyError
 
     with pytest.raises((ExceptionGroup, ObserverFailed)):
-        async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[failing, heard.append]):
+        async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[failing, events.append]):
             await trio.sleep_forever()
-    assert heard
+    assert events
 
 
-async def test_drain_does_not_raise_what_an_observer_raises(autojump_clock: Clock) -> None:
-    """DESIGN 2: no exception of an observer leaves under its own type, nor out of a plain call of `drain`."""
+async def test_drain_does_not_raise_observer_errors(autojump_clock: Clock) -> None:
 
     def observer(event: Event) -> None:
         if isinstance(event, DrainStarted):
@@ -138,62 +132,60 @@ async def test_drain_does_not_raise_what_an_observer_raises(autojump_clock: Cloc
     assert [type(error) for error in caught.value.exceptions] == [ObserverFailed]
 
 
-async def test_what_observers_hear_of_failures_and_notices(
+async def test_observers_receive_handler_errors_and_one_retry_limit_notice_per_message(
     autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """C-3.5, DESIGN 2: a failure is told with its answer; the cap's warning comes exactly once per delivery."""
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
-    heard: list[Event] = []
+    events: list[Event] = []
     error = KeyError()
     policy = Policy(max_attempts=2, dead_letter="dead")
     async with open_runtime(
-        Subscription(broker.queue("q"), answers(then=error), policy=policy), observers=[heard.append]
+        Subscription(broker.queue("q"), answers(then=error), policy=policy), observers=[events.append]
     ):
         await broker.until_empty("q")
-    erred = [event for event in heard if isinstance(event, HandlerRaised)]
-    assert [(event.error, event.answer) for event in erred] == [(error, Retry())] * 4
-    noticed = [event.notice for event in heard if isinstance(event, NoticeIssued)]
-    assert noticed == [CapReached(2, "dead")] * 2
+    failures = [event for event in events if isinstance(event, HandlerRaised)]
+    assert [(event.error, event.answer) for event in failures] == [(error, Retry())] * 4
+    notices = [event.notice for event in events if isinstance(event, NoticeIssued)]
+    assert notices == [CapReached(2, "dead")] * 2
     assert len([record for record in caplog.records if record.levelno == logging.ERROR]) == 4
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 2
 
 
-async def test_degraded_is_told_when_it_begins_and_when_it_ends(autojump_clock: Clock) -> None:
-    """DESIGN 3.6: what does not work shows as *degraded*: told once when it begins, and when it works again."""
+async def test_degradation_and_recovery_are_each_reported_once(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.close("dead")
-    heard: list[Event] = []
+    events: list[Event] = []
     policy = Policy(max_attempts=1, dead_letter="dead")
-    async with open_runtime(Subscription(broker.queue("q"), answers(Retry()), policy=policy), observers=[heard.append]):
+    async with open_runtime(
+        Subscription(broker.queue("q"), answers(Retry()), policy=policy), observers=[events.append]
+    ):
         await trio.sleep(100.0)
         broker.reopen("dead")
         await broker.until_empty("q")
-    told = [type(event) for event in heard if isinstance(event, Degraded | Recovered)]
-    assert told == [Degraded, Recovered]
+    kinds = [type(event) for event in events if isinstance(event, Degraded | Recovered)]
+    assert kinds == [Degraded, Recovered]
 
 
-async def test_every_line_is_told(autojump_clock: Clock) -> None:
-    """DESIGN 0.6: lines are the ones of the contract; each is told as an `Ended` entry."""
-    heard: list[FinalStatus] = []
+async def test_every_final_status_is_reported(autojump_clock: Clock) -> None:
+    statuses: list[FinalStatus] = []
 
     def observer(event: Event) -> None:
         if isinstance(event, Recorded) and isinstance(event.entry, Ended):
-            heard.extend([event.entry.line] * event.entry.count)
+            statuses.extend([event.entry.line] * event.entry.count)
 
-    _, books = await a_busy_service(observer)
-    for line in FinalStatus:
-        assert heard.count(line) == ledger_counts(books).get(line.name.lower(), 0)
+    _, ledger = await run_busy_service(observer)
+    for status in FinalStatus:
+        assert statuses.count(status) == ledger_counts(ledger).get(status.name.lower(), 0)
 
 
-async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) -> None:
-    """DESIGN 2: also what an observer raises at the last entry of the books leaves as `ObserverFailed`."""
-    told: list[Event] = []
+async def test_an_observer_error_on_the_last_ledger_entry_is_raised(autojump_clock: Clock) -> None:
+    events: list[Event] = []
 
     def observer(event: Event) -> None:
         if isinstance(event, Recorded) and isinstance(event.entry, CopiesLost):
-            told.append(event)
+            events.append(event)
             raise KeyError
 
     queue = ScriptedQueue(ScriptedBroker(publishing=HANGS), [b"x"])
@@ -203,7 +195,7 @@ async def test_an_observer_that_raises_at_the_very_end(autojump_clock: Clock) ->
         ):
             await trio.sleep(1.0)
     assert [type(error) for error in caught.value.exceptions] == [ObserverFailed]
-    assert len(told) == 1
+    assert len(events) == 1
 
 
 def test_an_observer_that_is_not_callable_is_refused():

@@ -1,4 +1,4 @@
-"""Places, and the room among those that wait: what nobody works on any more gives back all that it took."""
+"""Revoking an in-flight delivery: the capacity that it frees, and when it is too late."""
 
 from __future__ import annotations
 
@@ -22,37 +22,37 @@ from settlement.policy import Ending
 from tests.actors.doubles import Clock, RevokingQueue, ScriptedBroker, answers, ledger_counts, numbered
 
 
-@pytest.mark.parametrize("line", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
-async def test_one_that_is_taken_back_while_it_waits_makes_room_for_the_next(
-    line: FinalStatus, autojump_clock: Clock
-) -> None:
-    """`Hold(1)`: the second delivery waits for the first one's room, and has it when that is lost (DESIGN 3.1)."""
+@pytest.mark.parametrize("status", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
+async def test_revoking_a_held_delivery_frees_capacity_for_the_next(status: FinalStatus, autojump_clock: Clock) -> None:
+    """As with `Hold(1)`, the second delivery cannot start its delay while the first is held."""
     decided: list[bytes] = []
 
     def held(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
         decided.append(delivery.body)
         return Plan(FinalStatus.DELAYED, "modify", before=(Wait(50.0),), instead="modify")
 
-    queue = RevokingQueue(ScriptedBroker(), numbered(2), table=held)
+    queue = RevokingQueue(ScriptedBroker(), numbered(2), planner=held)
     queue.held = 1
     async with open_runtime(Subscription(queue, answers(), concurrency=2)) as runtime:
         await trio.sleep(10.0)
         first, second = decided
-        queue.take_back([each.delivery.body for each in queue.told.handed].index(first), line)
+        queue.revoke([each.delivery.body for each in queue.current_link.delivered].index(first), status)
         await trio.sleep(49.0)
-        assert queue.said == []
+        assert queue.settled == []
         await trio.sleep(2.0)
-        assert queue.said == [(second, "modify")]
-    assert ledger_counts(runtime.ledger("q")) == {"received": 2, line.name.lower(): 1, "delayed": 1}
+        assert queue.settled == [(second, "modify")]
+    assert ledger_counts(runtime.ledger("q")) == {"received": 2, status.name.lower(): 1, "delayed": 1}
 
 
 @pytest.mark.parametrize(("proves", "ended"), [(False, {}), (True, {"superseded": 1})])
-async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_it(
+async def test_a_delivery_being_settled_can_be_lost_only_if_the_link_needs_confirmation(
     proves: bool, ended: dict[str, int]
 ) -> None:
-    """The verdict decides, and no log line says meanwhile that a lease was lost (DESIGN 3.4)."""
-    books, drain = LedgerRecorder("q", EventDispatcher(())), Drain(0.0, 1.0)
-    in_flight = InFlight(1, books, DelayTimer(0, Publishers(ScriptedBroker()), books, drain), FinalStatus.UNSETTLED)
+    """On other links the result of the settlement decides, so a lost lease must not be reported before it."""
+    recorder, drain = LedgerRecorder("q", EventDispatcher(())), Drain(0.0, 1.0)
+    in_flight = InFlight(
+        1, recorder, DelayTimer(0, Publishers(ScriptedBroker()), recorder, drain), FinalStatus.UNSETTLED
+    )
     in_flight.needs_confirmation = proves
     received = Received(make_delivery(b""))
     in_flight.take([received])
@@ -60,4 +60,4 @@ async def test_once_its_verb_is_with_the_link_only_a_link_that_proves_can_lose_i
 
     assert in_flight.lose(FinalStatus.SUPERSEDED, received) is proves
     assert (received in in_flight.open) is not proves
-    assert ledger_counts(books.ledger) == {"received": 1, **ended}
+    assert ledger_counts(recorder.ledger) == {"received": 1, **ended}

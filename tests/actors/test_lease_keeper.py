@@ -1,6 +1,4 @@
-"""actors.lease_keeper: leases are renewed from receipt on, and a lost one takes its handler with it (DESIGN 3.3,
-3.4).
-"""
+"""Leases are renewed from the moment of receipt, and losing one cancels its handler."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -35,15 +33,12 @@ from tests.faults.schedule import sized
     ("lease", "expected"), [(30.0, 3.0), (600.0, 60.0), (5.0, 0.5), (2.0, 0.5), (1.0, 0.5), (0.2, 0.1)]
 )
 def test_margin(lease: float, expected: float) -> None:
-    """DESIGN 3.4: the margin is 10 %, at least 0.5 s; of a very short lease at most the half."""
+    """The margin is 10% of the lease and at least 0.5 s, but never more than half the lease."""
     assert margin(lease) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("again", range(sized(fast=1, full=4, long=12)))
-async def test_a_lease_is_kept_for_as_long_as_the_handler_runs(again: int, autojump_clock: Clock) -> None:
-    """DESIGN 3.4: leases are renewed at a third, however long the handler takes, also one that was there at the
-    start.
-    """
+@pytest.mark.parametrize("iteration", range(sized(fast=1, full=4, long=12)))
+async def test_a_lease_is_renewed_for_as_long_as_the_handler_runs(iteration: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     async with open_runtime(
@@ -54,8 +49,7 @@ async def test_a_lease_is_kept_for_as_long_as_the_handler_runs(again: int, autoj
     assert trio.current_time() == 3000.0
 
 
-async def test_a_lease_that_is_lost_supersedes(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'lease lost': that delivery's scope is cancelled, it is superseded; others go on."""
+async def test_a_lost_lease_cancels_and_supersedes_only_its_delivery(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=30.0, extending=HANGS, limit=2)
     cancelled: list[float] = []
 
@@ -74,21 +68,20 @@ async def test_a_lease_that_is_lost_supersedes(autojump_clock: Clock) -> None:
         assert runtime.statistics()["q"].restarts == 0
     assert cancelled == [27.0]
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "superseded": 1}
-    assert queue.said == [(b"1", "accept"), (b"1", "accept")]
+    assert queue.settled == [(b"1", "accept"), (b"1", "accept")]
 
 
-async def test_a_hanging_extend_takes_the_rest_with_it_in_time(autojump_clock: Clock) -> None:
-    """DESIGN 3.4, trap 'a hanging extend': it has a deadline before the earliest expiry; the handler ends before it."""
+async def test_a_hanging_renewal_cancels_the_handler_before_redelivery(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.slow_extensions("q", HANGS)
     overlapping = 0
-    most = 0
+    peak = 0
 
     async def handler(delivery: Delivery[bytes]) -> None:
-        nonlocal overlapping, most
+        nonlocal overlapping, peak
         overlapping += 1
-        most = max(most, overlapping)
+        peak = max(peak, overlapping)
         try:
             await trio.sleep(100.0)
         finally:
@@ -96,13 +89,12 @@ async def test_a_hanging_extend_takes_the_rest_with_it_in_time(autojump_clock: C
 
     async with open_runtime(Subscription(broker.queue("q", lease=20.0), handler, concurrency=2), grace=0.0) as runtime:
         await trio.sleep(70.0)
-    assert most == 1
-    books = runtime.ledger("q")
-    assert (books.received, books.superseded, books.unsettled) == (4, 3, 1)
+    assert peak == 1
+    ledger = runtime.ledger("q")
+    assert (ledger.received, ledger.superseded, ledger.unsettled) == (4, 3, 1)
 
 
 async def test_a_delivery_that_waits_for_a_handler_keeps_its_lease(autojump_clock: Clock) -> None:
-    """DESIGN 3.3: from receipt on a delivery is known to the keeper, also while it waits in the channel."""
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
     async with open_runtime(Subscription(broker.queue("q", lease=10.0, limit=4), answers(taking=25.0))) as runtime:
@@ -110,26 +102,26 @@ async def test_a_delivery_that_waits_for_a_handler_keeps_its_lease(autojump_cloc
     assert ledger_counts(runtime.ledger("q")) == {"received": 4, "acked": 4}
 
 
-async def test_an_expired_delivery_is_not_run(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: `expired` is asked before the handler starts: not run, superseded."""
+async def test_an_expired_delivery_is_not_passed_to_the_handler(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=10.0, extending=HANGS, limit=2)
-    begun: list[bytes] = []
+    started: list[bytes] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
-        begun.append(delivery.body)
+        started.append(delivery.body)
         with trio.CancelScope(shield=True):
             await trio.sleep(15.0)
 
     async with open_runtime(Subscription(queue, handler)) as runtime:
         await trio.sleep(20.0)
-    assert begun == [b"0"]
+    assert started == [b"0"]
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 2}
-    assert queue.said == []
+    assert queue.settled == []
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_the_answer_of_a_handler_that_shields_itself_is_not_said(concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 3.4: a handler that shields itself cannot be stopped; it was cancelled, so its answer is not said."""
+async def test_a_shielded_handlers_outcome_is_ignored_after_its_lease_is_lost(
+    concurrency: int, autojump_clock: Clock
+) -> None:
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], lease=10.0, extending=HANGS)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -142,8 +134,7 @@ async def test_the_answer_of_a_handler_that_shields_itself_is_not_said(concurren
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
 
 
-async def test_no_letter_is_published_for_a_lease_that_is_lost(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: `expired` is asked before a letter is published; the walk's scope is the keeper's."""
+async def test_no_dead_letter_is_published_after_the_lease_is_lost(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.close("dead")
@@ -158,8 +149,7 @@ async def test_no_letter_is_published_for_a_lease_that_is_lost(autojump_clock: C
         assert stored(broker, "dead") == []
 
 
-async def test_a_lease_is_kept_while_a_dead_letter_is_closed(autojump_clock: Clock) -> None:
-    """DESIGN 0.3: *before* belongs to the delivery: its lease and its place are kept while a letter is tried."""
+async def test_a_lease_is_renewed_while_the_dead_letter_queue_is_closed(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.close("dead")
@@ -173,8 +163,7 @@ async def test_a_lease_is_kept_while_a_dead_letter_is_closed(autojump_clock: Clo
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
-async def test_a_failed_extend_is_tried_again(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'a pooled connection breaks': after a broken call the old expiry holds, the next third renews."""
+async def test_a_failed_renewal_is_retried_before_the_lease_expires(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(
@@ -187,8 +176,7 @@ async def test_a_failed_extend_is_tried_again(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
-async def test_leases_that_the_broker_took_are_superseded(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: what an `extend` names as lost is superseded, and its handler cancelled, others are not."""
+async def test_a_lease_found_lost_at_renewal_supersedes_the_delivery(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(
@@ -200,8 +188,7 @@ async def test_leases_that_the_broker_took_are_superseded(autojump_clock: Clock)
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
 
 
-async def test_an_outcome_for_a_lease_that_the_broker_took(autojump_clock: Clock) -> None:
-    """DESIGN 3.9: a verb that is refused for a lost lease is *superseded*, and no copy goes out."""
+async def test_a_lease_found_lost_at_settlement_supersedes_the_delivery_without_a_copy(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(
@@ -213,8 +200,7 @@ async def test_an_outcome_for_a_lease_that_the_broker_took(autojump_clock: Clock
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
 
 
-async def test_no_extension_begins_beside_a_settlement(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: `extend` and `settle` of one delivery never run at the same time: one on the wire is left out."""
+async def test_no_renewal_starts_while_the_delivery_is_being_settled(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), numbered(20), lease=9.0, settling=5.0, limit=4)
     async with open_runtime(Subscription(queue, answers(), concurrency=4), grace=60.0) as runtime:
         await trio.sleep(60.0)
@@ -223,53 +209,54 @@ async def test_no_extension_begins_beside_a_settlement(autojump_clock: Clock) ->
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_a_handler_that_blocks_the_loop_beyond_its_lease(concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 3.4: its verb is said all the same. The other one was superseded before its start, or is renewed first."""
+async def test_a_handler_that_blocks_the_loop_beyond_its_lease_still_settles(
+    concurrency: int, autojump_clock: Clock
+) -> None:
+    """The other delivery is either renewed or superseded before its handler starts."""
     queue = ScriptedQueue(ScriptedBroker(), numbered(2), lease=10.0, limit=2)
-    begun: list[bytes] = []
+    started: list[bytes] = []
 
     async def handler(delivery: Delivery[bytes]) -> Ack:
-        begun.append(delivery.body)
+        started.append(delivery.body)
         autojump_clock.jump(15.0)
         return Ack()
 
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await trio.sleep(40.0)
-    books = runtime.ledger("q")
-    assert queue.said == [(body, "accept") for body in begun]
-    assert (books.acked, books.superseded) == (len(begun), 2 - len(begun))
+    ledger = runtime.ledger("q")
+    assert queue.settled == [(body, "accept") for body in started]
+    assert (ledger.acked, ledger.superseded) == (len(started), 2 - len(started))
 
 
-async def test_a_held_delivery_whose_lease_is_lost_returns_its_place(autojump_clock: Clock) -> None:
-    """DESIGN 3.4 and 3.1: the keeper holds the scope of a walk, so that a lost one ends, and its place returns."""
+async def test_a_held_delivery_that_loses_its_lease_frees_its_slot(autojump_clock: Clock) -> None:
 
     def held(outcome: Ending, _: Delivery[Any], __: Policy) -> Plan[str]:
         return Plan(FinalStatus.DELAYED, "put back", before=(Wait(1000.0),), instead="put back")
 
-    queue = ScriptedQueue(ScriptedBroker(), numbered(2), table=held, lease=10.0, extending=HANGS, limit=1)
+    queue = ScriptedQueue(ScriptedBroker(), numbered(2), planner=held, lease=10.0, extending=HANGS, limit=1)
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(12.0)
         assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "in_flight": 1}
 
 
-class Steps(trio.abc.Instrument):
-    """Counts the steps of all tasks; at `most` it cancels `scope`, so that a loop without end fails, and hangs not."""
+class StepLimit(trio.abc.Instrument):
+    """Cancels `scope` after `max_steps` task steps, so that a busy loop fails the test instead of hanging it."""
 
-    def __init__(self, most: int, scope: trio.CancelScope) -> None:
+    def __init__(self, max_steps: int, scope: trio.CancelScope) -> None:
         self.taken = 0
-        self.most = most
+        self.max_steps = max_steps
         self.scope = scope
 
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 -- trio calls it so
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 -- trio's signature
         self.taken += 1
-        if self.taken == self.most:
+        if self.taken == self.max_steps:
             self.scope.cancel()
 
 
 @pytest.mark.parametrize("after", [0.0, 0.1, 0.3])
 @pytest.mark.parametrize("lease", [1.0, 3.0, 5.2, 7.7, 10.4, 12.9, 15.4, 30.0])
-async def test_the_keeper_sleeps_whatever_the_rounding(lease: float, after: float, autojump_clock: Clock) -> None:
-    """DESIGN 3.4: at the lease's end minus the margin the scope is cancelled, also where (e - m) + m is less than e."""
+async def test_rounding_errors_do_not_cause_a_busy_loop(lease: float, after: float, autojump_clock: Clock) -> None:
+    """In floating point, `(expiry - margin) + margin` can be less than `expiry`."""
     broker = MemoryBroker()
     broker.slow_extensions("q", HANGS)
     cancelled: list[float] = []
@@ -285,7 +272,7 @@ async def test_the_keeper_sleeps_whatever_the_rounding(lease: float, after: floa
         async with open_runtime(Subscription(broker.queue("q", lease=lease), handler), grace=0.0) as runtime:
             await trio.sleep(after)
             broker.fill("q", [b"x"])
-            steps = Steps(10_000, spinning)
+            steps = StepLimit(10_000, spinning)
             trio.lowlevel.add_instrument(steps)
             await trio.sleep(10 * lease - margin(lease) / 2)
             trio.lowlevel.remove_instrument(steps)
@@ -294,17 +281,16 @@ async def test_the_keeper_sleeps_whatever_the_rounding(lease: float, after: floa
     assert ledger_counts(runtime.ledger("q")) == {"received": 10, "superseded": 10}
 
 
-async def test_a_renewal_of_what_has_lapsed_has_a_deadline_too(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: each `extend` has a deadline, also where all that is held has lapsed and waits to be said."""
+async def test_renewal_has_a_deadline_even_if_all_leases_have_expired(autojump_clock: Clock) -> None:
     calls: list[float] = []
 
-    class Counted(ScriptedLink):
+    class CountingLink(ScriptedLink):
         async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
             calls.append(trio.current_time())
             return await super().extend(held)
 
     refused = [NotApplied("no")] * 9
-    queue = ScriptedQueue(ScriptedBroker(), [b"x"], lease=9.0, extending=HANGS, verdicts=refused, link=Counted)
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], lease=9.0, extending=HANGS, verdicts=refused, link=CountingLink)
     with trio.move_on_after(40.0):
         async with open_runtime(Subscription(queue, answers())):
             await trio.sleep_forever()
@@ -312,10 +298,10 @@ async def test_a_renewal_of_what_has_lapsed_has_a_deadline_too(autojump_clock: C
     assert calls[-1] > 30.0
 
 
-async def test_one_that_cannot_be_renewed_costs_the_others_no_lease(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: a renewal goes on until that one is lost; the others hold from its beginning, and are due by that."""
+async def test_a_hanging_renewal_of_one_lease_does_not_lose_the_others(autojump_clock: Clock) -> None:
+    """The other leases were extended when the call started, so the next renewal is scheduled from that time."""
 
-    class Partly(ScriptedLink):
+    class PartlyHangingLink(ScriptedLink):
         async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
             for received in held:
                 if received.delivery.id != "0":
@@ -324,11 +310,11 @@ async def test_one_that_cannot_be_renewed_costs_the_others_no_lease(autojump_clo
                 await trio.sleep_forever()
             return ()
 
-    class Spread(ScriptedQueue):
+    class JitteredQueue(ScriptedQueue):
         def renewal(self) -> float:
             return 24.0 if trio.current_time() == 0.0 else 36.0  # as on Pub/Sub
 
-    queue = Spread(ScriptedBroker(), numbered(3), lease=60.0, link=Partly)
+    queue = JitteredQueue(ScriptedBroker(), numbered(3), lease=60.0, link=PartlyHangingLink)
     async with open_runtime(Subscription(queue, answers(taking=200.0), concurrency=3), grace=300.0) as runtime:
         await trio.sleep(1.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "superseded": 1}

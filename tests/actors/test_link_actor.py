@@ -1,6 +1,6 @@
-"""actors.link: one life, from attach to detach; what a break leaves, and what calls that break do (DESIGN 3 and 4)."""
+"""A link session from attach to detach, and the effects of link failures and failed operations."""
 
-# ruff: noqa: PT012, ARG002 -- a scenario raises where it ends; a stage does not need every argument
+# ruff: noqa: PT012, ARG002 -- the exception is raised when the block exits; a test double does not need every argument
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -30,37 +30,35 @@ from tests.faults.schedule import sized
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-@pytest.mark.parametrize("what", ["sever", "sever_connection"])
-async def test_a_break_while_much_is_in_hand(what: str, concurrency: int, autojump_clock: Clock) -> None:
-    """DESIGN 4, trap 'a break while several tasks wait to hand over': no closed channel is met, the next life goes
-    on.
-    """
-    for again in range(0, 10, sized(fast=4, full=1, long=1)):
+@pytest.mark.parametrize("fault", ["sever", "sever_connection"])
+async def test_a_link_recovers_from_a_failure_with_many_deliveries_in_flight(
+    fault: str, concurrency: int, autojump_clock: Clock
+) -> None:
+    """Workers that are about to submit an outcome must not fail on a closed channel."""
+    for iteration in range(0, 10, sized(fast=4, full=1, long=1)):
         broker = MemoryBroker()
         broker.fill("q", numbered(50))
         broker.slow_settlements("q", 0.3)
         queue = broker.queue("q", limit=12)
         async with open_runtime(Subscription(queue, answers(taking=0.2), concurrency=concurrency)) as runtime:
-            await trio.sleep(0.1 * again)
-            if what == "sever":
+            await trio.sleep(0.1 * iteration)
+            if fault == "sever":
                 broker.sever("q")
             else:
                 broker.sever_connection()
             await broker.until_empty("q")
             assert runtime.statistics()["q"].restarts == 1
-        books = runtime.ledger("q")
-        assert books.acked == 50
-        assert books.received == 50 + books.unsettled + books.unknown
+        ledger = runtime.ledger("q")
+        assert ledger.acked == 50
+        assert ledger.received == 50 + ledger.unsettled + ledger.unknown
 
 
 @pytest.mark.parametrize("draining", [False, True])
-@pytest.mark.parametrize("what", ["sever", "sever_connection"])
-async def test_a_break_is_heard_while_nothing_is_asked_of_the_link(
-    what: str, draining: bool, autojump_clock: Clock
+@pytest.mark.parametrize("fault", ["sever", "sever_connection"])
+async def test_a_failure_is_detected_while_no_link_operation_is_running(
+    fault: str, draining: bool, autojump_clock: Clock
 ) -> None:
-    """DESIGN 4, row 'link breaks': that life dies then, also where its hand is full or it drains: no call is in
-    flight.
-    """
+    """No operation runs while the link is draining or at its in-flight limit."""
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
     cancelled: list[float] = []
@@ -77,7 +75,7 @@ async def test_a_break_is_heard_while_nothing_is_asked_of_the_link(
         if draining:
             runtime.drain()
             await trio.sleep(1.0)
-        if what == "sever":
+        if fault == "sever":
             broker.sever("q")
         else:
             broker.sever_connection()
@@ -85,8 +83,8 @@ async def test_a_break_is_heard_while_nothing_is_asked_of_the_link(
         assert len(cancelled) == 2
 
 
-async def test_flapping_ends_in_giving_up(autojump_clock: Clock) -> None:
-    """DESIGN 4: a link that works and breaks six times within a minute gives up, by its subscription's name."""
+async def test_a_flapping_link_gives_up(autojump_clock: Clock) -> None:
+    """Flapping means that a working link fails six times within a minute."""
     broker = MemoryBroker()
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(Subscription(broker.queue("q"), answers(), name="orders")) as runtime:
@@ -101,8 +99,7 @@ async def test_flapping_ends_in_giving_up(autojump_clock: Clock) -> None:
     assert runtime.statistics()["orders"].restarts == 5
 
 
-async def test_lives_that_get_nothing_through_are_an_outage(autojump_clock: Clock) -> None:
-    """DESIGN 4: a life that attached and got no call through is no flapping: degraded all the while, for `patience`."""
+async def test_sessions_without_a_successful_operation_count_as_an_outage(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     recovered: list[Event] = []
 
@@ -123,8 +120,7 @@ async def test_lives_that_get_nothing_through_are_an_outage(autojump_clock: Cloc
     assert recovered == []
 
 
-async def test_a_link_that_had_nothing_to_do_for_a_day_has_worked(autojump_clock: Clock) -> None:
-    """DESIGN 4: a link on an empty queue that breaks after a day spends nothing of its patience, and recovers."""
+async def test_idle_time_does_not_count_as_an_outage(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         for _ in range(3):
@@ -135,8 +131,7 @@ async def test_a_link_that_had_nothing_to_do_for_a_day_has_worked(autojump_clock
     assert runtime.statistics()["q"].restarts == 3
 
 
-async def test_calls_that_break_alone_spend_no_restart(autojump_clock: Clock) -> None:
-    """DESIGN 4, row 'a pooled connection breaks': the call in flight alone; a routine break spends no restart."""
+async def test_isolated_operation_failures_do_not_restart_the_link(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         for _ in range(50):
@@ -148,41 +143,40 @@ async def test_calls_that_break_alone_spend_no_restart(autojump_clock: Clock) ->
     assert acked(runtime) == 50
 
 
-async def test_calls_that_never_succeed_end_the_life(autojump_clock: Clock) -> None:
-    """DESIGN 4: calls that fail over and over are weather of the link, so that it is counted, and gives up."""
+async def test_persistent_operation_failures_end_the_link_session(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
-    heard: list[Event] = []
+    events: list[Event] = []
     with pytest.raises(ExceptionGroup) as caught:
-        async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[heard.append]):
+        async with open_runtime(Subscription(broker.queue("q"), answers()), observers=[events.append]):
             broker.break_calls("q", 10**6)
             await trio.sleep_forever()
     assert [type(error) for error in caught.value.exceptions] == [LinkGaveUp]
-    broke = [event.error for event in heard if isinstance(event, Disconnected)]
-    assert isinstance(broke[0], LinkBroken)
-    assert isinstance(broke[0].__cause__, OperationFailed)
+    errors = [event.error for event in events if isinstance(event, Disconnected)]
+    assert isinstance(errors[0], LinkBroken)
+    assert isinstance(errors[0].__cause__, OperationFailed)
 
 
-async def test_a_place_is_asked_before_each_receive(autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 3.1: each claim asks for the free places, never for none."""
-    rooms: list[int] = []
+async def test_receive_requests_the_number_of_free_slots_and_never_zero(
+    autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits: list[int] = []
     receive = MemoryLink.receive
 
-    async def spied(self: MemoryLink, room: int) -> object:
-        rooms.append(room)
-        return await receive(self, room)
+    async def recording_receive(self: MemoryLink, limit: int) -> object:
+        limits.append(limit)
+        return await receive(self, limit)
 
-    monkeypatch.setattr(MemoryLink, "receive", spied)
+    monkeypatch.setattr(MemoryLink, "receive", recording_receive)
     broker = MemoryBroker()
     broker.fill("q", numbered(40))
     async with open_runtime(Subscription(broker.queue("q", limit=6), answers(taking=1.0), concurrency=3)):
         await broker.until_empty("q")
-    assert rooms[0] == 6
-    assert min(rooms) >= 1
-    assert max(rooms) == 6
+    assert limits[0] == 6
+    assert min(limits) >= 1
+    assert max(limits) == 6
 
 
-async def test_a_bug_of_a_link_ends_the_runtime(autojump_clock: Clock) -> None:
-    """DESIGN 4: what a link raises that is no weather is a bug: it propagates, and nothing is restarted."""
+async def test_an_unexpected_link_error_stops_the_runtime_without_a_restart(autojump_clock: Clock) -> None:
 
     class Broken(ScriptedLink):
         async def settle(self, settlements: object) -> object:  # type: ignore[override]
@@ -193,16 +187,15 @@ async def test_a_bug_of_a_link_ends_the_runtime(autojump_clock: Clock) -> None:
         async with open_runtime(Subscription(queue, answers())) as runtime:
             await trio.sleep_forever()
     assert [type(error) for error in caught.value.exceptions] == [ZeroDivisionError]
-    books = runtime.ledger("q")
-    assert (books.received, books.unknown, books.unsettled) == (3, 1, 2)
-    assert queue.lives == 1
+    ledger = runtime.ledger("q")
+    assert (ledger.received, ledger.unknown, ledger.unsettled) == (3, 1, 2)
+    assert queue.sessions == 1
 
 
-async def test_what_is_unreadable_is_a_delivery(autojump_clock: Clock) -> None:
-    """DESIGN 6 (Runtime): what the transport cannot read is a delivery with a decode failure, never a broken link."""
+async def test_an_unreadable_message_is_a_decode_failure_not_a_link_failure(autojump_clock: Clock) -> None:
 
     class Garbled(ScriptedLink):
-        async def receive(self, room: int) -> list[Received[bytes]]:
+        async def receive(self, limit: int) -> list[Received[bytes]]:
             received = await super().receive(1)
             received[0].unreadable = ValueError("no such section")
             return list(received)
@@ -220,15 +213,15 @@ async def test_what_is_unreadable_is_a_delivery(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
-async def test_a_cancel_between_link_and_channel_loses_nothing(autojump_clock: Clock) -> None:
-    """DESIGN 3.3: between the link's hand-over and the channel there is no checkpoint: received is booked or back."""
-    for again in range(40):
+async def test_cancellation_just_after_receive_loses_no_message(autojump_clock: Clock) -> None:
+    """There must be no checkpoint between `receive` returning and the deliveries being recorded."""
+    for iteration in range(40):
         broker = MemoryBroker()
         with trio.CancelScope() as scope:
             async with open_runtime(Subscription(broker.queue("q"), answers(), concurrency=2)) as runtime:
                 await trio.testing.wait_all_tasks_blocked()
                 broker.fill("q", numbered(3))
-                for _ in range(again % 5):
+                for _ in range(iteration % 5):
                     await trio.lowlevel.checkpoint()
                 scope.cancel()
                 await trio.sleep_forever()
@@ -236,51 +229,52 @@ async def test_a_cancel_between_link_and_channel_loses_nothing(autojump_clock: C
         assert len(broker.ready("q")) == 3 - runtime.ledger("q").acked
 
 
-@pytest.mark.parametrize("ends", ["life", "drain"])
-async def test_a_link_that_knows_of_a_break_before_its_broker_waits_for_the_next_life(
+@pytest.mark.parametrize("ends", ["reconnect", "drain"])
+async def test_a_link_that_detects_connection_loss_before_its_broker_waits_for_a_reconnect(
     ends: str, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 4: after `ConnectionBroken` a link waits for the connection's *next* life, although this one seems up.
-
-    Where that does not come, it tries this one again, once a minute: it has been wrong, or will hear why.
+    """If the broker does not reconnect, the link may have been wrong, so it retries the old connection once a
+    minute.
     """
     attaches: list[float] = []
     attach = MemoryQueue.attach
     half_open = False
 
     @asynccontextmanager
-    async def knowing(self: MemoryQueue, *arguments: Any, **options: Any) -> AsyncGenerator[Link[bytes], None]:
+    async def attach_unless_half_open(
+        self: MemoryQueue, *arguments: Any, **options: Any
+    ) -> AsyncGenerator[Link[bytes], None]:
         attaches.append(trio.current_time())
-        assert len(attaches) < 10, "it does not wait"
+        assert len(attaches) < 10, "the link retries without waiting"
         await trio.lowlevel.checkpoint()
         if half_open:
-            raise ConnectionBroken("gone, and the broker has not heard of it")
+            raise ConnectionBroken("gone, and the broker has not noticed")
         async with attach(self, *arguments, **options) as link:
             yield link
 
-    monkeypatch.setattr(MemoryQueue, "attach", knowing)
+    monkeypatch.setattr(MemoryQueue, "attach", attach_unless_half_open)
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         half_open = True
         broker.sever("q")
         await trio.sleep(150.0)
         assert [round(at) for at in attaches] == [0, 0, 60, 120]
-        assert "has not heard" in runtime.statistics()["q"].degraded[0]
+        assert "has not noticed" in runtime.statistics()["q"].degraded[0]
         half_open = False
         broker.fill("q", [b"x"])
-        if ends == "life":
+        if ends == "reconnect":
             broker.sever_connection()
             await broker.until_empty("q")
             assert runtime.statistics()["q"].degraded == ()
     assert trio.current_time() == (150.0 if ends == "drain" else pytest.approx(attaches[4]))
-    assert len(attaches) == (5 if ends == "life" else 4)
-    assert acked(runtime) == (ends == "life")
+    assert len(attaches) == (5 if ends == "reconnect" else 4)
+    assert acked(runtime) == (ends == "reconnect")
 
 
-async def test_a_connection_that_a_link_was_wrong_about_is_trusted_again(
+async def test_a_connection_is_trusted_again_after_a_successful_attach(
     autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Once a link has attached to it anew, a break of that link alone costs no minute."""
+    """A later failure of only the link does not incur the one-minute wait."""
     attaches: list[float] = []
     attach = MemoryQueue.attach
 
@@ -288,7 +282,7 @@ async def test_a_connection_that_a_link_was_wrong_about_is_trusted_again(
     async def wrong_once(self: MemoryQueue, *arguments: Any, **options: Any) -> AsyncGenerator[Link[bytes], None]:
         attaches.append(trio.current_time())
         if len(attaches) == 2:
-            raise ConnectionBroken("gone, and yet it stands")
+            raise ConnectionBroken("false alarm")
         async with attach(self, *arguments, **options) as link:
             yield link
 
@@ -301,8 +295,7 @@ async def test_a_connection_that_a_link_was_wrong_about_is_trusted_again(
     assert [round(at) for at in attaches] == [0, 0, 60, 100]
 
 
-async def test_what_a_link_has_trouble_with_ends_with_its_life(autojump_clock: Clock) -> None:
-    """A link says *degraded* and *works again* by plain calls; what it never took back does not outlive it."""
+async def test_degradation_reported_by_a_link_is_cleared_when_its_session_ends(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
         link = broker.store("q").links[0]

@@ -1,6 +1,6 @@
-"""What a person reads: refusals of a wrong handler, reasons of drops and dead letters, one traceback per failure."""
+"""Errors and logs for invalid handlers, drops, dead letters and failures; handlers that block the event loop."""
 
-# ruff: noqa: ARG002, ARG004 -- a handler need not look at its delivery
+# ruff: noqa: ARG002, ARG004 -- a handler need not use its delivery
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ async def handler(delivery: Delivery[bytes]) -> Outcome:
     return Ack()
 
 
-def plain(delivery: Delivery[bytes]) -> None:
+def synchronous(delivery: Delivery[bytes]) -> None:
     raise AssertionError("called")
 
 
-def declared(delivery: Delivery[bytes]) -> Awaitable[Outcome]:
+def annotated(delivery: Delivery[bytes]) -> Awaitable[Outcome]:
     return handler(delivery)
 
 
-def declared_in_words(delivery: Delivery[bytes]) -> Coroutine[Any, Any, Outcome]:
+def annotated_with_string(delivery: Delivery[bytes]) -> Coroutine[Any, Any, Outcome]:
     return handler(delivery)
 
 
-declared_in_words.__annotations__["return"] = "Coroutine[Any, Any, Outcome]"
+annotated_with_string.__annotations__["return"] = "Coroutine[Any, Any, Outcome]"
 
 
 @functools.wraps(handler)
@@ -56,7 +56,7 @@ class Handlers:
     async def method(self, delivery: Delivery[bytes]) -> Outcome:
         return Ack()
 
-    def plain(self, delivery: Delivery[bytes]) -> None:
+    def synchronous(self, delivery: Delivery[bytes]) -> None:
         raise AssertionError("called")
 
     @staticmethod
@@ -69,15 +69,15 @@ class AsyncCallable:
         return Ack()
 
 
-class PlainCallable:
+class SyncCallable:
     def __call__(self, delivery: Delivery[bytes]) -> None:
         raise AssertionError("called")
 
 
 GOOD: list[Callable[..., Any]] = [
     handler,
-    declared,
-    declared_in_words,
+    annotated,
+    annotated_with_string,
     wrapped,
     Handlers().method,
     Handlers.static,
@@ -86,11 +86,11 @@ GOOD: list[Callable[..., Any]] = [
     functools.partial(functools.partial(Handlers().method)),
 ]
 BAD: list[Any] = [
-    plain,
-    Handlers().plain,
-    PlainCallable(),
-    functools.partial(plain),
-    lambda delivery: Ack(),  # noqa: ARG005 -- says nothing of what it returns
+    synchronous,
+    Handlers().synchronous,
+    SyncCallable(),
+    functools.partial(synchronous),
+    lambda delivery: Ack(),  # noqa: ARG005 -- has no return annotation
     Handlers,
     Ack,
     print,
@@ -100,8 +100,9 @@ BAD: list[Any] = [
 
 
 @pytest.mark.parametrize("good", GOOD, ids=range(len(GOOD)))
-async def test_what_is_awaited_is_a_handler(good: Callable[..., Any], autojump_clock: Clock) -> None:
-    """DESIGN 6, Runtime: a coroutine function, or a callable that returns an awaitable by its declaration."""
+async def test_async_callables_and_those_annotated_as_awaitable_are_valid_handlers(
+    good: Callable[..., Any], autojump_clock: Clock
+) -> None:
     assert await run_once(good, make_delivery(b"")) == Ack()
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
@@ -111,8 +112,8 @@ async def test_what_is_awaited_is_a_handler(good: Callable[..., Any], autojump_c
 
 
 @pytest.mark.parametrize("bad", BAD, ids=range(len(BAD)))
-async def test_a_plain_function_is_refused_before_it_is_called(bad: Any) -> None:
-    """DESIGN 6, Runtime: five mails, then a dead letter: such a handler is refused when the subscription is made."""
+async def test_a_synchronous_handler_is_rejected_before_it_is_called(bad: Any) -> None:
+    """Otherwise it would repeat its side effects on every attempt and still fail."""
     broker = MemoryBroker()
     with pytest.raises(TypeError, match=r"^q: handler .*must be an async function"):
         Subscription(broker.queue("q"), bad)
@@ -123,7 +124,7 @@ async def test_a_plain_function_is_refused_before_it_is_called(bad: Any) -> None
 
 
 @pytest.mark.parametrize(
-    ("policy", "outcome", "line", "why", "level"),
+    ("policy", "outcome", "status", "why", "level"),
     [
         (Policy(), Drop("paid already"), FinalStatus.DROPPED, "paid already", logging.INFO),
         (Policy(), Drop(), FinalStatus.DROPPED, "", logging.INFO),
@@ -151,16 +152,15 @@ async def test_a_plain_function_is_refused_before_it_is_called(bad: Any) -> None
         ),
     ],
 )
-async def test_why_a_delivery_is_given_up_is_seen(  # noqa: PLR0917 -- as pytest passes them
+async def test_the_reason_for_a_drop_or_dead_letter_is_reported(  # noqa: PLR0917 -- as pytest passes them
     policy: Policy,
     outcome: Outcome | Exception,
-    line: FinalStatus,
+    status: FinalStatus,
     why: str,
     level: int,
     caplog: pytest.LogCaptureFixture,
     autojump_clock: Clock,
 ) -> None:
-    """DESIGN 6, Runtime: `Drop(reason)` and a dead letter's cause are an event, and a line at INFO or WARNING."""
     caplog.set_level(logging.INFO)
     broker, seen = MemoryBroker(), list[GivenUp]()
 
@@ -172,11 +172,11 @@ async def test_why_a_delivery_is_given_up_is_seen(  # noqa: PLR0917 -- as pytest
     async with open_runtime(Subscription(broker.queue("q"), answers(outcome), policy=policy), observers=[observe]):
         await broker.until_empty("q")
     (event,) = seen
-    assert (event.subscription, event.delivery.body, event.line, event.why) == ("q", b"x", line, why)
-    said = [each for each in caplog.records if each.message.startswith("q: delivery 1: ")]
-    assert [(each.levelno, each.message.endswith(f" ({why})")) for each in said] == [(level, bool(why))]
-    (letter,) = broker.ready("dead") if line is FinalStatus.DEAD_LETTERED else [None]
-    assert letter is None or (letter.body, dict(letter.headers)) == (b"x", {})
+    assert (event.subscription, event.delivery.body, event.line, event.why) == ("q", b"x", status, why)
+    records = [each for each in caplog.records if each.message.startswith("q: delivery 1: ")]
+    assert [(each.levelno, each.message.endswith(f" ({why})")) for each in records] == [(level, bool(why))]
+    (message,) = broker.ready("dead") if status is FinalStatus.DEAD_LETTERED else [None]
+    assert message is None or (message.body, dict(message.headers)) == (b"x", {})
 
 
 def broken(body: bytes) -> str:
@@ -184,10 +184,9 @@ def broken(body: bytes) -> str:
 
 
 @pytest.mark.parametrize("dead", [None, "dead"])
-async def test_what_nobody_could_read_is_kept_where_there_is_a_dead_letter(
+async def test_an_undecodable_message_is_dead_lettered_if_possible_and_otherwise_dropped(
     dead: str | None, autojump_clock: Clock
 ) -> None:
-    """DESIGN 6, Runtime: `on_undecodable` is `DeadLetter()` where a dead letter is declared, else `Drop()`."""
     broker = MemoryBroker()
     broker.fill("q", [b"{oops"])
 
@@ -202,8 +201,9 @@ async def test_what_nobody_could_read_is_kept_where_there_is_a_dead_letter(
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dropped" if dead is None else "dead_lettered": 1}
 
 
-async def test_a_handler_that_takes_too_long_is_named(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
-    """DESIGN 2: the failure of `within` says whose it is, and the limit."""
+async def test_a_handler_timeout_names_the_subscription_and_the_limit(
+    caplog: pytest.LogCaptureFixture, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     slow = Subscription(
@@ -214,8 +214,7 @@ async def test_a_handler_that_takes_too_long_is_named(caplog: pytest.LogCaptureF
     assert "orders: the handler was cancelled because it ran longer than within=2.5 s" in caplog.text
 
 
-async def test_a_failed_batch_is_one_traceback(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
-    """Eight deliveries of one failed call: one line, one traceback; each is answered."""
+async def test_a_failed_batch_logs_one_traceback(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(8))
     calls = 0
@@ -233,27 +232,30 @@ async def test_a_failed_batch_is_one_traceback(caplog: pytest.LogCaptureFixture,
     assert "q: the handler failed for deliveries 1, 2, 3, 4, 5 and 3 more; the message will be dropped" in caplog.text
 
 
-async def test_recovery_is_as_loud_as_degradation(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
-    """Who was woken by the one hears the other: both are warnings, and events."""
-    broker, told = ScriptedBroker(), list[Event]()
+async def test_degradation_and_recovery_are_both_warnings(
+    caplog: pytest.LogCaptureFixture, autojump_clock: Clock
+) -> None:
+    """An operator who is alerted to the problem should also see that it ended."""
+    broker, events = ScriptedBroker(), list[Event]()
     broker.errors = [PublishNotAccepted("full")]
 
     def observe(event: Event) -> None:
         if isinstance(event, Degraded | Recovered):
-            told.append(event)
+            events.append(event)
 
-    queue = ScriptedQueue(broker, [b"x"], table=dead_lettered)
+    queue = ScriptedQueue(broker, [b"x"], planner=dead_lettered)
     async with open_runtime(Subscription(queue, answers()), observers=[observe]):
         await trio.sleep(10.0)
-    assert [type(event) for event in told] == [Degraded, Recovered]
-    about = [
+    assert [type(event) for event in events] == [Degraded, Recovered]
+    levels = [
         each.levelno for each in caplog.records if "degraded" in each.message or "no longer failing" in each.message
     ]
-    assert about == [logging.WARNING, logging.WARNING]
+    assert levels == [logging.WARNING, logging.WARNING]
 
 
-async def test_a_loop_that_was_blocked_asks_before_it_gives_up_leases(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: a handler that blocks for longer than a lease, again and again, is called once for each message."""
+async def test_a_handler_that_blocks_for_longer_than_its_lease_is_called_once_per_message(
+    autojump_clock: Clock,
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(6))
     attempts: list[int] = []
@@ -271,7 +273,6 @@ async def test_a_loop_that_was_blocked_asks_before_it_gives_up_leases(autojump_c
 
 
 async def test_a_batch_that_blocks_for_longer_than_its_lease_is_called_once(autojump_clock: Clock) -> None:
-    """DESIGN 3.4: the same for batches."""
     broker = MemoryBroker()
     broker.fill("q", numbered(6))
     calls: list[list[int]] = []

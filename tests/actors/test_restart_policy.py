@@ -1,4 +1,4 @@
-"""actors.restart_policy, pure: when the next life starts, and when it is enough (DESIGN 4, Weather)."""
+"""The restart policy, which decides when to start the next session and when to give up."""
 
 import pytest
 
@@ -9,44 +9,40 @@ from actors.restart_policy import Decision, GiveUp, Restart, RestartPolicy, back
     ("failures", "least", "maximum"), [(1, 0.05, 0.1), (2, 0.1, 0.2), (5, 0.8, 1.6), (20, 15.0, 30.0)]
 )
 def test_backoff_doubles_and_is_capped(failures: int, least: float, maximum: float) -> None:
-    """DESIGN 4: backoff doubles, stays below its cap, and the dice spread it over the upper half."""
+    """Jitter spreads the delay over the upper half of its range."""
     assert backoff(failures, 0.0) == pytest.approx(least)
     assert backoff(failures, 1.0) == pytest.approx(maximum)
 
 
-def test_backoff_of_very_many_failures_is_finite() -> None:
-    """DESIGN 4: an outage that is allowed to last for days does not overflow."""
+def test_backoff_does_not_overflow_after_very_many_failures() -> None:
     assert backoff(10**9, 0.5) == pytest.approx(22.5)
 
 
-def a_life(history: RestartPolicy, failed: float) -> Decision:
-    """One that attached, did one thing, and broke."""
-    history.attached()
-    history.progressed()
-    return history.failed(failed, jitter=0.5)
+def record_session(policy: RestartPolicy, failed: float) -> Decision:
+    """Record a session that attached, made progress and then failed."""
+    policy.attached()
+    policy.progressed()
+    return policy.failed(failed, jitter=0.5)
 
 
-def test_flapping_gives_up_at_the_sixth_break_within_the_period() -> None:
-    """DESIGN 4: more than `intensity` (5) lives that had attached broke within `period` (60 s)."""
-    history = RestartPolicy(0.0)
-    decisions = [a_life(history, 10.0 * n) for n in range(6)]
+def test_flapping_gives_up_at_the_sixth_failure_within_a_minute() -> None:
+    policy = RestartPolicy(0.0)
+    decisions = [record_session(policy, 10.0 * n) for n in range(6)]
     assert [type(each) for each in decisions] == [Restart] * 5 + [GiveUp]
     assert isinstance(decisions[-1], GiveUp)
     assert "flapping" in decisions[-1].why
 
 
-def test_breaks_that_are_far_apart_never_give_up() -> None:
-    """DESIGN 4: flapping counts within 60 s only."""
-    history = RestartPolicy(0.0)
+def test_infrequent_failures_are_always_restarted() -> None:
+    policy = RestartPolicy(0.0)
     for n in range(1000):
-        assert isinstance(a_life(history, 13.0 * n), Restart)
+        assert isinstance(record_session(policy, 13.0 * n), Restart)
 
 
-def test_an_outage_gives_up_after_its_patience() -> None:
-    """DESIGN 4: attempts that never attach go on for `patience` (600 s), with backoff of at most 30 s."""
-    history = RestartPolicy(0.0)
+def test_an_outage_gives_up_after_600_seconds() -> None:
+    policy = RestartPolicy(0.0)
     now, tries = 0.0, 0
-    while isinstance(decision := history.failed(now, jitter=0.999), Restart):
+    while isinstance(decision := policy.failed(now, jitter=0.999), Restart):
         assert decision.delay <= 30.0
         now, tries = now + decision.delay, tries + 1
     assert 600.0 < now <= 630.0
@@ -54,32 +50,29 @@ def test_an_outage_gives_up_after_its_patience() -> None:
     assert "outage" in decision.why
 
 
-def test_patience_begins_when_the_last_life_ended() -> None:
-    """DESIGN 4: `patience` counts since last attached; a life of a day spends nothing of it."""
-    history = RestartPolicy(0.0)
-    assert isinstance(a_life(history, 86_400.0), Restart)
-    assert isinstance(history.failed(86_999.0, jitter=0.5), Restart)
-    assert isinstance(history.failed(87_001.0, jitter=0.5), GiveUp)
+def test_an_outage_is_measured_from_the_end_of_the_last_working_session() -> None:
+    policy = RestartPolicy(0.0)
+    assert isinstance(record_session(policy, 86_400.0), Restart)
+    assert isinstance(policy.failed(86_999.0, jitter=0.5), Restart)
+    assert isinstance(policy.failed(87_001.0, jitter=0.5), GiveUp)
 
 
-def test_attaching_starts_the_backoff_anew() -> None:
-    """DESIGN 4: after a success the first failure waits as the very first."""
-    history = RestartPolicy(0.0)
+def test_a_working_session_resets_the_backoff() -> None:
+    policy = RestartPolicy(0.0)
     for n in range(8):
-        history.failed(float(n), jitter=0.5)
-    a_life(history, 200.0)
-    again = history.failed(300.0, jitter=0.5)
-    assert isinstance(again, Restart)
-    assert again.delay == pytest.approx(backoff(1, 0.5))
+        policy.failed(float(n), jitter=0.5)
+    record_session(policy, 200.0)
+    decision = policy.failed(300.0, jitter=0.5)
+    assert isinstance(decision, Restart)
+    assert decision.delay == pytest.approx(backoff(1, 0.5))
 
 
-def test_lives_that_attach_and_get_nothing_through_are_an_outage() -> None:
-    """DESIGN 4: a life that attached and got no call through counts as outage: its backoff grows, for `patience`."""
-    history = RestartPolicy(0.0)
+def test_sessions_that_attach_without_progress_count_as_an_outage() -> None:
+    policy = RestartPolicy(0.0)
     now, delays = 0.0, list[float]()
     while True:
-        history.attached()
-        decision = history.failed(now + 2.0, jitter=0.999)
+        policy.attached()
+        decision = policy.failed(now + 2.0, jitter=0.999)
         if not isinstance(decision, Restart):
             break
         delays.append(decision.delay)
@@ -89,12 +82,11 @@ def test_lives_that_attach_and_get_nothing_through_are_an_outage() -> None:
     assert "unable to receive" in decision.why
 
 
-def test_one_life_says_nothing_of_the_next() -> None:
-    """DESIGN 4: what the last life did does not count for one that attaches and does nothing."""
-    history = RestartPolicy(0.0)
+def test_progress_does_not_carry_over_to_the_next_session() -> None:
+    policy = RestartPolicy(0.0)
     for n in range(20):
-        history.attached()
-        history.failed(n + 0.5, jitter=0.5)
-    assert isinstance(a_life(history, 31.0), Restart)
-    history.attached()
-    assert history.failed(33.0, jitter=0.0) == Restart(backoff(1, 0.0))
+        policy.attached()
+        policy.failed(n + 0.5, jitter=0.5)
+    assert isinstance(record_session(policy, 31.0), Restart)
+    policy.attached()
+    assert policy.failed(33.0, jitter=0.0) == Restart(backoff(1, 0.0))

@@ -1,6 +1,6 @@
-"""The runtime as a user sees it: what enters, what leaves, what is shared, and the answers to failures (DESIGN 2)."""
+"""The runtime's public behaviour: error policies, exception propagation, shutdown and shared brokers."""
 
-# ruff: noqa: PT012 -- a scenario raises where it ends
+# ruff: noqa: PT012 -- the exception is raised when the block exits
 
 import threading
 from collections.abc import Callable
@@ -21,7 +21,7 @@ class Oops(Exception):
     pass
 
 
-class Worse(Oops):
+class OopsSubclass(Oops):
     pass
 
 
@@ -29,11 +29,10 @@ def integer(body: bytes) -> int:
     return int(body)
 
 
-# --- answers to failures
+# --- error policies
 
 
 async def test_none_means_ack(autojump_clock: Clock) -> None:
-    """DESIGN 2: `None` from a handler means `Ack()`."""
     broker = MemoryBroker()
     broker.fill("q", [b"x", b"y"])
     async with open_runtime(Subscription(broker.queue("q"), answers(None, Ack()))) as runtime:
@@ -42,8 +41,9 @@ async def test_none_means_ack(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("where", ["handler", "decoder", "outcome", "policy"])
-async def test_fail_fast_is_the_default_without_cap_or_dead_letter(where: str, autojump_clock: Clock) -> None:
-    """DESIGN 2: nothing declared → `HandlerFailed(subscription, delivery)` from the cause; it is unsettled."""
+async def test_fail_fast_is_the_default_without_a_retry_limit_or_dead_letter_queue(
+    where: str, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     error = Oops("no")
@@ -77,8 +77,7 @@ async def test_fail_fast_is_the_default_without_cap_or_dead_letter(where: str, a
 
 
 @pytest.mark.parametrize("policy", [Policy(max_attempts=2), Policy(max_attempts=2, dead_letter="dead")])
-async def test_retry_is_the_default_with_a_cap(policy: Policy, autojump_clock: Clock) -> None:
-    """DESIGN 2: `on_error` defaults to `Retry()` where a cap or a dead letter is declared; the cap then ends it."""
+async def test_retry_is_the_default_with_a_retry_limit(policy: Policy, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     calls: list[int] = []
@@ -97,8 +96,8 @@ async def test_retry_is_the_default_with_a_cap(policy: Policy, autojump_clock: C
         assert stored(broker, "dead") == [b"x"]
 
 
-async def test_retry_is_the_default_with_a_dead_letter_alone(autojump_clock: Clock) -> None:
-    """DESIGN 2 and C-3.4: a dead letter without a cap takes every retry, so a failure goes there at once."""
+async def test_retry_is_the_default_with_only_a_dead_letter_queue(autojump_clock: Clock) -> None:
+    """Without a retry limit, the first `Retry` dead-letters the message."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(
@@ -108,39 +107,37 @@ async def test_retry_is_the_default_with_a_dead_letter_alone(autojump_clock: Clo
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
-async def test_failures_are_answered_by_mro(autojump_clock: Clock) -> None:
-    """DESIGN 2: an exception is answered by `failures`, looked up by MRO, else by `on_error`."""
+async def test_failures_are_matched_by_mro_and_fall_back_to_on_error(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
     policy = Policy(failures={Oops: Drop(), KeyError: RetryAfter(5.0)}, on_error=Retry())
-    handler = answers(Worse(), KeyError(), ValueError())
+    handler = answers(OopsSubclass(), KeyError(), ValueError())
     async with open_runtime(Subscription(broker.queue("q"), handler, policy=policy)) as runtime:
         await broker.until_empty("q")
     assert ledger_counts(runtime.ledger("q")) == {"received": 6, "dropped": 1, "delayed": 1, "retried": 1, "acked": 3}
 
 
 @pytest.mark.parametrize(
-    ("group", "line"),
+    ("group", "status"),
     [
-        (lambda: ExceptionGroup("", [Oops(), ExceptionGroup("", [Worse()])]), "dropped"),
+        (lambda: ExceptionGroup("", [Oops(), ExceptionGroup("", [OopsSubclass()])]), "dropped"),
         (lambda: ExceptionGroup("", [Oops(), ValueError()]), "retried"),
     ],
     ids=["all the same", "mixed"],
 )
-async def test_an_exception_group_is_answered_by_its_leaves(
-    group: Callable[[], Exception], line: str, autojump_clock: Clock
+async def test_an_exception_group_is_matched_by_its_leaves(
+    group: Callable[[], Exception], status: str, autojump_clock: Clock
 ) -> None:
-    """DESIGN 2: a group is answered as its leaves where all have the same answer, else by `on_error`."""
+    """If the leaves map to different outcomes, `on_error` applies."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     policy = Policy(failures={Oops: Drop(), ValueError: Ack()}, on_error=Retry())
     async with open_runtime(Subscription(broker.queue("q"), answers(group()), policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert getattr(runtime.ledger("q"), line) == 1
+    assert getattr(runtime.ledger("q"), status) == 1
 
 
-async def test_within_is_a_failure_like_any_other(autojump_clock: Clock) -> None:
-    """DESIGN 2: `within=` ends in `TooSlowError`, which `failures` may answer."""
+async def test_the_policy_can_handle_a_handler_timeout(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     policy = Policy(failures={trio.TooSlowError: Drop()})
@@ -152,8 +149,7 @@ async def test_within_is_a_failure_like_any_other(autojump_clock: Clock) -> None
     assert runtime.ledger("q").dropped == 1
 
 
-async def test_too_slow_is_fail_fast_by_default(autojump_clock: Clock) -> None:
-    """DESIGN 2: a handler that is too slow is a failure, and a failure is answered by `on_error`."""
+async def test_a_handler_timeout_fails_fast_by_default(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
@@ -164,8 +160,8 @@ async def test_too_slow_is_fail_fast_by_default(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("answer", [FailFast(), Ack(), Drop()])
-async def test_a_value_that_is_no_outcome_is_a_failure(answer: object, autojump_clock: Clock) -> None:
-    """DESIGN 2, C-1.1: what is no outcome is a `TypeError`, answered as one; `FailFast()` is no outcome."""
+async def test_an_invalid_return_value_is_handled_as_a_type_error(answer: object, autojump_clock: Clock) -> None:
+    """`FailFast()` is valid in a policy, but a handler cannot return it."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     policy = Policy(failures={TypeError: answer}) if not isinstance(answer, FailFast) else Policy()  # type: ignore[dict-item]
@@ -180,8 +176,7 @@ async def test_a_value_that_is_no_outcome_is_a_failure(answer: object, autojump_
             await broker.until_empty("q")
 
 
-async def test_dead_letter_is_an_answer_whatever_the_attempt(autojump_clock: Clock) -> None:
-    """DESIGN 2: `DeadLetter()` sends it to the dead letter now, although the cap is far."""
+async def test_dead_letter_applies_before_the_retry_limit_is_reached(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     policy = Policy(max_attempts=99, dead_letter="dead", failures={Oops: DeadLetter()})
@@ -191,8 +186,7 @@ async def test_dead_letter_is_an_answer_whatever_the_attempt(autojump_clock: Clo
     assert stored(broker, "dead") == [b"x"]
 
 
-async def test_undecodable_is_dropped_by_default(autojump_clock: Clock) -> None:
-    """DESIGN 6 (Runtime), C-6.3: what breaks the decoder is answered by `on_undecodable`; the handler is not called."""
+async def test_an_undecodable_message_is_dropped_by_default(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"1", b"x", b"2"])
     seen: list[int] = []
@@ -206,8 +200,7 @@ async def test_undecodable_is_dropped_by_default(autojump_clock: Clock) -> None:
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, "dropped": 1}
 
 
-async def test_undecodable_under_retry_meets_the_cap(autojump_clock: Clock) -> None:
-    """C-6.4: *decode* under retry goes through the same cap and dead letter."""
+async def test_the_retry_limit_applies_to_undecodable_messages(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     policy = Policy(max_attempts=3, dead_letter="dead", on_undecodable=Retry())
@@ -220,10 +213,8 @@ async def test_undecodable_under_retry_meets_the_cap(autojump_clock: Clock) -> N
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "retried": 2, "dead_lettered": 1}
 
 
-async def test_a_broken_publisher_of_the_handler_is_no_weather(autojump_clock: Clock) -> None:
-    """DESIGN 4, trap: `FailFast` from a `LinkBroken` of the handler's own publisher ends the runtime, restarts
-    nothing.
-    """
+async def test_link_broken_raised_in_a_handler_is_a_handler_failure(autojump_clock: Clock) -> None:
+    """It must not be mistaken for a transient failure of the subscription's link."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.lose_confirmations("other")
@@ -240,11 +231,10 @@ async def test_a_broken_publisher_of_the_handler_is_no_weather(autojump_clock: C
     assert runtime.statistics()["q"].restarts == 0
 
 
-# --- what leaves, and when
+# --- exception propagation and shutdown
 
 
-async def test_an_exception_of_the_block_alone_leaves_bare(autojump_clock: Clock) -> None:
-    """DESIGN 2: an exception of the block alone leaves as it is, and what is in hand is dropped."""
+async def test_an_exception_in_the_block_propagates_unwrapped(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with pytest.raises(KeyError):
@@ -255,8 +245,7 @@ async def test_an_exception_of_the_block_alone_leaves_bare(autojump_clock: Clock
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
 
 
-async def test_a_group_of_the_block_leaves_as_it_is(autojump_clock: Clock) -> None:
-    """DESIGN 2: an exception of the block alone leaves bare, also where it is a group."""
+async def test_an_exception_group_in_the_block_propagates_unchanged(autojump_clock: Clock) -> None:
     group = ExceptionGroup("mine", [KeyError(), ExceptionGroup("inner", [ValueError()])])
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(Subscription(MemoryBroker().queue("q"), answers())):
@@ -264,8 +253,7 @@ async def test_a_group_of_the_block_leaves_as_it_is(autojump_clock: Clock) -> No
     assert repr(caught.value) == repr(group)
 
 
-async def test_block_and_runtime_leave_as_one_flat_group(autojump_clock: Clock) -> None:
-    """DESIGN 2: the block fails while the runtime fails: one flat group with both."""
+async def test_block_and_runtime_errors_form_one_flat_group(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
@@ -277,8 +265,7 @@ async def test_block_and_runtime_leave_as_one_flat_group(autojump_clock: Clock) 
     assert {type(error) for error in caught.value.exceptions} == {HandlerFailed, KeyError}
 
 
-async def test_two_failures_leave_as_one_flat_group(autojump_clock: Clock) -> None:
-    """DESIGN 2: what the runtime raises later leaves as one flat `ExceptionGroup`."""
+async def test_concurrent_handler_failures_form_one_flat_group(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     release = trio.Event()
 
@@ -296,10 +283,7 @@ async def test_two_failures_leave_as_one_flat_group(autojump_clock: Clock) -> No
     assert {type(error) for error in caught.value.exceptions} == {HandlerFailed}
 
 
-async def test_an_error_beside_a_cancel_leaves_as_one_flat_base_group(autojump_clock: Clock) -> None:
-    """DESIGN 2: with `Cancelled` among its leaves it is one flat `BaseExceptionGroup`; outside only the error is
-    left.
-    """
+async def test_an_error_and_a_cancellation_form_one_flat_base_group(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     inside: list[BaseException] = []
@@ -328,7 +312,6 @@ async def test_an_error_beside_a_cancel_leaves_as_one_flat_base_group(autojump_c
 
 
 async def test_the_body_is_cancelled_when_the_runtime_fails(autojump_clock: Clock) -> None:
-    """DESIGN 2: the block's body is cancelled when the runtime fails."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     ended: list[str] = []
@@ -343,19 +326,18 @@ async def test_the_body_is_cancelled_when_the_runtime_fails(autojump_clock: Cloc
     assert trio.current_time() == 2.0
 
 
-@pytest.mark.parametrize("again", range(sized(fast=4, full=10, long=20)))
-async def test_finished_is_cancelled_with_the_body_on_failure(again: int, autojump_clock: Clock) -> None:
-    """DESIGN 2: on failure `finished()` is cancelled with the body, so that a line after it means success."""
+@pytest.mark.parametrize("iteration", range(sized(fast=4, full=10, long=20)))
+async def test_finished_is_cancelled_with_the_body_on_failure(iteration: int, autojump_clock: Clock) -> None:
+    """Code after `await runtime.finished()` can therefore assume success."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     with pytest.raises(ExceptionGroup):
         async with open_runtime(Subscription(broker.queue("q"), answers(Oops()))) as runtime:
             await runtime.finished()
-            pytest.fail("finished although it failed")
+            pytest.fail("finished() returned although the runtime failed")
 
 
 async def test_finished_returns_after_a_drain(autojump_clock: Clock) -> None:
-    """DESIGN 2: after a drain the body goes on, and `finished()` returns once all has been settled."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     async with open_runtime(Subscription(broker.queue("q"), answers(taking=3.0))) as runtime:
@@ -371,8 +353,7 @@ async def test_finished_returns_after_a_drain(autojump_clock: Clock) -> None:
     assert trio.current_time() == 13.0
 
 
-async def test_finished_returns_beside_run_that_raises(autojump_clock: Clock) -> None:
-    """DESIGN 2: under `nursery.start(runtime.run)` `finished()` returns on failure, and `run` raises."""
+async def test_finished_returns_when_run_raises_in_another_task(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     runtime = Runtime(Subscription(broker.queue("q"), answers(Oops())))
@@ -396,7 +377,6 @@ async def test_finished_returns_beside_run_that_raises(autojump_clock: Clock) ->
 
 
 async def test_leaving_the_block_drains(autojump_clock: Clock) -> None:
-    """DESIGN 2: leaving the block normally drains: what is in hand is settled normally, the rest stays."""
     broker = MemoryBroker()
     broker.fill("q", numbered(5))
     async with open_runtime(Subscription(broker.queue("q", limit=1), answers(taking=2.0))) as runtime:
@@ -406,8 +386,7 @@ async def test_leaving_the_block_drains(autojump_clock: Clock) -> None:
     assert stored(broker, "q") == numbered(5)[2:]
 
 
-async def test_cancelling_the_block_drops(autojump_clock: Clock) -> None:
-    """DESIGN 2: leaving by cancellation drops: what is in hand is unsettled, at once."""
+async def test_cancelling_the_block_leaves_deliveries_unsettled(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(5))
     with trio.move_on_after(3.0):
@@ -418,8 +397,7 @@ async def test_cancelling_the_block_drops(autojump_clock: Clock) -> None:
     assert stored(broker, "q") == numbered(5)[1:]
 
 
-async def test_one_that_gives_up_takes_the_runtime_with_it(autojump_clock: Clock) -> None:
-    """DESIGN 2: one subscription that gives up takes the runtime with it; the others' deliveries are unsettled."""
+async def test_a_subscription_that_gives_up_stops_the_runtime(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("b", [b"x"])
     with pytest.raises(ExceptionGroup) as caught:
@@ -434,7 +412,6 @@ async def test_one_that_gives_up_takes_the_runtime_with_it(autojump_clock: Clock
 
 
 async def test_a_runtime_runs_once(autojump_clock: Clock) -> None:
-    """DESIGN 2: a `Runtime` is for one `run`."""
     runtime = Runtime(Subscription(MemoryBroker().queue("q"), answers()))
     runtime.drain()
     await runtime.run()
@@ -442,8 +419,7 @@ async def test_a_runtime_runs_once(autojump_clock: Clock) -> None:
         await runtime.run()
 
 
-def test_what_a_runtime_refuses() -> None:
-    """DESIGN 2: bad arguments are `ValueError` at construction, without a running loop."""
+def test_runtime_validates_its_arguments() -> None:
     queue = MemoryBroker().queue("q")
     with pytest.raises(ValueError, match="at least one subscription"):
         Runtime()
@@ -456,8 +432,7 @@ def test_what_a_runtime_refuses() -> None:
         Runtime(Subscription(queue, answers())).ledger("r")
 
 
-def test_what_a_subscription_refuses() -> None:
-    """DESIGN 2: so do subscriptions, each naming its argument."""
+def test_subscription_validates_its_arguments() -> None:
     queue = MemoryBroker().queue("q")
 
     class Named:
@@ -477,7 +452,6 @@ def test_what_a_subscription_refuses() -> None:
 
 
 async def test_publishing_needs_an_open_broker(autojump_clock: Clock) -> None:
-    """DESIGN 2, C-9.2: `NotConnected` before opening and after closing; a publisher made before works in between."""
     broker = MemoryBroker()
     publisher = broker.publisher("q")
     with pytest.raises(NotConnected):
@@ -490,8 +464,7 @@ async def test_publishing_needs_an_open_broker(autojump_clock: Clock) -> None:
     assert acked(runtime) == 1
 
 
-async def test_a_publish_waits_for_the_next_life(autojump_clock: Clock) -> None:
-    """DESIGN 2: in weather `publish` waits for the connection's next life, and goes out once."""
+async def test_a_publish_waits_for_the_reconnect(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
 
@@ -506,8 +479,7 @@ async def test_a_publish_waits_for_the_next_life(autojump_clock: Clock) -> None:
     assert stored(broker, "other") == [b"late"]
 
 
-async def test_a_publish_on_the_wire_breaks(autojump_clock: Clock) -> None:
-    """DESIGN 2: a publish that was on the wire at the break raises `LinkBroken` and is never resent by itself."""
+async def test_an_interrupted_publish_raises_and_is_not_resent(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.slow_publishes("other", 5.0)
     async with open_runtime(Subscription(broker.queue("q"), answers())), trio.open_nursery() as nursery:
@@ -524,8 +496,7 @@ async def test_a_publish_on_the_wire_breaks(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("through", ["connect", "connected"])
-async def test_a_runtime_shares_a_broker_that_is_open(through: str, autojump_clock: Clock) -> None:
-    """DESIGN 2: a broker that somebody opened is shared by a runtime, and not closed by it."""
+async def test_a_runtime_shares_an_open_broker_and_does_not_close_it(through: str, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with broker.connect() if through == "connect" else connected(broker):
         for number in range(3):
@@ -537,8 +508,7 @@ async def test_a_runtime_shares_a_broker_that_is_open(through: str, autojump_clo
     assert not broker.is_open
 
 
-async def test_two_runtimes_share_a_broker(autojump_clock: Clock) -> None:
-    """DESIGN 2: who wants independence runs two runtimes: the failure of one does not touch the other."""
+async def test_runtimes_that_share_a_broker_fail_independently(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("bad", [b"x"])
     async with connected(broker), open_runtime(Subscription(broker.queue("good"), answers())) as good:
@@ -550,8 +520,7 @@ async def test_two_runtimes_share_a_broker(autojump_clock: Clock) -> None:
     assert acked(good, "good") == 1
 
 
-async def test_a_dead_letter_on_another_broker(autojump_clock: Clock) -> None:
-    """DESIGN 2: `dead_letter` may be a publisher of another broker; the runtime opens that one too."""
+async def test_the_runtime_opens_and_closes_the_dead_letter_broker(autojump_clock: Clock) -> None:
     here, there = MemoryBroker("here"), MemoryBroker("there")
     here.fill("q", [b"x"])
     policy = Policy(max_attempts=1, dead_letter=there.publisher("dead"))
@@ -562,8 +531,7 @@ async def test_a_dead_letter_on_another_broker(autojump_clock: Clock) -> None:
     assert not there.is_open
 
 
-async def test_the_runtime_reads_as_a_service(autojump_clock: Clock) -> None:
-    """DESIGN 2: `runtime.statistics()` says what each subscription is doing."""
+async def test_statistics_describe_a_running_subscription(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(3))
     async with open_runtime(Subscription(broker.queue("q"), answers(taking=1.0))) as runtime:
@@ -576,8 +544,7 @@ async def test_the_runtime_reads_as_a_service(autojump_clock: Clock) -> None:
         await broker.until_empty("q")
 
 
-def test_a_drain_from_another_thread_is_carried_into_the_loop() -> None:
-    """DESIGN 4: from a thread it begins a moment later, and leaves no later drain deaf."""
+def test_drain_can_be_called_from_another_thread() -> None:
 
     async def main(early: bool) -> Runtime:
         broker = MemoryBroker()

@@ -1,6 +1,4 @@
-"""actors.settlement_retrier: what was not applied is said again; the handler is not called again for it (DESIGN
-3.8).
-"""
+"""A settlement that was not applied is retried without calling the handler again."""
 
 from __future__ import annotations
 
@@ -27,8 +25,8 @@ from tests.actors.doubles import (
 )
 
 
-class Calls:
-    """A handler that remembers when it was called for what."""
+class RecordingHandler:
+    """A handler that records the time and message body of each call."""
 
     def __init__(self, outcome: Outcome | None = None) -> None:
         self.seen: list[tuple[float, bytes]] = []
@@ -41,12 +39,11 @@ class Calls:
 
 @pytest.mark.parametrize("settles", SettlementMode)
 @pytest.mark.parametrize("concurrency", [1, 3])
-async def test_said_again_after_1_2_4_and_at_most_60_seconds(
+async def test_the_retry_delay_doubles_from_1_to_60_seconds(
     settles: SettlementMode, concurrency: int, autojump_clock: Clock
 ) -> None:
-    """The waits double from 1 s to 60 s; the handler is called once; then it is said."""
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], settles=settles, verdicts=[NotApplied("no")] * 9)
-    handler = Calls()
+    handler = RecordingHandler()
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         waits = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0, 60.0]
         await trio.sleep(sum(waits) - 0.5)
@@ -54,16 +51,17 @@ async def test_said_again_after_1_2_4_and_at_most_60_seconds(
         await trio.sleep(1.0)
         assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
     assert handler.seen == [(0.0, b"x")]
-    assert queue.said == [(b"x", "accept")]
+    assert queue.settled == [(b"x", "accept")]
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_others_go_on_until_every_place_is_held(concurrency: int, autojump_clock: Clock) -> None:
-    """Its slot is given back, its place is kept: with all places held the line stands, and goes on after."""
+async def test_a_waiting_settlement_keeps_its_in_flight_slot_but_frees_the_worker(
+    concurrency: int, autojump_clock: Clock
+) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(6))
     broker.refuse_settlements("q", 3)
-    handler = Calls()
+    handler = RecordingHandler()
     queue = broker.queue("q", limit=3)
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await trio.sleep(0.9)
@@ -74,12 +72,11 @@ async def test_others_go_on_until_every_place_is_held(concurrency: int, autojump
     assert ledger_counts(runtime.ledger("q")) == {"received": 6, "acked": 6}
 
 
-async def test_a_lease_is_kept_meanwhile(autojump_clock: Clock) -> None:
-    """Nobody else gets it, however often it must be said."""
+async def test_the_lease_is_renewed_between_retries(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
     broker.refuse_settlements("q", 6)
-    handler = Calls()
+    handler = RecordingHandler()
     queue = broker.queue("q", lease=3.0)
     async with (
         open_runtime(Subscription(queue, handler), Subscription(queue, handler, name="rival")) as runtime,
@@ -90,8 +87,7 @@ async def test_a_lease_is_kept_meanwhile(autojump_clock: Clock) -> None:
     assert runtime.ledger("q").acked + runtime.ledger("rival").acked == 1
 
 
-async def test_one_that_is_lost_while_it_waits_returns_its_place(autojump_clock: Clock) -> None:
-    """Superseded by the link's own word: nothing more is said for it, and another delivery is taken."""
+async def test_a_delivery_lost_between_retries_frees_its_slot(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2))
     broker.refuse_settlements("q", 1)
@@ -102,20 +98,18 @@ async def test_one_that_is_lost_while_it_waits_returns_its_place(autojump_clock:
         broker.expire("q")
         await broker.until_empty("q")
         assert runtime.statistics()["q"].degraded == ()
-    books = runtime.ledger("q")
-    assert (books.superseded, books.acked + books.dropped) == (1, 2)
+    ledger = runtime.ledger("q")
+    assert (ledger.superseded, ledger.acked + ledger.dropped) == (1, 2)
 
 
-async def test_a_verdict_of_a_later_try_counts(autojump_clock: Clock) -> None:
-    """The second try may find that somebody else has the row."""
+async def test_a_retry_that_finds_the_lease_lost_supersedes_the_delivery(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no"), LeaseLost("gone")])
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(2.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
 
 
-async def test_the_copy_goes_out_once_when_the_verb_was_said(autojump_clock: Clock) -> None:
-    """Its room is kept while it waits: not applied owes no copy, said owes one."""
+async def test_the_retry_copy_is_published_once_after_the_settlement_succeeds(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, [b"x"], copies=1, verdicts=[NotApplied("no")] * 2)
     async with open_runtime(Subscription(queue, answers(RetryAfter(5.0)))) as runtime:
@@ -127,10 +121,9 @@ async def test_the_copy_goes_out_once_when_the_verb_was_said(autojump_clock: Clo
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
-async def test_a_drain_tries_soon_and_leaves_it_at_the_end_of_grace(
+async def test_a_drain_shortens_the_backoff_and_stops_retrying_after_the_grace_period(
     settles: SettlementMode, autojump_clock: Clock
 ) -> None:
-    """A drain does not wait out a minute's backoff; what is never applied is unsettled when the grace is over."""
     verdicts = [NotApplied("no")] * 6
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], settles=settles, verdicts=verdicts)
     async with open_runtime(Subscription(queue, answers()), grace=10.0) as runtime:
@@ -139,16 +132,15 @@ async def test_a_drain_tries_soon_and_leaves_it_at_the_end_of_grace(
     assert trio.current_time() < 41.0
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], settles=settles, verdicts=[NotApplied("no")] * 10_000)
-    begun = trio.current_time()
+    start = trio.current_time()
     async with open_runtime(Subscription(queue, answers()), grace=10.0) as runtime:
         await trio.sleep(1.0)
-    assert trio.current_time() == begun + 11.0
+    assert trio.current_time() == start + 11.0
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
     assert 9_000 < len(queue.verdicts) < 9_990
 
 
-async def test_grace_ends_while_it_is_being_said_again(autojump_clock: Clock) -> None:
-    """A verb that is on the wire when the grace ends is waited for: its verdict decides."""
+async def test_a_retry_in_progress_may_finish_after_the_grace_period(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no")])
     async with open_runtime(Subscription(queue, answers()), grace=1.0) as runtime:
         await trio.sleep(0.8)
@@ -156,9 +148,8 @@ async def test_grace_ends_while_it_is_being_said_again(autojump_clock: Clock) ->
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
-@pytest.mark.parametrize("what", ["sever", "cancel"])
-async def test_nothing_is_marked_when_the_life_has_ended(what: str, autojump_clock: Clock) -> None:
-    """What waits is unsettled, and *degraded* does not outlive it."""
+@pytest.mark.parametrize("fault", ["sever", "cancel"])
+async def test_the_degraded_state_is_cleared_when_the_link_session_ends(fault: str, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(20))
     broker.refuse_settlements("q", 7)
@@ -167,9 +158,9 @@ async def test_nothing_is_marked_when_the_life_has_ended(what: str, autojump_clo
             Subscription(broker.queue("q"), answers(then=RetryAfter(0.2), taking=0.01), concurrency=4)
         ) as runtime:
             await trio.sleep(0.5)
-            (mark,) = runtime.statistics()["q"].degraded
-            assert mark.startswith("settling: ")
-            if what == "cancel":
+            (reason,) = runtime.statistics()["q"].degraded
+            assert reason.startswith("settling: ")
+            if fault == "cancel":
                 scope.cancel()
             else:
                 broker.sever("q")
@@ -180,12 +171,11 @@ async def test_nothing_is_marked_when_the_life_has_ended(what: str, autojump_clo
 
 
 @pytest.mark.slow
-async def test_many_are_said_together(autojump_clock: Clock) -> None:
-    """Two thousand refused ones are no hot loop: so many tries of each, each try one call for all."""
+async def test_many_settlements_are_retried_in_one_call(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(2000))
     broker.refuse_settlements("q", 4000)
-    handler = Calls()
+    handler = RecordingHandler()
     settled: list[int] = []
     queue = broker.queue("q", limit=2000)
     async with open_runtime(Subscription(queue, handler, concurrency=8), observers=[]) as runtime:
@@ -193,19 +183,18 @@ async def test_many_are_said_together(autojump_clock: Clock) -> None:
         assert isinstance(link, MemoryLink)
         settle = link.settle
 
-        async def counted(settlements: Any) -> Any:
+        async def counting_settle(settlements: Any) -> Any:
             settled.append(len(settlements))
             return await settle(settlements)
 
-        link.settle = counted  # type: ignore[method-assign]
+        link.settle = counting_settle  # type: ignore[method-assign]
         await trio.sleep(10.0)
     assert runtime.ledger("q").acked == len(handler.seen) == 2000
     assert len([count for count in settled if count == 2000]) >= 2
     assert len(settled) < 400
 
 
-async def test_a_batch_is_said_again_row_by_row_as_it_was_refused(autojump_clock: Clock) -> None:
-    """Where verbs are said alone a batch is one call; what of it was not applied is said again, the rest is not."""
+async def test_only_the_failed_settlements_of_a_batch_are_retried(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(
         ScriptedBroker(), numbered(4), settles=SettlementMode.ALONE, verdicts=[None, NotApplied("no"), None]
     )
@@ -218,29 +207,27 @@ async def test_a_batch_is_said_again_row_by_row_as_it_was_refused(autojump_clock
     async with open_runtime(BatchSubscription(queue, handler, size=4)) as runtime:
         await trio.sleep(2.0)
     assert calls == [4]
-    assert queue.said == [(b"0", "accept"), (b"2", "accept"), (b"3", "accept"), (b"1", "accept")]
+    assert queue.settled == [(b"0", "accept"), (b"2", "accept"), (b"3", "accept"), (b"1", "accept")]
     assert ledger_counts(runtime.ledger("q")) == {"received": 4, "acked": 4}
 
 
 @pytest.mark.parametrize("settles", SettlementMode)
-async def test_a_finish_that_is_refused_after_a_dead_letter_publishes_no_second_one(
+async def test_retrying_a_settlement_does_not_republish_its_dead_letter(
     settles: SettlementMode, autojump_clock: Clock
 ) -> None:
-    """What stood before the verb is done: only the verb is said again."""
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
-    abroad = MemoryBroker("abroad")
-    policy = Policy(max_attempts=1, dead_letter=abroad.publisher("dead"))
+    remote = MemoryBroker("abroad")
+    policy = Policy(max_attempts=1, dead_letter=remote.publisher("dead"))
     broker.refuse_settlements("q", 3)
     queue = broker.queue("q", settles=settles)
     async with open_runtime(Subscription(queue, answers(then=Retry()), policy=policy)) as runtime:
         await broker.until_empty("q")
-    assert bodies(abroad.ready("dead")) == [b"x"]
+    assert bodies(remote.ready("dead")) == [b"x"]
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "dead_lettered": 1}
 
 
-async def test_a_settlement_that_hangs_while_it_is_said_again_is_bounded(autojump_clock: Clock) -> None:
-    """Cancelled on the wire, also of a second try: unknown."""
+async def test_a_cancelled_retry_is_recorded_as_unknown(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no")])
     with trio.move_on_after(5.0):
         async with open_runtime(Subscription(queue, answers())) as runtime:

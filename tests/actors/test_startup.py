@@ -1,8 +1,6 @@
-"""The start of a runtime: everybody is tried, nobody takes before all are attached, and refusals leave flat (DESIGN
-2).
-"""
+"""Startup tries every subscription, receives nothing until all are attached, and reports all refusals together."""
 
-# ruff: noqa: PT012, ARG002 -- a scenario raises where it ends; a stage does not need every argument
+# ruff: noqa: PT012, ARG002 -- the exception is raised when the block exits; a test double does not need every argument
 
 import math
 from collections.abc import AsyncGenerator
@@ -20,30 +18,27 @@ from settlement import Delivery, Policy, Retry
 from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, acked, answers, stored
 
 
-async def test_a_refusal_leaves_bare(autojump_clock: Clock) -> None:
-    """DESIGN 2: one refusal leaves as a bare `LinkRefused` that names its subscription; the block is never entered."""
+async def test_a_single_refusal_is_unwrapped_and_names_its_subscription(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.refuse("q")
     with pytest.raises(LinkRefused, match=r"^orders: "):
         async with open_runtime(Subscription(broker.queue("q"), answers(), name="orders")):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert not broker.is_open
 
 
-async def test_several_refusals_leave_as_one_group(autojump_clock: Clock) -> None:
-    """DESIGN 2: start-up tries every subscription; several refusals are one flat `ExceptionGroup`, each named."""
+async def test_several_refusals_form_one_flat_group(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     for name in "ac":
         broker.refuse(name)
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(*(Subscription(broker.queue(name), answers()) for name in "abc")):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert sorted(str(error)[:2] for error in caught.value.exceptions) == ["a:", "c:"]
     assert [type(error) for error in caught.value.exceptions] == [LinkRefused, LinkRefused]
 
 
-async def test_run_raises_a_refusal_bare_too(autojump_clock: Clock) -> None:
-    """DESIGN 2: `await nursery.start(runtime.run)` raises what `open_runtime` raises."""
+async def test_run_also_raises_a_refusal_unwrapped(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.refuse("q")
     runtime = Runtime(Subscription(broker.queue("q"), answers()))
@@ -51,17 +46,15 @@ async def test_run_raises_a_refusal_bare_too(autojump_clock: Clock) -> None:
         await runtime.run()
 
 
-async def test_a_refused_connection_is_a_refusal(autojump_clock: Clock) -> None:
-    """DESIGN 4: a connection that is refused at start-up is final, and leaves bare."""
+async def test_a_refused_connection_fails_startup(autojump_clock: Clock) -> None:
     broker = MemoryBroker("far")
     broker.refuse_connection()
     with pytest.raises(LinkRefused, match="far"):
         async with open_runtime(Subscription(broker.queue("q"), answers())):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
 
 
-async def test_a_refusal_waits_until_the_others_were_heard(autojump_clock: Clock) -> None:
-    """DESIGN 4: a refusal is raised once every other subscription has attached, been refused, or failed once."""
+async def test_a_refusal_is_raised_once_every_subscription_has_been_tried(autojump_clock: Clock) -> None:
     near, far = MemoryBroker("near"), MemoryBroker("far")
     near.refuse("q")
     far.break_connects(1000)
@@ -72,12 +65,11 @@ async def test_a_refusal_waits_until_the_others_were_heard(autojump_clock: Clock
             Subscription(near.queue("flaky"), answers()),
             Subscription(far.queue("far"), answers()),
         ):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert trio.current_time() < 1.0
 
 
-async def test_nothing_is_taken_before_all_are_attached(autojump_clock: Clock) -> None:
-    """DESIGN 2: no delivery is taken before all links are attached, although one waits for the weather."""
+async def test_nothing_is_received_before_all_links_are_attached(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("a", [b"x"])
     broker.break_attaches("b", 3)
@@ -102,19 +94,18 @@ async def test_nothing_is_taken_before_all_are_attached(autojump_clock: Clock) -
     assert taken == [attached["b"]]
 
 
-async def test_weather_at_start_up_gives_up_in_the_end(autojump_clock: Clock) -> None:
-    """DESIGN 4: an outage at start-up ends in `LinkGaveUp` from the last break, after `patience`."""
+async def test_an_outage_at_startup_eventually_gives_up(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.break_attaches("q", 10**6)
     with pytest.raises(LinkGaveUp, match="outage") as caught:
         async with open_runtime(Subscription(broker.queue("q"), answers())):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert "injected by break_attaches" in str(caught.value.__cause__)
     assert 600.0 < trio.current_time() < 700.0
 
 
-async def test_a_subscription_may_be_named_as_its_broker(autojump_clock: Clock) -> None:
-    """DESIGN 2: entered when every *link* is attached, also where a broker and a subscription share a name."""
+async def test_a_subscription_may_have_the_same_name_as_its_broker(autojump_clock: Clock) -> None:
+    """Startup must not mistake the open connection for the attached link."""
     broker = MemoryBroker("orders")
     broker.break_attaches("orders", 3)
     async with open_runtime(Subscription(broker.queue("orders"), answers())) as runtime:
@@ -122,7 +113,6 @@ async def test_a_subscription_may_be_named_as_its_broker(autojump_clock: Clock) 
 
 
 async def test_two_brokers_may_share_a_name(autojump_clock: Clock) -> None:
-    """DESIGN 2: every broker that a runtime reaches is opened before the block is entered, whatever their names."""
     one, two = MemoryBroker(), MemoryBroker()
     two.break_connects(3)
     async with open_runtime(Subscription(one.queue("q"), answers(), policy=Policy(dead_letter=two.publisher("dead")))):
@@ -131,19 +121,17 @@ async def test_two_brokers_may_share_a_name(autojump_clock: Clock) -> None:
     assert stored(two, "x") == [b""]
 
 
-async def test_two_refused_brokers_of_one_name_are_two_refusals(autojump_clock: Clock) -> None:
-    """DESIGN 2: several refusals leave as one group, one each."""
+async def test_refusals_from_brokers_with_the_same_name_are_both_reported(autojump_clock: Clock) -> None:
     one, two = MemoryBroker(), MemoryBroker()
     one.refuse_connection()
     two.refuse_connection()
     with pytest.raises(ExceptionGroup) as caught:
         async with open_runtime(Subscription(one.queue("a"), answers()), Subscription(two.queue("b"), answers())):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert len(caught.value.exceptions) == 2
 
 
-async def test_a_bug_at_start_up_propagates(autojump_clock: Clock) -> None:
-    """DESIGN 4: anything that is no weather is a bug and propagates, also from an attach."""
+async def test_an_unexpected_error_at_startup_propagates(autojump_clock: Clock) -> None:
 
     class Broken(ScriptedQueue):
         def attach(self, *_: object, **__: object) -> object:  # type: ignore[override]
@@ -151,32 +139,29 @@ async def test_a_bug_at_start_up_propagates(autojump_clock: Clock) -> None:
 
     with pytest.raises(ZeroDivisionError):
         async with open_runtime(Subscription(Broken(ScriptedBroker()), answers())):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
 
 
-async def test_refusal_under_an_outside_cancel(autojump_clock: Clock) -> None:
-    """DESIGN 4: a cancelled start-up ends at once, although a link never attaches."""
+async def test_cancellation_ends_startup_immediately(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.break_attaches("q", 10**6)
     with trio.move_on_after(7.0) as scope:
         async with open_runtime(Subscription(broker.queue("q"), answers())):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert scope.cancelled_caught
     assert trio.current_time() == 7.0
 
 
-async def test_connected_raises_a_refusal_bare(autojump_clock: Clock) -> None:
-    """DESIGN 2: `connected(broker)` raises a bare `LinkRefused` where the broker says no at first."""
+async def test_connected_raises_a_refusal_unwrapped(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.refuse_connection()
     with pytest.raises(LinkRefused):
         async with connected(broker):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert not broker.is_open
 
 
-async def test_connected_gives_up_bare(autojump_clock: Clock) -> None:
-    """DESIGN 4: `connected(broker)` raises a bare `LinkGaveUp` after too much weather, and cancels the block."""
+async def test_connected_raises_link_gave_up_unwrapped(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     with pytest.raises(LinkGaveUp, match="outage"):
         async with connected(broker):
@@ -185,8 +170,7 @@ async def test_connected_gives_up_bare(autojump_clock: Clock) -> None:
             await trio.sleep(math.inf)
 
 
-async def test_connected_leaves_an_exception_of_the_block_bare(autojump_clock: Clock) -> None:
-    """DESIGN 2: an exception of the block alone leaves as it is."""
+async def test_connected_propagates_an_exception_in_the_block_unwrapped(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     with pytest.raises(KeyError):
         async with connected(broker):
@@ -194,8 +178,7 @@ async def test_connected_leaves_an_exception_of_the_block_bare(autojump_clock: C
     assert not broker.is_open
 
 
-async def test_connected_lives_through_weather(autojump_clock: Clock) -> None:
-    """DESIGN 2: in weather `publish` waits for the next life."""
+async def test_connected_survives_transient_failures(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with connected(broker):
         for number in range(4):
@@ -205,8 +188,7 @@ async def test_connected_lives_through_weather(autojump_clock: Clock) -> None:
     assert stored(broker, "q") == [b"0", b"1", b"2", b"3"]
 
 
-async def test_a_refusal_after_start_up_is_weather(autojump_clock: Clock) -> None:
-    """DESIGN 4: after start-up a refusal is weather: degraded, then recovered, and the line goes on."""
+async def test_a_refusal_after_startup_is_a_transient_failure(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     async with open_runtime(Subscription(broker.queue("q"), answers(), policy=Policy(on_error=Retry()))) as runtime:
         broker.refuse("q")
@@ -223,8 +205,7 @@ async def test_a_refusal_after_start_up_is_weather(autojump_clock: Clock) -> Non
     assert acked(runtime) == 1
 
 
-async def test_a_slow_refusal_is_waited_for(autojump_clock: Clock) -> None:
-    """DESIGN 4: a refusal is raised once every other subscription was heard, so that a slow refusal is not hidden."""
+async def test_startup_waits_for_a_slow_refusal(autojump_clock: Clock) -> None:
 
     class Slow(ScriptedQueue):
         @asynccontextmanager
@@ -248,13 +229,12 @@ async def test_a_slow_refusal_is_waited_for(autojump_clock: Clock) -> None:
         async with open_runtime(
             Subscription(broker.queue("q"), answers()), Subscription(Slow(ScriptedBroker(), name="slow"), answers())
         ):
-            pytest.fail("entered")
+            pytest.fail("the block was entered")
     assert sorted(str(error).split(":")[0] for error in caught.value.exceptions) == ["q", "slow"]
 
 
 @pytest.mark.parametrize("refused", [1, 2])
-async def test_a_refusal_beside_a_shared_broker_between_two_lives(refused: int, autojump_clock: Clock) -> None:
-    """DESIGN 4: a refusal is raised once every other was heard; one without a connection cannot attach, and was."""
+async def test_a_refusal_does_not_wait_for_a_disconnected_shared_broker(refused: int, autojump_clock: Clock) -> None:
     shared, other = MemoryBroker("shared"), MemoryBroker("other")
     names = [f"no{number}" for number in range(refused)]
     for name in names:
@@ -268,7 +248,7 @@ async def test_a_refusal_beside_a_shared_broker_between_two_lives(refused: int, 
                 Subscription(shared.queue("q"), answers()),
                 *(Subscription(other.queue(name), answers()) for name in names),
             ):
-                pytest.fail("entered")
+                pytest.fail("the block was entered")
         assert trio.current_time() == 1.0
         assert not other.is_open
     error = caught.value
@@ -276,8 +256,7 @@ async def test_a_refusal_beside_a_shared_broker_between_two_lives(refused: int, 
     assert sorted(str(each).split(":")[0] for each in errors) == names
 
 
-async def test_a_shared_broker_between_two_lives_is_waited_for(autojump_clock: Clock) -> None:
-    """DESIGN 4: where nothing is refused, start-up goes on until the connection's next life."""
+async def test_startup_waits_for_a_shared_broker_to_reconnect(autojump_clock: Clock) -> None:
     shared, other = MemoryBroker("shared"), MemoryBroker("other")
     async with connected(shared):
         shared.break_connects(6)

@@ -1,4 +1,4 @@
-"""actors.supervisor: what is weather, what is a bug, what is counted (DESIGN 0.5 and 4)."""
+"""The supervisor restarts after transient failures, propagates other errors, and gives up at its limits."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -14,24 +14,24 @@ from tests.actors.doubles import Clock
 
 
 class ScriptedChild:
-    """Supervises lives that end as the test says."""
+    """A supervised task whose sessions end with the given exceptions."""
 
     def __init__(self, *endings: BaseException | None, attaches: bool = True, link: bool = True) -> None:
         self.endings = list(endings)
         self.attaches = attaches
         self.link = link
-        self.lives: list[float] = []
+        self.sessions: list[float] = []
         self.events: list[Event] = []
         self.waits: list[float] = []
-        """What `reconnected` takes, time after time; then nothing."""
+        """The durations of successive `reconnected` calls. Further calls return immediately."""
         self.supervisor = Supervisor("it", EventDispatcher((self.events.append,)))
 
-    async def life(self, attached: Callable[[], None], worked: Callable[[], None]) -> None:
-        self.lives.append(trio.current_time())
+    async def session(self, attached: Callable[[], None], progressed: Callable[[], None]) -> None:
+        self.sessions.append(trio.current_time())
         await trio.lowlevel.checkpoint()
         if self.attaches:
             attached()
-            worked()
+            progressed()
             assert self.supervisor.attached
         ending = self.endings.pop(0) if self.endings else None
         if ending is not None:
@@ -50,7 +50,7 @@ class ScriptedChild:
 
         try:
             await self.supervisor.run(
-                self.life,
+                self.session,
                 failed=failed,
                 pause=pause or paused,
                 reconnected=self.reconnected if self.link else None,
@@ -59,75 +59,71 @@ class ScriptedChild:
             assert not self.supervisor.attached
 
 
-@pytest.mark.parametrize("weather", [LinkBroken("x"), ConnectionBroken("x"), LinkRefused("x")])
+@pytest.mark.parametrize("failure", [LinkBroken("x"), ConnectionBroken("x"), LinkRefused("x")])
 @pytest.mark.parametrize("wrapped", [False, True])
-async def test_weather_starts_the_next_life(weather: LinkError, wrapped: bool, autojump_clock: Clock) -> None:
-    """DESIGN 0.5: a supervisor starts the next life after bad weather, also out of nested groups."""
-    ending = ExceptionGroup("", [ExceptionGroup("", [weather])]) if wrapped else weather
+async def test_a_transient_failure_starts_a_new_session(
+    failure: LinkError, wrapped: bool, autojump_clock: Clock
+) -> None:
+    ending = ExceptionGroup("", [ExceptionGroup("", [failure])]) if wrapped else failure
     scripted = ScriptedChild(ending)
     await scripted.run()
-    assert len(scripted.lives) == 2
+    assert len(scripted.sessions) == 2
     assert scripted.supervisor.restarts == 1
-    broke = [event for event in scripted.events if isinstance(event, Disconnected)]
-    assert [event.error for event in broke] == [weather]
+    disconnects = [event for event in scripted.events if isinstance(event, Disconnected)]
+    assert [event.error for event in disconnects] == [failure]
     assert len([event for event in scripted.events if isinstance(event, Attached)]) == 2
 
 
-async def test_a_bug_propagates(autojump_clock: Clock) -> None:
-    """DESIGN 4: anything else is a bug and propagates."""
+async def test_an_unexpected_error_propagates(autojump_clock: Clock) -> None:
     for bug in (ZeroDivisionError(), NotConnected("x"), AssertionError()):
         scripted = ScriptedChild(bug)
         with pytest.raises(type(bug)) as caught:
             await scripted.run()
         assert caught.value is bug
-        assert len(scripted.lives) == 1
+        assert len(scripted.sessions) == 1
 
 
-async def test_a_bug_beside_weather_is_what_propagates(autojump_clock: Clock) -> None:
-    """DESIGN 4, trap: a supervisor re-raises the *rest* of a group, never the whole."""
+async def test_only_the_unexpected_errors_of_a_group_propagate(autojump_clock: Clock) -> None:
     scripted = ScriptedChild(
         ExceptionGroup("", [LinkBroken("x"), ExceptionGroup("", [ZeroDivisionError(), LinkBroken("y")])])
     )
     with pytest.raises(ExceptionGroup) as caught:
         await scripted.run()
     assert caught.value.split(ZeroDivisionError)[1] is None
-    assert len(scripted.lives) == 1
+    assert len(scripted.sessions) == 1
 
 
-async def test_cancelled_beside_weather_is_never_swallowed(autojump_clock: Clock) -> None:
-    """DESIGN 4, trap: a supervisor never swallows `Cancelled`: a cancel that comes with a break ends it."""
+async def test_cancellation_during_a_transient_failure_is_not_swallowed(autojump_clock: Clock) -> None:
     scripted = ScriptedChild()
     scope = trio.CancelScope()
 
-    async def life(attached: Callable[[], None], worked: Callable[[], None]) -> None:
-        scripted.lives.append(0.0)
+    async def session(attached: Callable[[], None], progressed: Callable[[], None]) -> None:
+        scripted.sessions.append(0.0)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.sleep_forever)
             await trio.lowlevel.checkpoint()
             scope.cancel()
             raise LinkBroken
 
-    scripted.life = life  # type: ignore[method-assign]
+    scripted.session = session  # type: ignore[method-assign]
     with scope:
         await scripted.run()
-        pytest.fail("went on")
+        pytest.fail("the cancellation was swallowed")
     assert scope.cancelled_caught
-    assert len(scripted.lives) == 1
+    assert len(scripted.sessions) == 1
 
 
-async def test_flapping_gives_up_from_the_last_break(autojump_clock: Clock) -> None:
-    """DESIGN 4: the sixth break within 60 s of lives that had attached is `LinkGaveUp` from that break."""
+async def test_flapping_gives_up_with_the_last_failure_as_cause(autojump_clock: Clock) -> None:
     endings = [LinkBroken(str(number)) for number in range(99)]
     scripted = ScriptedChild(*endings)
     with pytest.raises(LinkGaveUp, match="flapping") as caught:
         await scripted.run()
-    assert len(scripted.lives) == 6
+    assert len(scripted.sessions) == 6
     assert caught.value.__cause__ is endings[5]
     assert caught.value.name == "it"
 
 
-async def test_an_outage_gives_up_from_the_last_break(autojump_clock: Clock) -> None:
-    """DESIGN 4: attempts that never attach go on for 600 s; a refusal after start-up is weather within that bound."""
+async def test_an_outage_gives_up_with_the_last_failure_as_cause(autojump_clock: Clock) -> None:
     scripted = ScriptedChild(*[LinkRefused("no")] * 10**4, attaches=False)
     with pytest.raises(LinkGaveUp, match="outage") as caught:
         await scripted.run()
@@ -135,52 +131,48 @@ async def test_an_outage_gives_up_from_the_last_break(autojump_clock: Clock) -> 
     assert 600.0 < trio.current_time() < 631.0
 
 
-async def test_a_link_does_not_count_its_connections_breaks(autojump_clock: Clock) -> None:
-    """DESIGN 4: the link's supervisor does not count `ConnectionBroken` and waits for the connection's next life."""
+async def test_a_link_supervisor_does_not_count_connection_failures(autojump_clock: Clock) -> None:
     scripted = ScriptedChild(*[ConnectionBroken("x")] * 100)
     await scripted.run()
-    assert len(scripted.lives) == 101
+    assert len(scripted.sessions) == 101
     assert all(event.delay is None for event in scripted.events if isinstance(event, Disconnected))
 
 
-async def test_a_connection_counts_them(autojump_clock: Clock) -> None:
-    """DESIGN 4: only the connection's supervisor counts `ConnectionBroken` and gives up."""
+async def test_a_connection_supervisor_counts_connection_failures(autojump_clock: Clock) -> None:
     scripted = ScriptedChild(*[ConnectionBroken("x")] * 100, link=False)
     with pytest.raises(LinkGaveUp, match="flapping"):
         await scripted.run()
-    assert len(scripted.lives) == 6
+    assert len(scripted.sessions) == 6
 
 
-async def test_waiting_for_the_connection_spends_no_patience(autojump_clock: Clock) -> None:
-    """DESIGN 4: `patience` is for attempts; while there is no connection a link cannot attempt anything."""
+async def test_waiting_for_the_connection_does_not_count_as_an_outage(autojump_clock: Clock) -> None:
     scripted = ScriptedChild(ConnectionBroken("x"), LinkBroken("once"), LinkBroken("twice"), attaches=False)
     scripted.waits = [599.0, 599.0, 599.0, 0.0]
     await scripted.run()
-    assert len(scripted.lives) == 4
+    assert len(scripted.sessions) == 4
 
 
-async def test_a_long_life_that_ends_with_its_connection_spends_no_patience(autojump_clock: Clock) -> None:
-    """DESIGN 4: `patience` counts since last attached, also where the break itself was not counted."""
+async def test_a_long_session_ended_by_connection_loss_does_not_count_as_an_outage(autojump_clock: Clock) -> None:
     scripted = ScriptedChild()
-    turn = 0
+    attempt = 0
 
-    async def life(attached: Callable[[], None], worked: Callable[[], None]) -> None:
-        nonlocal turn
-        turn += 1
-        if turn == 1:
+    async def session(attached: Callable[[], None], progressed: Callable[[], None]) -> None:
+        nonlocal attempt
+        attempt += 1
+        if attempt == 1:
             attached()
             await trio.sleep(86_400.0)
             raise ConnectionBroken
-        if turn == 2:
+        if attempt == 2:
             raise LinkBroken
 
-    scripted.life = life  # type: ignore[method-assign]
+    scripted.session = session  # type: ignore[method-assign]
     await scripted.run()
-    assert turn == 3
+    assert attempt == 3
 
 
-async def test_pause_may_end_it(autojump_clock: Clock) -> None:
-    """DESIGN 4: during a drain no further life follows: `pause` says so, and the supervisor returns."""
+async def test_the_supervisor_returns_if_pause_returns_false(autojump_clock: Clock) -> None:
+    """This is how a drain prevents restarts."""
     scripted = ScriptedChild(LinkBroken("x"))
 
     async def pause(_: float) -> bool:
@@ -188,11 +180,12 @@ async def test_pause_may_end_it(autojump_clock: Clock) -> None:
         return False
 
     await scripted.run(pause)
-    assert len(scripted.lives) == 1
+    assert len(scripted.sessions) == 1
 
 
-async def test_each_break_is_logged(autojump_clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
-    """DESIGN 4, OQ-8: never silent: a warning for each break, an error where they refused."""
+async def test_failures_are_logged_as_warnings_and_refusals_as_errors(
+    autojump_clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
     await ScriptedChild(LinkBroken("a"), LinkRefused("b"), ConnectionBroken("c")).run()
     assert [record.levelno for record in caplog.records] == [logging.WARNING, logging.ERROR, logging.WARNING]
     assert all(record.getMessage().startswith("it: ") for record in caplog.records)

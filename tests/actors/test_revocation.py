@@ -1,4 +1,4 @@
-"""What a link says of a delivery in hand: it is no longer ours, wherever it is (DESIGN 3.8 and 6, AMQP)."""
+"""A link can revoke a delivery at any stage of its processing."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ from tests.actors.doubles import (
 )
 
 
-@pytest.mark.parametrize("line", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
+@pytest.mark.parametrize("status", [FinalStatus.SUPERSEDED, FinalStatus.UNSETTLED])
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_in_its_handler(line: FinalStatus, concurrency: int, autojump_clock: Clock) -> None:
-    """The handler is cancelled, nothing is said, the place returns; the worker goes on."""
+async def test_revoking_a_delivery_cancels_its_handler_and_frees_its_slot(
+    status: FinalStatus, concurrency: int, autojump_clock: Clock
+) -> None:
     queue = RevokingQueue(ScriptedBroker(), numbered(3), limit=2)
     cancelled: list[bytes] = []
 
@@ -45,45 +46,43 @@ async def test_in_its_handler(line: FinalStatus, concurrency: int, autojump_cloc
 
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await trio.sleep(1.0)
-        queue.take_back(0, line)
-        queue.take_back(0, line)  # as often as it likes
+        queue.revoke(0, status)
+        queue.revoke(0, status)  # revoking is idempotent
         await trio.sleep(25.0)
     assert cancelled == [b"0"]
-    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, line.name.lower(): 1}
-    assert (queue.told.forgotten, len(queue.said)) == ([b"0"], 2)
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 2, status.name.lower(): 1}
+    assert (queue.current_link.forgotten, len(queue.settled)) == ([b"0"], 2)
 
 
-async def test_while_it_waits_for_a_handler(autojump_clock: Clock) -> None:
-    """It is not started."""
+async def test_a_delivery_revoked_in_the_backlog_is_not_handled(autojump_clock: Clock) -> None:
     queue = RevokingQueue(ScriptedBroker(), numbered(2), limit=2)
-    begun: list[bytes] = []
+    started: list[bytes] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
-        begun.append(delivery.body)
+        started.append(delivery.body)
         await trio.sleep(5.0)
 
     async with open_runtime(Subscription(queue, handler)) as runtime:
         await trio.sleep(1.0)
-        queue.take_back(1)
+        queue.revoke(1)
         await trio.sleep(10.0)
-    assert (begun, queue.told.forgotten) == ([b"0"], [b"1"])
+    assert (started, queue.current_link.forgotten) == ([b"0"], [b"1"])
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 1, "superseded": 1}
 
 
-async def test_in_a_batch(autojump_clock: Clock) -> None:
-    """The batch is cancelled, its mates go back at once."""
+async def test_revoking_one_delivery_cancels_its_batch_and_releases_the_others(autojump_clock: Clock) -> None:
     queue = RevokingQueue(ScriptedBroker(), numbered(3), limit=3)
 
     async def handler(batch: list[Delivery[bytes]]) -> None:
-        await trio.sleep(5.0 if len(queue.told.handed) == 3 else 0.0)
+        await trio.sleep(5.0 if len(queue.current_link.delivered) == 3 else 0.0)
 
     async with open_runtime(BatchSubscription(queue, handler, size=3)) as runtime:
         await trio.sleep(1.0)
-        queue.take_back(1)
+        queue.revoke(1)
         await trio.sleep(1.0)
-        assert queue.given_back == [b"0", b"2"]
+        assert queue.released == [b"0", b"2"]
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "superseded": 1, "unsettled": 2}
-    assert queue.told.forgotten == [b"1"]
+    assert queue.current_link.forgotten == [b"1"]
 
 
 def held(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
@@ -96,65 +95,65 @@ def dead(_: Ending, delivery: Delivery[Any], __: Policy) -> Plan[str]:
     )
 
 
-@pytest.mark.parametrize("table", [held, dead])
+@pytest.mark.parametrize("planner", [held, dead])
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_on_the_way_to_its_verb(table: Callable[..., Plan[str]], concurrency: int, autojump_clock: Clock) -> None:
-    """Held, or before a closed dead letter: the walk ends, no letter is published, no mark is left."""
+async def test_revoking_a_delivery_cancels_its_hold_or_dead_letter(
+    planner: Callable[..., Plan[str]], concurrency: int, autojump_clock: Clock
+) -> None:
     broker = ScriptedBroker()
     broker.errors = [PublishNotAccepted("full")] * 1000
-    queue = RevokingQueue(broker, [b"x"], table=table, limit=1)
+    queue = RevokingQueue(broker, [b"x"], planner=planner, limit=1)
     async with open_runtime(Subscription(queue, answers(), concurrency=concurrency)) as runtime:
         await trio.sleep(10.0)
-        queue.take_back(0)
+        queue.revoke(0)
         await trio.sleep(1.0)
         broker.errors.clear()
         assert runtime.statistics()["q"].degraded == ()
         await trio.sleep(60.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
-    assert (queue.said, broker.published, queue.told.forgotten) == ([], [], [b"x"])
+    assert (queue.settled, broker.published, queue.current_link.forgotten) == ([], [], [b"x"])
 
 
-async def test_while_its_settlement_is_on_the_wire(autojump_clock: Clock) -> None:
-    """Where a verb is answered, its verdict decides."""
+async def test_revocation_during_settlement_leaves_the_result_to_the_verdict(autojump_clock: Clock) -> None:
     queue = RevokingQueue(ScriptedBroker(), [b"x"], settling=5.0)
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(1.0)
-        queue.take_back(0)
+        queue.revoke(0)
         await trio.sleep(10.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
-    assert queue.told.forgotten == []
+    assert queue.current_link.forgotten == []
 
 
-@pytest.mark.parametrize("when", ["unproved", "not applied"])
-async def test_after_its_verb_was_said(when: str, autojump_clock: Clock) -> None:
-    """Said and not proved: the other side took it back before it saw that. Not applied: nothing is said again."""
+@pytest.mark.parametrize("when", ["unconfirmed", "not applied"])
+async def test_revocation_supersedes_an_unconfirmed_or_failed_settlement(when: str, autojump_clock: Clock) -> None:
     queue = RevokingQueue(
         ScriptedBroker(), numbered(2), limit=1, verdicts=[NotApplied("no")] if when == "not applied" else []
     )
-    proof = trio.Event()
+    confirmed = trio.Event()
 
-    class Proving(RecordingLink):
-        proves = when == "unproved"
+    class ConfirmingLink(RecordingLink):
+        proves = when == "unconfirmed"
 
         async def proved(self) -> None:
-            await proof.wait()
+            await confirmed.wait()
 
-    queue._link = Proving
+    queue._link = ConfirmingLink
     async with open_runtime(Subscription(queue, answers())) as runtime:
         await trio.sleep(0.5)
-        queue.take_back(0)
-        proof.set()
+        queue.revoke(0)
+        confirmed.set()
         await trio.sleep(10.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
 
 
-async def test_while_it_waits_for_room_among_the_copies(autojump_clock: Clock) -> None:
-    """No copy is owed, and the room is not taken."""
+async def test_a_delivery_revoked_while_waiting_for_capacity_gets_no_retry_copy(autojump_clock: Clock) -> None:
     queue = RevokingQueue(ScriptedBroker(), numbered(3), copies=1, limit=2)
     async with open_runtime(Subscription(queue, answers(then=RetryAfter(100.0)), concurrency=2)) as runtime:
         await trio.sleep(1.0)
-        waiting = next(n for n, each in enumerate(queue.told.handed) if each.delivery.body != queue.said[0][0])
-        queue.take_back(waiting)
+        waiting = next(
+            n for n, each in enumerate(queue.current_link.delivered) if each.delivery.body != queue.settled[0][0]
+        )
+        queue.revoke(waiting)
         await trio.sleep(1.0)
         assert ledger_counts(runtime.ledger("q")) == {
             "received": 3, "delayed": 1, "superseded": 1, "in_flight": 1, "owed": 1, "waiting": 1,
@@ -163,17 +162,17 @@ async def test_while_it_waits_for_room_among_the_copies(autojump_clock: Clock) -
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_a_link_is_told_of_what_the_end_of_grace_leaves(concurrency: int, autojump_clock: Clock) -> None:
-    """Given up by a cancelled handler: the link hears of it, once."""
+async def test_the_link_is_notified_once_of_a_delivery_cancelled_after_the_grace_period(
+    concurrency: int, autojump_clock: Clock
+) -> None:
     queue = RevokingQueue(ScriptedBroker(), [b"x"], limit=1)
     async with open_runtime(Subscription(queue, answers(taking=HANGS), concurrency=concurrency), grace=1.0) as runtime:
         await trio.sleep(1.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unsettled": 1}
-    assert queue.told.forgotten == [b"x"]
+    assert queue.current_link.forgotten == [b"x"]
 
 
-async def test_steps_before_and_after_one_verb(autojump_clock: Clock) -> None:
-    """A plan may have both: room among the copies is taken when its before-steps are done (DESIGN 0.3, 3.7)."""
+async def test_copy_capacity_is_reserved_once_the_before_steps_are_done(autojump_clock: Clock) -> None:
 
     def both(ending: Ending, delivery: Delivery[Any], _: Policy) -> Plan[str]:
         if isinstance(ending, Ack):
@@ -188,7 +187,7 @@ async def test_steps_before_and_after_one_verb(autojump_clock: Clock) -> None:
         )
 
     broker = ScriptedBroker()
-    queue = ScriptedQueue(broker, numbered(3), table=both, copies=1)
+    queue = ScriptedQueue(broker, numbered(3), planner=both, copies=1)
     outcomes = answers(RetryAfter(0.0), RetryAfter(0.0), RetryAfter(0.0))
     async with open_runtime(Subscription(queue, outcomes, concurrency=3)) as runtime:
         await trio.sleep(20.0)
@@ -197,19 +196,16 @@ async def test_steps_before_and_after_one_verb(autojump_clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("shielded", [False, True])
-async def test_where_everything_is_cancelled_nothing_is_said(
+async def test_no_settlement_starts_after_cancellation(
     shielded: bool, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 3.5: orders that lie before the settler when all around is cancelled are not said.
-
-    One that the settler had begun to say then is *unknown*.
-    """
+    """A settlement that had already started is recorded as unknown."""
     queue = ScriptedQueue(ScriptedBroker(), numbered(4), limit=4)
     settle = ScriptedLink.settle
-    begun: list[bool] = []
+    started: list[bool] = []
 
     async def settling(link: ScriptedLink, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
-        begun.extend(scope.cancel_called for _ in settlements)
+        started.extend(scope.cancel_called for _ in settlements)
         return await settle(link, settlements)
 
     monkeypatch.setattr(ScriptedLink, "settle", settling)
@@ -224,7 +220,7 @@ async def test_where_everything_is_cancelled_nothing_is_said(
 
         async with open_runtime(Subscription(queue, handler, concurrency=2)) as runtime:
             await trio.sleep_forever()
-    assert queue.said == []
-    assert not any(begun), "it was said in spite of the cancellation"
+    assert queue.settled == []
+    assert not any(started), "a settlement started after the cancellation"
     ledger = runtime.ledger("q")
-    assert (ledger.unknown, ledger.unsettled) == (len(begun), 4 - len(begun))
+    assert (ledger.unknown, ledger.unsettled) == (len(started), 4 - len(started))
