@@ -158,7 +158,7 @@ async def test_the_runtime_continues_past_an_unclaimable_row(tmp_path: Path, cap
             await until(lambda: len(done) == 6)
     messages = [record.message for record in caplog.records]
     assert any("is degraded: claiming rows: table 'jobs': row 1 skipped: not this one" in line for line in messages)
-    assert any("claiming rows works again" in line for line in messages)
+    assert any("claiming rows is no longer failing" in line for line in messages)
 
 
 # --- retry delays
