@@ -1,4 +1,4 @@
-"""A long run over AMQP does not grow: connection, link and runtime keep what is in flight, not what has passed."""
+"""Memory use over AMQP depends on the messages in flight, not on the number already processed."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ READY = 1_000
 
 
 def resident() -> int:
-    """Bytes of memory that this process holds."""
+    """Return this process's resident memory in bytes."""
     gc.collect()
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads /proc, so Linux only")
 @pytest.mark.parametrize("last", [6_000, pytest.param(200_000, marks=pytest.mark.long)])
-def test_memory_does_not_grow_with_the_deliveries_that_have_passed(
+def test_memory_does_not_grow_with_the_number_of_deliveries(
     last: int, report_measurement: Callable[[str], None]
 ) -> None:
     """Through one link, with retries, memory grows under 4 MiB between message 2,000 and the last."""
     server = EmbeddedBroker(keep=100)
     raw = encode(OutgoingMessage(b"x" * 4096, {"message-id": b"one", "kind": b"growth"}), durable=False)
-    figures: dict[int, int] = {}
+    memory_at: dict[int, int] = {}
     handled = 0
     done = trio.Event()
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         nonlocal handled
-        await trio.sleep(0.01)  # else virtual time stands still, and nothing is proved
+        await trio.sleep(0.01)  # advances virtual time, so that settlements are confirmed
         handled += 1
         if handled in (FIRST, last):
-            figures[handled] = resident()
+            memory_at[handled] = resident()
         if handled >= last:
             done.set()
         if handled % 7 == 0 and delivery.attempt == 1:
@@ -69,6 +69,6 @@ def test_memory_does_not_grow_with_the_deliveries_that_have_passed(
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
-    grown = figures[last] - figures[FIRST]
-    report_measurement(f"memory grew by {grown / 2**20:.1f} MiB between message {FIRST:,} and {last:,}")
-    assert grown < BOUND
+    growth = memory_at[last] - memory_at[FIRST]
+    report_measurement(f"memory grew by {growth / 2**20:.1f} MiB between message {FIRST:,} and {last:,}")
+    assert growth < BOUND

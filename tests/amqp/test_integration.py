@@ -1,4 +1,4 @@
-"""links.amqp as a user has it, on each broker: the life of connections and links (CONFORMANCE H)."""
+"""The lifecycle of connections and links on each broker, through the public API."""
 
 from __future__ import annotations
 
@@ -37,11 +37,10 @@ def numbered(count: int) -> list[bytes]:
     return [b"%d" % number for number in range(count)]
 
 
-# --- what goes in comes out
+# --- round trip
 
 
-async def test_a_message_comes_as_it_was_published(backend: Backend, clock: Clock | None) -> None:
-    """K-60, A-7.1, A-7.2."""
+async def test_message_arrives_as_published(backend: Backend, clock: Clock | None) -> None:
     name, broker, handler = await backend.queue(), backend.broker(), Handler()
     headers = {
         "content-type": b"application/json",
@@ -67,8 +66,8 @@ async def test_a_message_comes_as_it_was_published(backend: Backend, clock: Cloc
 # --- at most once
 
 
-async def test_at_most_once_the_queue_is_empty_while_the_handler_runs(backend: Backend, clock: Clock | None) -> None:
-    """K-63, A-2.1 to A-2.3: it was accepted on arrival, and nothing more can be said, whatever the outcome."""
+async def test_at_most_once_removes_the_message_before_the_handler_runs(backend: Backend, clock: Clock | None) -> None:
+    """The message is accepted on arrival, so no outcome can settle it again."""
     name, broker = await backend.queue(), backend.broker()
     outcomes: dict[bytes, Outcome | None] = {b"ack": Ack(), b"none": None, b"drop": Drop("x"), b"retry": Retry()}
     handled: list[bytes] = []
@@ -90,12 +89,12 @@ async def test_at_most_once_the_queue_is_empty_while_the_handler_runs(backend: B
     await backend.until_ready(name, 0)
 
 
-# --- what is unsettled comes back
+# --- redelivery of unsettled messages
 
 
 @pytest.mark.parametrize("how", ["detach", "cut"])
-async def test_what_is_unsettled_comes_back(how: str, backend: Backend, clock: Clock | None) -> None:
-    """K-64, A-1.5: after our goodbye, and when the connection broke; which of them a broker counts differs."""
+async def test_unsettled_message_is_redelivered(how: str, backend: Backend, clock: Clock | None) -> None:
+    """Brokers differ in whether a detach or a lost connection increases the delivery count."""
     name, broker, hanging = await backend.queue(), backend.broker(), Hanging()
     async with connected(broker):
         await broker.publisher(name).publish(b"mine")
@@ -108,17 +107,18 @@ async def test_what_is_unsettled_comes_back(how: str, backend: Backend, clock: C
     async with broker.connect():
         (found,) = await take(broker, name, 1)
     assert found.body == b"mine"
-    counted = [*[delivery.attempt for delivery in hanging.deliveries], found.attempt]
+    attempts = [*[delivery.attempt for delivery in hanging.deliveries], found.attempt]
     if how == "detach":
-        assert counted == ([1, 2] if backend.can.counts_detach else [1, 1])
+        assert attempts == ([1, 2] if backend.can.counts_detach else [1, 1])
     elif not backend.can.counts:
-        assert counted == [1, 1, 1]
+        assert attempts == [1, 1, 1]
     else:
-        assert counted == ([1, 2, 3] if backend.can.counts_detach else [1, 2, 2])
+        assert attempts == ([1, 2, 3] if backend.can.counts_detach else [1, 2, 2])
 
 
-async def test_sixteen_cycles_with_sixty_four_in_flight(backend: Backend, clock: Clock | None) -> None:
-    """K-72, A-12.4: each ends cleanly, each delivery in one line of the books, and no message is lost or doubled."""
+async def test_repeated_shutdowns_with_messages_in_flight_lose_and_duplicate_nothing(
+    backend: Backend, clock: Clock | None
+) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with broker.connect(), trio.open_nursery() as nursery:
         for body in numbered(64):
@@ -136,27 +136,25 @@ async def test_sixteen_cycles_with_sixty_four_in_flight(backend: Backend, clock:
     await backend.until_ready(name, 0)
 
 
-async def test_nothing_is_settled_after_the_shutdown(backend: Backend, clock: Clock | None) -> None:
-    """K-73: the verb of a delivery that is held over the end of its link is no silent success."""
+async def test_settling_after_detach_raises(backend: Backend, clock: Clock | None) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         source = broker.queue(name)
         await broker.publisher(name).publish(b"held")
         async with source.attach("test", never_lost, 5.0) as link:
             (held,) = await link.receive(1)
-            order = Settlement(held, source.decide(Ack(), held.delivery, Policy()))
+            settlement = Settlement(held, source.decide(Ack(), held.delivery, Policy()))
         with pytest.raises(LinkBroken, match="detached"):
-            await link.settle([order])
+            await link.settle([settlement])
     with pytest.raises(LinkBroken, match="detached"):
-        await link.settle([order])
+        await link.settle([settlement])
     await backend.until_ready(name, 1)
 
 
 # --- credit
 
 
-async def test_the_third_message_waits_for_a_credit_of_two(backend: Backend, clock: Clock | None) -> None:
-    """K-67, A-5.4: two are with us and nobody else has them, the third is with the broker until one is settled."""
+async def test_credit_limits_the_number_of_unsettled_messages(backend: Backend, clock: Clock | None) -> None:
     name, broker = await backend.queue(), backend.broker()
     release, handled = trio.Event(), list[bytes]()
 
@@ -177,11 +175,10 @@ async def test_the_third_message_waits_for_a_credit_of_two(backend: Backend, clo
     await backend.until_ready(name, 0)
 
 
-# --- queues, topics, addresses as they stand
+# --- queues, topics and raw addresses
 
 
 async def test_receivers_of_a_queue_compete(backend: Backend, clock: Clock | None) -> None:
-    """K-66: each message comes to exactly one of two subscriptions, and both get some."""
     name, broker, one, two = await backend.queue(), backend.broker(), Handler(), Handler()
     async with open_runtime(
         Subscription(broker.queue(name), one, name="one"), Subscription(broker.queue(name), two, name="two")
@@ -196,16 +193,16 @@ async def test_receivers_of_a_queue_compete(backend: Backend, clock: Clock | Non
 
 
 async def test_each_subscription_of_a_topic_gets_each_message(backend: Backend, clock: Clock | None) -> None:
-    """K-66. RabbitMQ has no topic to take from: a refusal that says what to do instead."""
+    """RabbitMQ cannot consume from a topic, so its error advises binding a queue."""
     broker, one, two = backend.broker(), Handler(), Handler()
     both = (Subscription(broker.topic("news"), each, name=name) for each, name in ((one, "one"), (two, "two")))
     if not backend.can.topics:
         with pytest.raises(ExceptionGroup) as refused:
             async with open_runtime(*both):
-                pytest.fail("it was attached")
-        said = [str(error) for error in refused.value.exceptions if isinstance(error, LinkRefused)]
-        assert len(said) == 2
-        assert all("'news'" in each and "bind a queue to the exchange" in each for each in said)
+                pytest.fail("the link should have been refused")
+        errors = [str(error) for error in refused.value.exceptions if isinstance(error, LinkRefused)]
+        assert len(errors) == 2
+        assert all("'news'" in each and "bind a queue to the exchange" in each for each in errors)
         return
     async with open_runtime(*both):
         for body in numbered(5):
@@ -215,10 +212,8 @@ async def test_each_subscription_of_a_topic_gets_each_message(backend: Backend, 
     assert (one.bodies, two.bodies) == (numbered(5), numbered(5))
 
 
-async def test_a_queue_is_known_by_its_name_and_an_address_goes_out_as_it_stands(
-    backend: Backend, clock: Clock | None
-) -> None:
-    """K-66, A-5.1: a name that needs it is percent-encoded for RabbitMQ; `raw` is verbatim, without a capability."""
+async def test_queue_name_is_encoded_and_raw_address_is_sent_verbatim(backend: Backend, clock: Clock | None) -> None:
+    """Only RabbitMQ needs percent-encoding. A raw address carries no capability."""
     name = await backend.queue() + " ä/%"
     broker, handler = backend.broker(), Handler()
     if isinstance(backend, OnRabbitMQ):
@@ -241,11 +236,12 @@ async def test_a_queue_is_known_by_its_name_and_an_address_goes_out_as_it_stands
     assert sorted((found[0][1] is None, found[1][1] is None)) == [False, True]
 
 
-# --- publishers come and go
+# --- publisher lifecycle
 
 
-async def test_a_publisher_that_is_dropped_leaves_the_connection_usable(backend: Backend, clock: Clock | None) -> None:
-    """K-65: one that nobody holds any more, one whose publish was cancelled, and one that was refused."""
+async def test_collected_publisher_and_cancelled_publish_leave_the_connection_usable(
+    backend: Backend, clock: Clock | None
+) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         await broker.publisher(name).publish(b"one")
@@ -258,8 +254,7 @@ async def test_a_publisher_that_is_dropped_leaves_the_connection_usable(backend:
         assert [each.body for each in await take(broker, name, 2)] == [b"one", b"two"]
 
 
-async def test_a_publisher_works_while_its_broker_is_open(backend: Backend, clock: Clock | None) -> None:
-    """K-75, A-8.3, A-12.5: before and after it raises `NotConnected`, used or not."""
+async def test_publisher_works_only_while_its_broker_is_open(backend: Backend, clock: Clock | None) -> None:
     name, broker = await backend.queue(), backend.broker()
     used, unused = broker.publisher(name), broker.publisher(name)
     with pytest.raises(NotConnected):
@@ -278,14 +273,12 @@ async def test_a_publisher_works_while_its_broker_is_open(backend: Backend, cloc
 
 
 @pytest.mark.parametrize("url", ["", "localhost", "http://localhost", "amqp://", "amqp://localhost:0", "amqp://:x"])
-def test_a_bad_url_is_refused_when_the_broker_is_made(url: str) -> None:
-    """K-76, A-6.1."""
+def test_invalid_url_is_refused_by_the_constructor(url: str) -> None:
     with pytest.raises(ValueError, match="url"):
         AmqpBroker(url)
 
 
-def test_what_cannot_be_is_refused_when_it_is_made() -> None:
-    """K-76, A-5.3, A-8.4."""
+def test_empty_name_and_zero_credit_are_refused() -> None:
     broker = AmqpBroker("amqp://localhost")
     for make in (broker.queue, broker.topic, broker.raw, broker.publisher):
         with pytest.raises(ValueError, match="name must be"):
@@ -294,11 +287,9 @@ def test_what_cannot_be_is_refused_when_it_is_made() -> None:
         broker.queue("orders", credit=0)
 
 
-async def test_a_connection_that_breaks_is_told_to_the_block_that_keeps_it_open(
-    backend: Backend, clock: Clock | None
-) -> None:
+async def test_lost_connection_is_raised_from_the_connect_block(backend: Backend, clock: Clock | None) -> None:
     broker = backend.broker()
-    with pytest.raises(ConnectionBroken):  # noqa: PT012 -- where it is told
+    with pytest.raises(ConnectionBroken):  # noqa: PT012 -- raised when the block exits
         async with broker.connect():
             await backend.cut()
             await trio.sleep_forever()

@@ -1,4 +1,4 @@
-"""rhea and proton's blocking client, which nobody here wrote, against links.amqp.embedded over loopback TCP."""
+"""Third-party clients (rhea and proton's blocking client) against the embedded broker over loopback TCP."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.amqp_client import client
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
-SECOND = "352d33ffd8a27a0928e22199585de4585b41fbf49253eb14a9b4c7949ea87063"
-"""Of the body of message 1: 1.1.1.1. … 1."""
+SECOND_DIGEST = "352d33ffd8a27a0928e22199585de4585b41fbf49253eb14a9b4c7949ea87063"
+"""SHA-256 of the body of message 1, which is "1." repeated."""
 
 
 @pytest.fixture(scope="session")
@@ -31,24 +31,24 @@ def granted(broker: EmbeddedBroker) -> list[int]:
     return [consumer.credit for peer in broker.peers for consumer in peer.consumers.values()]
 
 
-# --- what is sent is what comes
+# --- round trips
 
 
-async def test_rhea_gets_what_rhea_sent(rhea: Rhea) -> None:
+async def test_rhea_receives_messages_from_rhea(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         sent = await rhea.run("produce.js", url, "q", "--count", "1000")
-        got = await rhea.run("consume.js", url, "q", "--count", "1000", "--credit", "100")
+        events = await rhea.run("consume.js", url, "q", "--count", "1000", "--credit", "100")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
     assert sent == [{"sent": 1000, "accepted": 1000, "rejected": 0, "released": 0, "modified": 0}]
-    assert [said.disposition for said in broker.dispositions] == [ACCEPTED] * 1000
-    assert only(got, "answered") == [1000]
-    assert [(fact["n"], fact["hash"]) for fact in got[1:-1]] == [(n, digest(n)) for n in range(1000)]
-    assert got[2] == {
+    assert [each.disposition for each in broker.dispositions] == [ACCEPTED] * 1000
+    assert only(events, "answered") == [1000]
+    assert [(event["n"], event["hash"]) for event in events[1:-1]] == [(n, digest(n)) for n in range(1000)]
+    assert events[2] == {
         "n": 1,
         "answer": "accept",
         "size": 1024,
-        "hash": SECOND,
+        "hash": SECOND_DIGEST,
         "durable": True,
         "priority": 7,
         "ttl": 3600000,
@@ -61,16 +61,16 @@ async def test_rhea_gets_what_rhea_sent(rhea: Rhea) -> None:
     }
 
 
-async def test_proton_gets_what_rhea_sent(rhea: Rhea) -> None:
+async def test_proton_receives_messages_from_rhea(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "200")
-        got = await rhea.run("blocking.py", url, "q", "consume", "200")
+        events = await rhea.run("blocking.py", url, "q", "consume", "200")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert seen(got) == [(n, 0) for n in range(200)]
-    assert got[2] == {
+    assert seen(events) == [(n, 0) for n in range(200)]
+    assert events[2] == {
         "n": 1,
-        "hash": SECOND,
+        "hash": SECOND_DIGEST,
         "message_id": "id-1",
         "subject": "interop",
         "durable": True,
@@ -81,18 +81,18 @@ async def test_proton_gets_what_rhea_sent(rhea: Rhea) -> None:
     }
 
 
-async def test_rhea_gets_what_proton_sent(rhea: Rhea) -> None:
+async def test_rhea_receives_messages_from_proton(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         assert await rhea.run("blocking.py", url, "q", "produce", "200") == [{"sent": 200}]
-        got = await rhea.run("consume.js", url, "q", "--count", "200")
+        events = await rhea.run("consume.js", url, "q", "--count", "200")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert [(fact["n"], fact["hash"]) for fact in got[1:-1]] == [(n, digest(n)) for n in range(200)]
-    assert got[2] == {
+    assert [(event["n"], event["hash"]) for event in events[1:-1]] == [(n, digest(n)) for n in range(200)]
+    assert events[2] == {
         "n": 1,
         "answer": "accept",
         "size": 1024,
-        "hash": SECOND,
+        "hash": SECOND_DIGEST,
         "message_id": "id-1",
         "subject": "interop",
         "message_annotations": {"x-opt-lane": "fast"},
@@ -100,53 +100,53 @@ async def test_rhea_gets_what_proton_sent(rhea: Rhea) -> None:
     }
 
 
-async def test_three_megabytes_come_whole_and_again(rhea: Rhea) -> None:
+async def test_three_megabyte_message_is_delivered_and_redelivered_intact(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "2", "--size", "3145728")
-        got = await rhea.run("consume.js", url, "q", "--count", "3", "--credit", "1", "--answers", "fail,accept")
-    assert seen(got) == [(0, None), (0, 1), (1, None)]
-    assert only(got, "hash") == [digest(0, 3145728), digest(0, 3145728), digest(1, 3145728)]
+        events = await rhea.run("consume.js", url, "q", "--count", "3", "--credit", "1", "--answers", "fail,accept")
+    assert seen(events) == [(0, None), (0, 1), (1, None)]
+    assert only(events, "hash") == [digest(0, 3145728), digest(0, 3145728), digest(1, 3145728)]
 
 
-async def test_a_link_without_an_address_sends_each_message_where_it_says(rhea: Rhea) -> None:
+async def test_anonymous_relay_routes_each_message_by_its_to_field(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     broker.refuse("closed", Condition("amqp:unauthorized-access", "not yours"))
     async with broker.serve() as url:
         sent = await rhea.run("produce.js", url, "here", "--relay", "--count", "2")
         assert sent == [{"sent": 2, "accepted": 2, "rejected": 0, "released": 0, "modified": 0}]
         assert seen(await rhea.run("consume.js", url, "here", "--count", "2")) == [(0, None), (1, None)]
-        for to, why in (("", "amqp:precondition-failed"), ("closed", "amqp:unauthorized-access")):
+        for to, condition in (("", "amqp:precondition-failed"), ("closed", "amqp:unauthorized-access")):
             assert await rhea.run("produce.js", url, to, "--relay") == [
-                {"rejected": why},
+                {"rejected": condition},
                 {"sent": 1, "accepted": 0, "rejected": 1, "released": 0, "modified": 0},
             ]
 
 
 async def test_a_dynamic_target_is_refused(autojump_clock: trio.testing.MockClock) -> None:
-    """It asks for an address that the broker makes; it is no link whose messages say where they go."""
+    """A dynamic target also has no address, but must not be treated as an anonymous relay."""
     broker = EmbeddedBroker()
     async with broker.running(), client(broker) as at:
         with pytest.raises(LinkRefused, match="dynamic nodes are not supported"):
             await at.connection.attach_sender(at.session, Terminus(None, dynamic=True)).attached()
 
 
-async def test_messages_that_are_sent_settled_come_and_no_outcome_goes(rhea: Rhea) -> None:
+async def test_presettled_messages_are_delivered_without_dispositions(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         sent = await rhea.run("produce.js", url, "q", "--settled", "--count", "1000")
         assert sent == [{"sent": 1000, "accepted": 0, "rejected": 0, "released": 0, "modified": 0}]
-        got = await rhea.run("consume.js", url, "q", "--settled", "--count", "1000")
+        events = await rhea.run("consume.js", url, "q", "--settled", "--count", "1000")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert seen(got) == [(n, None) for n in range(1000)]
+    assert seen(events) == [(n, None) for n in range(1000)]
     assert list(broker.dispositions) == []
 
 
-# --- many
+# --- multiple consumers
 
 
 async def test_rhea_and_proton_share_a_queue(rhea: Rhea) -> None:
-    """Each message comes to exactly one of them; both understand that the queue goes away."""
+    """Each message reaches exactly one client, and both handle the deletion of the queue."""
     broker = EmbeddedBroker()
     async with (
         broker.serve() as url,
@@ -154,21 +154,21 @@ async def test_rhea_and_proton_share_a_queue(rhea: Rhea) -> None:
         rhea.running("blocking.py", url, "q", "consume", "0") as other,
     ):
         for consumer in (one, other):
-            await consumer.tells("attached")
-        await until(lambda: len(granted(broker)) == 2 and min(granted(broker)) >= 10)  # proton's is 10 or 20, by chance
+            await consumer.wait_for("attached")
+        await until(lambda: len(granted(broker)) == 2 and min(granted(broker)) >= 10)  # proton grants 10 or 20
         await rhea.run("produce.js", url, "q", "--count", "1000")
         await until(lambda: len(broker.dispositions) == 1000)
         for peer in broker.peers:
             peer.detach("q", Condition("amqp:resource-deleted"))
-        ones, others = await one.ends(), await other.ends()
-    assert [said.disposition for said in broker.dispositions] == [ACCEPTED] * 1000
-    assert only(ones, "detached") == only(others, "detached") == ["amqp:resource-deleted"]
-    assert min(len(only(ones, "n")), len(only(others, "n"))) >= 10
-    assert sorted(only(ones, "n") + only(others, "n")) == list(range(1000))
+        rhea_events, proton_events = await one.wait_for_exit(), await other.wait_for_exit()
+    assert [each.disposition for each in broker.dispositions] == [ACCEPTED] * 1000
+    assert only(rhea_events, "detached") == only(proton_events, "detached") == ["amqp:resource-deleted"]
+    assert min(len(only(rhea_events, "n")), len(only(proton_events, "n"))) >= 10
+    assert sorted(only(rhea_events, "n") + only(proton_events, "n")) == list(range(1000))
 
 
 @pytest.mark.parametrize(("address", "options"), [("news", ["--topic"]), ("topic://news", [])])
-async def test_a_topic_gives_each_of_two_rheas_everything(rhea: Rhea, address: str, options: list[str]) -> None:
+async def test_topic_delivers_every_message_to_both_subscribers(rhea: Rhea, address: str, options: list[str]) -> None:
     broker = EmbeddedBroker()
     async with (
         broker.serve() as url,
@@ -176,17 +176,17 @@ async def test_a_topic_gives_each_of_two_rheas_everything(rhea: Rhea, address: s
         rhea.running("consume.js", url, address, "--count", "100", *options) as other,
     ):
         for consumer in (one, other):
-            await consumer.tells("attached")
+            await consumer.wait_for("attached")
         await rhea.run("produce.js", url, address, "--count", "100")
         for consumer in (one, other):
-            assert seen(await consumer.ends()) == [(n, None) for n in range(100)]
+            assert seen(await consumer.wait_for_exit()) == [(n, None) for n in range(100)]
 
 
 # --- outcomes
 
 
 @pytest.mark.parametrize(
-    ("answer", "then", "dead"),
+    ("answer", "following", "dead"),
     [
         ("accept", [(1, None), (2, None)], 0),
         ("fail", [(0, 1), (1, None), (2, None)], 0),
@@ -196,104 +196,104 @@ async def test_a_topic_gives_each_of_two_rheas_everything(rhea: Rhea, address: s
         ("undeliverable", [(1, None), (2, None)], 1),
     ],
 )
-async def test_an_outcome_of_rheas_does_what_the_table_says(
-    rhea: Rhea, answer: str, then: list[tuple[int, int | None]], dead: int
+async def test_rhea_disposition_has_the_documented_effect(
+    rhea: Rhea, answer: str, following: list[tuple[int, int | None]], dead: int
 ) -> None:
-    """The table of `links.amqp.embedded`: ready at its old place, counted or not; or gone, to the dead-letter queue."""
+    """The message is requeued at its original position (counted or not), removed, or dead-lettered."""
     broker = EmbeddedBroker(policies={"q": QueuePolicy(dead_letter="dead")})
-    count = str(len(then) + 1)
+    count = str(len(following) + 1)
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
-        got = await rhea.run("consume.js", url, "q", "--count", count, "--credit", "1", "--answers", f"{answer},accept")
+        events = await rhea.run(
+            "consume.js", url, "q", "--count", count, "--credit", "1", "--answers", f"{answer},accept"
+        )
         assert (broker.ready("q"), broker.unsettled("q"), len(broker.ready("dead"))) == ([], 0, dead)
-    assert seen(got) == [(0, None), *then]
-    firsts = [fact for fact in got if fact.get("n") == 0]
-    assert [fact.get("first_acquirer") for fact in firsts] == [None, False][: len(firsts)]
-    for fact in firsts:  # the header is spliced, and nothing else
-        assert (fact["durable"], fact["priority"], fact["ttl"]) == (True, 7, 3600000)
-        assert (fact["message_annotations"], fact["hash"]) == ({"x-opt-lane": "fast"}, digest(0))
+    assert seen(events) == [(0, None), *following]
+    deliveries = [event for event in events if event.get("n") == 0]
+    assert [event.get("first_acquirer") for event in deliveries] == [None, False][: len(deliveries)]
+    for event in deliveries:  # only the header section is rewritten
+        assert (event["durable"], event["priority"], event["ttl"]) == (True, 7, 3600000)
+        assert (event["message_annotations"], event["hash"]) == ({"x-opt-lane": "fast"}, digest(0))
 
 
-async def test_a_message_that_rhea_wants_later_comes_after_the_others(rhea: Rhea) -> None:
+async def test_message_delayed_by_rhea_is_redelivered_after_the_others(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
-        got = await rhea.run("consume.js", url, "q", "--count", "4", "--credit", "1", "--answers", "later,accept")
-    assert seen(got) == [(0, None), (1, None), (2, None), (0, 1)]
+        events = await rhea.run("consume.js", url, "q", "--count", "4", "--credit", "1", "--answers", "later,accept")
+    assert seen(events) == [(0, None), (1, None), (2, None), (0, 1)]
 
 
 async def test_a_dead_letter_keeps_its_count(rhea: Rhea) -> None:
     broker = EmbeddedBroker(policies={"q": QueuePolicy(dead_letter="dead", delivery_limit=2)})
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q")
-        got = await rhea.run("consume.js", url, "q", "--count", "3", "--credit", "1", "--answers", "fail")
-        assert seen(got) == [(0, None), (0, 1), (0, 2)]
+        events = await rhea.run("consume.js", url, "q", "--count", "3", "--credit", "1", "--answers", "fail")
+        assert seen(events) == [(0, None), (0, 1), (0, 2)]
         assert seen(await rhea.run("consume.js", url, "dead")) == [(0, 3)]
 
 
-@pytest.mark.parametrize("close_timeout", ["close", "detach", "session", "connection"])
-async def test_what_rhea_leaves_unsettled_comes_back_uncounted(rhea: Rhea, close_timeout: str) -> None:
+@pytest.mark.parametrize("ending", ["close", "detach", "session", "connection"])
+async def test_clean_close_requeues_unsettled_messages_without_counting(rhea: Rhea, ending: str) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
-        left = await rhea.run(
-            "consume.js", url, "q", "--count", "2", "--answers", "nothing", "--goodbye", close_timeout
-        )
+        left = await rhea.run("consume.js", url, "q", "--count", "2", "--answers", "nothing", "--end", ending)
         assert seen(left) == [(0, None), (1, None)]
         assert seen(await rhea.run("consume.js", url, "q", "--count", "3")) == [(0, 0), (1, 0), (2, None)]
 
 
-async def test_what_a_killed_rhea_leaves_comes_back_counted(rhea: Rhea) -> None:
+async def test_killed_client_has_its_unsettled_messages_requeued_and_counted(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
         async with rhea.running(
-            "consume.js", url, "q", "--count", "2", "--answers", "nothing", "--goodbye", "never"
+            "consume.js", url, "q", "--count", "2", "--answers", "nothing", "--end", "never"
         ) as killed:
-            await killed.tells("answered")
+            await killed.wait_for("answered")
             assert broker.unsettled("q") == 2
             killed.process.kill()
         await until(lambda: not broker.peers)
         assert seen(await rhea.run("consume.js", url, "q", "--count", "3")) == [(0, 1), (1, 1), (2, None)]
 
 
-async def test_rhea_settles_second_after_the_broker_has(rhea: Rhea) -> None:
-    """rcv-settle-mode second: an outcome that is not settled yet is one, and the broker settles it."""
+async def test_receiver_settle_mode_second_is_supported(rhea: Rhea) -> None:
+    """The broker applies an unsettled outcome and then settles the delivery."""
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
-        got = await rhea.run(
+        events = await rhea.run(
             "consume.js", url, "q", "--second", "--count", "4", "--credit", "1", "--answers", "fail,accept"
         )
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert seen(got) == [(0, None), (0, 1), (1, None), (2, None)]
-    assert only(got, "settled") == [0, 1, 2, 3]
+    assert seen(events) == [(0, None), (0, 1), (1, None), (2, None)]
+    assert only(events, "settled") == [0, 1, 2, 3]
     failed = Disposition(State.MODIFIED, failed=True, annotations={"x-opt-seen": "yes"})
-    assert [said.disposition for said in broker.dispositions] == [failed, ACCEPTED, ACCEPTED, ACCEPTED]
+    assert [each.disposition for each in broker.dispositions] == [failed, ACCEPTED, ACCEPTED, ACCEPTED]
 
 
 # --- links
 
 
 async def test_a_small_window_holds_messages_back(rhea: Rhea, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever credit there is: no more than 1 MiB waits for a session's window, the rest is in the queue."""
-    broker, most, deliver = EmbeddedBroker(), 0, ServerConnection.deliver
+    """Regardless of credit, at most 1 MiB waits for the session window. The rest stays in the queue."""
+    broker, max_queued, deliver = EmbeddedBroker(), 0, ServerConnection.deliver
 
-    def watched(peer: ServerConnection, consumer: Consumer, message: Message) -> None:
-        nonlocal most
+    def recording_deliver(peer: ServerConnection, consumer: Consumer, message: Message) -> None:
+        nonlocal max_queued
         deliver(peer, consumer, message)
-        most = max(most, peer.engine.queued(consumer.link))
+        max_queued = max(max_queued, peer.engine.queued(consumer.link))
 
-    monkeypatch.setattr(ServerConnection, "deliver", watched)
+    monkeypatch.setattr(ServerConnection, "deliver", recording_deliver)
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3000")
-        got = await rhea.run("consume.js", url, "q", "--count", "3000", "--credit", "3000", "--window", "100")
+        events = await rhea.run("consume.js", url, "q", "--count", "3000", "--credit", "3000", "--window", "100")
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert seen(got) == [(n, None) for n in range(3000)]
-    assert 500 < most < 1024
+    assert seen(events) == [(n, None) for n in range(3000)]
+    assert 500 < max_queued < 1024
 
 
-async def test_a_drain_takes_what_is_there_and_is_answered(rhea: Rhea) -> None:
+async def test_drain_delivers_the_available_messages_and_is_answered(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
@@ -306,18 +306,18 @@ async def test_a_drain_takes_what_is_there_and_is_answered(rhea: Rhea) -> None:
 
 
 @pytest.mark.parametrize("credit", ["2", "3", "4"])
-async def test_a_drain_is_answered_once_whatever_is_left_of_the_credit(rhea: Rhea, credit: str) -> None:
-    """Part 2 §2.6.7, as RabbitMQ: also where the messages use the credit up, which proton passes over in silence."""
+async def test_drain_is_answered_once_regardless_of_remaining_credit(rhea: Rhea, credit: str) -> None:
+    """Like RabbitMQ, the broker replies even if the messages used all the credit. By itself, proton would not."""
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "3")
-        got = await rhea.run("consume.js", url, "q", "--drain", "--credit", credit)
-    assert seen(got) == [(0, None), (1, None), (2, None)][: int(credit)]
-    assert only(got, "drained") == [True]
+        events = await rhea.run("consume.js", url, "q", "--drain", "--credit", credit)
+    assert seen(events) == [(0, None), (1, None), (2, None)][: int(credit)]
+    assert only(events, "drained") == [True]
 
 
-async def test_settled_messages_go_on_when_a_window_opens(rhea: Rhea) -> None:
-    """A flow of the session alone is no event, and no outcome comes that were one."""
+async def test_presettled_delivery_resumes_when_the_window_opens(rhea: Rhea) -> None:
+    """A session-only flow frame produces no event, and no disposition arrives to wake the broker."""
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "500")
@@ -325,21 +325,21 @@ async def test_settled_messages_go_on_when_a_window_opens(rhea: Rhea) -> None:
         assert seen(await rhea.run("consume.js", url, "q", *options)) == [(n, None) for n in range(500)]
 
 
-@pytest.mark.parametrize("close_timeout", ["close", "detach"])
-async def test_a_link_is_opened_again_under_its_old_name(rhea: Rhea, close_timeout: str) -> None:
+@pytest.mark.parametrize("ending", ["close", "detach"])
+async def test_link_can_reattach_under_the_same_name(rhea: Rhea, ending: str) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await rhea.run("produce.js", url, "q", "--count", "5")
         answers = "accept,nothing,accept"
-        got = await rhea.run(
-            "consume.js", url, "q", "--lives", "3", "--count", "2", "--answers", answers, "--goodbye", close_timeout
+        events = await rhea.run(
+            "consume.js", url, "q", "--links", "3", "--count", "2", "--answers", answers, "--end", ending
         )
         assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert only(got, "attached") == [True] * 3
-    assert seen(got) == [(0, None), (1, None), (1, 0), (2, None), (3, None), (4, None)]
+    assert only(events, "attached") == [True] * 3
+    assert seen(events) == [(0, None), (1, None), (1, 0), (2, None), (3, None), (4, None)]
 
 
-async def test_rhea_is_told_why_it_is_refused(rhea: Rhea) -> None:
+async def test_rhea_receives_the_reason_for_a_refusal(rhea: Rhea) -> None:
     broker = EmbeddedBroker(max_message=100_000)
     broker.refuse("closed", Condition("amqp:unauthorized-access", "not yours"))
     refused = [{"error": "amqp:unauthorized-access", "description": "not yours"}]

@@ -1,4 +1,4 @@
-"""rhea and proton's blocking client beside ours on RabbitMQ: what one sends the other gets, and they share a queue."""
+"""Exchanging messages and sharing a queue with rhea and proton's blocking client on RabbitMQ."""
 
 from __future__ import annotations
 
@@ -30,24 +30,26 @@ def address(name: str) -> str:
 
 
 @pytest.mark.parametrize(("program", "options"), PROGRAMS)
-async def test_we_get_what_they_sent(program: str, options: list[str], rhea: Rhea, rabbit: Rabbit) -> None:
-    """K-60: bodies, ids, properties and their types as text (A-7.2)."""
+async def test_messages_from_other_clients_are_received(
+    program: str, options: list[str], rhea: Rhea, rabbit: Rabbit
+) -> None:
+    """Bodies and ids are preserved, and typed properties become text headers."""
     name = await rabbit.queue()
     await rhea.run(program, rabbit.url, address(name), *options)
-    got: dict[str, Delivery[bytes]] = {}
+    received: dict[str, Delivery[bytes]] = {}
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         await trio.lowlevel.checkpoint()
-        got[delivery.headers["n"].decode()] = delivery
+        received[delivery.headers["n"].decode()] = delivery
         return Ack()
 
     async with open_runtime(Subscription(AmqpBroker(rabbit.url).queue(name), handler, concurrency=8)) as runtime:
-        await until(lambda: len(got) == 200)
+        await until(lambda: len(received) == 200)
     assert runtime.ledger(name).acked == 200
-    assert {n: hashlib.sha256(each.body).hexdigest() for n, each in got.items()} == {
+    assert {n: hashlib.sha256(each.body).hexdigest() for n, each in received.items()} == {
         str(n): digest(n) for n in range(200)
     }
-    one = got["1"]
+    one = received["1"]
     assert {key: one.headers[key] for key in ("message-id", "name", "urgent")} == {
         "message-id": b"id-1",
         "name": "Zoë".encode(),
@@ -56,8 +58,7 @@ async def test_we_get_what_they_sent(program: str, options: list[str], rhea: Rhe
     assert (one.id, one.attempt) == ("id-1", 1)
 
 
-async def test_rhea_gets_what_we_sent_and_what_we_made_of_it(rhea: Rhea, rabbit: Rabbit) -> None:
-    """Our own messages, and our dead letters of theirs, byte for byte."""
+async def test_rhea_receives_our_dead_letters_intact(rhea: Rhea, rabbit: Rabbit) -> None:
     name, dead = await rabbit.queue(), await rabbit.queue()
     await rhea.run("produce.js", rabbit.url, address(name), "--count", "3")
     broker = AmqpBroker(rabbit.url)
@@ -70,19 +71,16 @@ async def test_rhea_gets_what_we_sent_and_what_we_made_of_it(rhea: Rhea, rabbit:
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)) as runtime:
         await broker.publisher(name).publish(b"3." * 512, {"n": b"3", "message-id": b"id-3"})
         await until(lambda: runtime.ledger(name).dead_lettered == 4)
-    got = await rhea.run("consume.js", rabbit.url, address(dead), "--count", "4")
-    assert sorted(only(got, "hash")) == sorted(digest(n) for n in range(4))
-    [theirs] = [fact["application_properties"] for fact in got if fact.get("n") == 1]
+    received = await rhea.run("consume.js", rabbit.url, address(dead), "--count", "4")
+    assert sorted(only(received, "hash")) == sorted(digest(n) for n in range(4))
+    [theirs] = [event["application_properties"] for event in received if event.get("n") == 1]
     copied = {"x-ruststream-retry-count": "1"} if rabbit.node.version != "4.3" and rabbit.kind == "classic" else {}
     assert theirs == {"n": 1, "name": "Zoë", "urgent": True, **copied}
 
 
 @shapes(version="4.3")
-async def test_rhea_and_we_share_a_queue(rhea: Rhea, rabbit: Rabbit) -> None:
-    """K-66: each of 1,000 messages goes to one of three consumers.
-
-    Not on 4.0, whose count of deliveries proton's clients get wrong: they are sent more than they asked for, and again.
-    """
+async def test_queue_is_shared_with_rhea_and_proton(rhea: Rhea, rabbit: Rabbit) -> None:
+    """Not run on RabbitMQ 4.0, where proton's clients miscount deliveries and receive excess and duplicate messages."""
     name = await rabbit.queue()
     ours: list[int] = []
 
@@ -94,22 +92,22 @@ async def test_rhea_and_we_share_a_queue(rhea: Rhea, rabbit: Rabbit) -> None:
     async with (
         rhea.running("consume.js", rabbit.url, address(name), "--credit", "10") as one,
         rhea.running("blocking.py", rabbit.url, address(name), "consume", "0") as other,
-        # ours ends first: they are killed, and what they have told and not accepted yet would come to us as well
+        # The runtime exits first. Otherwise it would receive the messages that the killed clients had reported but not
+        # yet accepted.
         open_runtime(Subscription(AmqpBroker(rabbit.url).queue(name), handler, concurrency=4)),
     ):
-        await one.tells("attached")
-        await other.tells("attached")
+        await one.wait_for("attached")
+        await other.wait_for("attached")
         await rhea.run("produce.js", rabbit.url, address(name), "--count", "1000")
-        await until(lambda: len(ours) + len(seen(one.facts)) + len(seen(other.facts)) >= 1000)
-        theirs = [n for program in (one, other) for n, _ in seen(program.facts)]
+        await until(lambda: len(ours) + len(seen(one.events)) + len(seen(other.events)) >= 1000)
+        theirs = [n for program in (one, other) for n, _ in seen(program.events)]
     assert sorted([*ours, *theirs]) == list(range(1000))
     assert ours
     assert theirs
 
 
 @shapes(version="4.3", kind="quorum")
-async def test_they_get_what_we_dropped_from_the_brokers_dead_letter(rhea: Rhea, rabbit: Rabbit) -> None:
-    """K-62: *rejected*; what the broker makes of it is there for anybody."""
+async def test_rhea_receives_dropped_messages_from_the_dead_letter_queue(rhea: Rhea, rabbit: Rabbit) -> None:
     dead = await rabbit.queue()
     name = await rabbit.queue({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead})
     broker = AmqpBroker(rabbit.url)
@@ -121,5 +119,5 @@ async def test_they_get_what_we_dropped_from_the_brokers_dead_letter(rhea: Rhea,
     async with connected(broker), open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await rhea.run("blocking.py", rabbit.url, address(name), "produce", "5")
         await until(lambda: runtime.ledger(name).dropped == 5)
-    got = await rhea.run("consume.js", rabbit.url, address(dead), "--count", "5")
-    assert sorted(n for n, _ in seen(got)) == [0, 1, 2, 3, 4]
+    received = await rhea.run("consume.js", rabbit.url, address(dead), "--count", "5")
+    assert sorted(n for n, _ in seen(received)) == [0, 1, 2, 3, 4]

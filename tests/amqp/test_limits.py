@@ -1,4 +1,4 @@
-"""The peer's limits are ours to keep before we send: links on a session, sessions, the length of a message."""
+"""The client checks the peer's limits before sending: links per session, number of sessions and message size."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ pytestmark = pytest.mark.amqp
 HEADER = b"AMQP\x00\x01\x00\x00"
 OPEN = 0x10
 NULL = b"\x40"
-LETTER = OutgoingMessage(b"x")
+MESSAGE = OutgoingMessage(b"x")
 
 
 # --- the engine
 
 
-def opened(handle_max: bytes = NULL) -> tuple[Engine, SessionHandle]:
-    """A client whose peer has opened the connection and one session, with so much for handle-max."""
+def open_engine(handle_max: bytes = NULL) -> tuple[Engine, SessionHandle]:
+    """Return a client engine and an open session for which the peer announced `handle_max`."""
     engine = Engine(Settings("client"))
     engine.open()
     session = engine.begin()
@@ -61,21 +61,20 @@ def codes(engine: Engine) -> list[int]:
     return [frame.code for frame in Frames().feed(engine.data_to_send())]
 
 
-@pytest.mark.parametrize("most", [0, 1, 255])
-def test_no_more_links_are_attached_than_the_peer_allows(most: int) -> None:
-    """DESIGN 6: the one too many is refused, naming the limit, and the session goes on."""
-    engine, session = opened(uint(most))
-    links = [engine.attach_sender(session, Terminus("orders")) for _ in range(most + 1)]
-    with pytest.raises(LinkRefused, match=f"allows {most + 1} links on a session"):
+@pytest.mark.parametrize("handle_max", [0, 1, 255])
+def test_no_more_links_are_attached_than_the_peer_allows(handle_max: int) -> None:
+    """The error names the limit, and the session stays open."""
+    engine, session = open_engine(uint(handle_max))
+    links = [engine.attach_sender(session, Terminus("orders")) for _ in range(handle_max + 1)]
+    with pytest.raises(LinkRefused, match=f"allows {handle_max + 1} links on a session"):
         engine.attach_receiver(session, Terminus("orders"))
-    assert codes(engine) == [ATTACH] * (most + 1)
+    assert codes(engine) == [ATTACH] * (handle_max + 1)
     assert None not in links
     assert engine.ended is None
 
 
 def test_a_handle_is_free_again_when_both_sides_have_detached() -> None:
-    """A detach that was ordered and not answered holds its handle; one that was answered does not."""
-    engine, session = opened(uint(0))
+    engine, session = open_engine(uint(0))
     link = engine.attach_sender(session, Terminus("orders"))
     assert link is not None
     theirs = [string(link.name.encode()), uint(0), b"\x41", NULL, NULL, NULL, b"\x00\x53\x29" + compound(LIST, 0, b"")]
@@ -91,10 +90,10 @@ def test_a_handle_is_free_again_when_both_sides_have_detached() -> None:
     assert codes(engine) == [ATTACH]
 
 
-def test_what_proton_only_prints_is_a_failure(capfd: pytest.CaptureFixture[str]) -> None:
-    """DESIGN 6: an error without an event, after which proton writes nothing more, is a broken connection."""
-    engine, session = opened(uint(1))
-    session.allowed = 1 << 32  # as for a begin that we could not read
+def test_error_that_proton_only_prints_fails_the_connection(capfd: pytest.CaptureFixture[str]) -> None:
+    """Proton emits no event for this error, but writes nothing after it."""
+    engine, session = open_engine(uint(1))
+    session.allowed = 1 << 32  # as if the begin frame had been unreadable
     for _ in range(3):
         engine.attach_sender(session, Terminus("orders"))
     engine.data_to_send()
@@ -105,8 +104,8 @@ def test_what_proton_only_prints_is_a_failure(capfd: pytest.CaptureFixture[str])
     assert capfd.readouterr().err == ""
 
 
-def test_begins_that_cannot_be_told_apart_set_no_limit() -> None:
-    """Where fewer begins were read than sessions opened, nobody is refused by the limit of another session."""
+def test_ambiguous_begin_frames_set_no_limit() -> None:
+    """If fewer begin frames were read than sessions opened, a limit could be applied to the wrong session."""
     one, other = SessionHandle(None), SessionHandle(None)
     begin = next(Frames().feed(packed(BEGIN, [NULL, uint(0), uint(1), uint(1), uint(3)])))
     record_link_limits(begun := [one, other], [begin])
@@ -115,15 +114,15 @@ def test_begins_that_cannot_be_told_apart_set_no_limit() -> None:
     assert (one.capacity, other.capacity) == (4, 1 << 32)
 
 
-@pytest.mark.parametrize(("said", "expected"), [(b"\x80" + (900).to_bytes(8), 900), (NULL, None), (b"\x44", None)])
-def test_the_longest_message_of_a_link_is_told(said: bytes, expected: int | None) -> None:
-    """A limit of 0, or none, is no limit (part 2.7.3)."""
-    engine, session = opened()
+@pytest.mark.parametrize(("limit", "expected"), [(b"\x80" + (900).to_bytes(8), 900), (NULL, None), (b"\x44", None)])
+def test_attach_reports_the_maximum_message_size(limit: bytes, expected: int | None) -> None:
+    """Zero and null both mean unlimited."""
+    engine, session = open_engine()
     link = engine.attach_sender(session, Terminus("orders"))
     assert link is not None
     engine.data_to_send()
     target = b"\x00\x53\x29" + compound(LIST, 0, b"")
-    fields = [string(link.name.encode()), uint(0), b"\x41", NULL, NULL, NULL, target, NULL, NULL, NULL, said]
+    fields = [string(link.name.encode()), uint(0), b"\x41", NULL, NULL, NULL, target, NULL, NULL, NULL, limit]
     engine.receive_bytes(packed(ATTACH, fields))
     (attached,) = engine.events()
     assert isinstance(attached, LinkAttached)
@@ -134,8 +133,8 @@ def test_the_longest_message_of_a_link_is_told(said: bytes, expected: int | None
 
 
 @asynccontextmanager
-async def narrow(links: int, sessions: int) -> AsyncGenerator[tuple[AmqpBroker, EmbeddedBroker]]:
-    """A client that believes that the peer allows so many links on a session, and sessions in all."""
+async def limited_client(links: int, sessions: int) -> AsyncGenerator[tuple[AmqpBroker, EmbeddedBroker]]:
+    """Connect a client that assumes limits of `links` links per session and `sessions` sessions."""
     embedded = EmbeddedBroker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     async with embedded.running(), broker.connect():
@@ -143,12 +142,12 @@ async def narrow(links: int, sessions: int) -> AsyncGenerator[tuple[AmqpBroker, 
         connection.engine._reader.sessions_allowed = sessions
         begin = connection.engine.begin
 
-        def few() -> SessionHandle:
+        def begin_limited() -> SessionHandle:
             session = begin()
             session.allowed = links
             return session
 
-        connection.engine.begin = few  # type: ignore[method-assign]
+        connection.engine.begin = begin_limited  # type: ignore[method-assign]
         yield broker, embedded
 
 
@@ -156,36 +155,34 @@ async def publish_to(broker: AmqpBroker, number: int) -> None:
     await broker.publisher(Raw(f"to {number}")).publish(b"%d" % number)
 
 
-async def test_more_addresses_than_links_one_after_the_other(
+async def test_sequential_publishes_reuse_the_handles_of_idle_links(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An idle sender is detached and its handle used again; no session is begun beyond those that are there."""
     monkeypatch.setattr("links.amqp.engine.engine.record_link_limits", lambda begun, _: begun.clear())
-    async with narrow(links=3, sessions=2) as (broker, embedded):
+    async with limited_client(links=3, sessions=2) as (broker, embedded):
         for number in [*range(20), *range(20)]:
             await publish_to(broker, number)
         assert [len(embedded.ready(f"to {number}")) for number in range(20)] == [2] * 20
         assert len(embedded.peers[0].producers) <= 6
 
 
-async def test_many_addresses_at_once_take_more_sessions(
+async def test_concurrent_publishes_to_many_addresses_open_more_sessions(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is in use is not detached: the next link goes into one more session, and every message arrives."""
+    """Links that are in use are not detached, and every message arrives."""
     monkeypatch.setattr("links.amqp.engine.engine.record_link_limits", lambda begun, _: begun.clear())
-    async with narrow(links=3, sessions=5) as (broker, embedded):
+    async with limited_client(links=3, sessions=5) as (broker, embedded):
         async with trio.open_nursery() as nursery:
             for number in range(40):
                 nursery.start_soon(publish_to, broker, number)
         assert [len(embedded.ready(f"to {number}")) for number in range(40)] == [1] * 40
 
 
-async def test_a_link_too_many_in_use_names_the_limit(
+async def test_publish_is_refused_if_all_links_and_sessions_are_in_use(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where every link waits for its answer and no session is left, the message is nowhere, and the limit is named."""
     monkeypatch.setattr("links.amqp.engine.engine.record_link_limits", lambda begun, _: begun.clear())
-    async with narrow(links=1, sessions=1) as (broker, embedded):
+    async with limited_client(links=1, sessions=1) as (broker, embedded):
         await publish_to(broker, 0)
         embedded.peers[0].freeze()
         async with trio.open_nursery() as nursery:
@@ -197,9 +194,8 @@ async def test_a_link_too_many_in_use_names_the_limit(
         assert len(embedded.ready("to 0")) == 2
 
 
-async def test_a_refused_address_leaves_nothing_behind(autojump_clock: trio.testing.MockClock) -> None:
-    """A thousand names that are refused do not stay in the memory of the connection."""
-    async with narrow(links=100, sessions=3) as (broker, embedded):
+async def test_refused_address_is_not_cached(autojump_clock: trio.testing.MockClock) -> None:
+    async with limited_client(links=100, sessions=3) as (broker, embedded):
         for number in range(5):
             embedded.refuse(f"to {number}", Condition("amqp:not-found"))
             with pytest.raises(PublishNotAccepted):
@@ -207,11 +203,11 @@ async def test_a_refused_address_leaves_nothing_behind(autojump_clock: trio.test
         assert broker.connection._senders == {}
 
 
-# --- long messages
+# --- oversized messages
 
 
-async def test_a_message_that_is_too_long_harms_nobody(autojump_clock: trio.testing.MockClock) -> None:
-    """`PublishNotAccepted` before anything is sent, with both lengths; links and sessions live on."""
+async def test_oversized_message_is_refused_before_sending(autojump_clock: trio.testing.MockClock) -> None:
+    """The error gives the size and the limit, and the link stays attached."""
     embedded = EmbeddedBroker(max_message=1000)
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     async with embedded.running(), broker.connect():
@@ -229,19 +225,19 @@ async def test_a_message_that_is_too_long_harms_nobody(autojump_clock: trio.test
 
 
 @pytest.mark.parametrize("policy", [Policy(), Policy(max_attempts=2, dead_letter="dead")])
-async def test_a_copy_that_does_not_fit_leaves_its_original_to_modified(
+async def test_original_is_requeued_if_its_copy_is_oversized(
     policy: Policy, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """DESIGN 6: nothing is lost; the original comes again after the delay, and counts its tries."""
+    """The original is redelivered after the delay, and the attempt is counted."""
     embedded = EmbeddedBroker(max_message=1000)
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
-    tries: list[tuple[int, float]] = []
+    attempts: list[tuple[int, float]] = []
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         if delivery.body == b"small":
             return Ack()
-        tries.append((delivery.attempt, trio.current_time()))
-        return RetryAfter(10.0) if len(tries) < 3 else Ack()
+        attempts.append((delivery.attempt, trio.current_time()))
+        return RetryAfter(10.0) if len(attempts) < 3 else Ack()
 
     async with (
         embedded.running(),
@@ -253,46 +249,46 @@ async def test_a_copy_that_does_not_fit_leaves_its_original_to_modified(
         await trio.sleep(60)
         ledger = runtime.ledger("orders")
         assert ledger.lost == 0
-    assert [attempt for attempt, _ in tries][:2] == [1, 2]
-    assert tries[1][1] - tries[0][1] == pytest.approx(10.0, abs=1.0)
+    assert [attempt for attempt, _ in attempts][:2] == [1, 2]
+    assert attempts[1][1] - attempts[0][1] == pytest.approx(10.0, abs=1.0)
     assert embedded.ready("dead") == []
 
 
-LONG = TooLong("orders", 11, 10)
+TOO_LONG = TooLong("orders", 11, 10)
 
 
 @pytest.mark.parametrize(
     ("plan", "expected"),
     [
         (
-            Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(3.0), Publish(LETTER, "orders"))),
-            Plan(FinalStatus.DELAYED, Modified(), before=(Wait(3.0),), instead=Modified(), notice=LONG),
+            Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(3.0), Publish(MESSAGE, "orders"))),
+            Plan(FinalStatus.DELAYED, Modified(), before=(Wait(3.0),), instead=Modified(), notice=TOO_LONG),
         ),
         (
-            Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(Publish(LETTER, "dead"),), instead=Modified()),
-            Plan(FinalStatus.RETRIED, Modified(), notice=LONG),
+            Plan(FinalStatus.DEAD_LETTERED, Accepted(), before=(Publish(MESSAGE, "dead"),), instead=Modified()),
+            Plan(FinalStatus.RETRIED, Modified(), notice=TOO_LONG),
         ),
         (
-            Plan(FinalStatus.DELAYED, None, after=(Wait(3.0), Publish(LETTER, "orders"))),
-            Plan(FinalStatus.DELAYED, None, after=(Wait(3.0), Publish(LETTER, "orders"))),
+            Plan(FinalStatus.DELAYED, None, after=(Wait(3.0), Publish(MESSAGE, "orders"))),
+            Plan(FinalStatus.DELAYED, None, after=(Wait(3.0), Publish(MESSAGE, "orders"))),
         ),
         (Plan(FinalStatus.ACKED, Accepted()), Plan(FinalStatus.ACKED, Accepted())),
     ],
-    ids=["a copy after", "a letter before", "at most once", "nothing to publish"],
+    ids=["retry copy", "dead letter", "at most once", "nothing to publish"],
 )
-def test_a_plan_that_does_not_fit(plan: Plan[object], expected: Plan[object]) -> None:
-    """The verb becomes *modified* behind the waits; where the original is gone already, nothing changes."""
-    assert apply_size_limit(plan, lambda _: LONG) == expected  # type: ignore[arg-type]
+def test_plan_with_an_oversized_message_falls_back_to_modified(plan: Plan[object], expected: Plan[object]) -> None:
+    """The delay is kept. If the original is already settled, the plan is unchanged."""
+    assert apply_size_limit(plan, lambda _: TOO_LONG) == expected  # type: ignore[arg-type]
     assert apply_size_limit(plan, lambda _: None) is plan  # type: ignore[arg-type]
 
 
-# --- a proof's deadline
+# --- confirmation timeout
 
 
-async def test_a_proof_has_a_deadline(autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer that is alive and never answers the echo breaks the life, rather than keep deliveries open for ever."""
+async def test_confirmation_times_out(autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a live peer never answers the echo, the link fails so that deliveries do not stay in flight forever."""
 
-    async def never(_receiver: Receiver, _patience: float) -> bool:
+    async def never(_receiver: Receiver, _timeout: float) -> bool:
         await trio.sleep_forever()
         return False
 
@@ -300,10 +296,10 @@ async def test_a_proof_has_a_deadline(autojump_clock: trio.testing.MockClock, mo
     embedded = EmbeddedBroker()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
     async with embedded.running(), broker.connect(), broker.queue("orders").attach("s", never_lost, 5.0) as link:
-        began = trio.current_time()
+        start = trio.current_time()
         with pytest.raises(LinkBroken, match="did not confirm settlements within 60 s"):
             await link.proved()
-        assert trio.current_time() - began == pytest.approx(link_module.CONFIRM_TIMEOUT)
+        assert trio.current_time() - start == pytest.approx(link_module.CONFIRM_TIMEOUT)
 
 
 # --- on RabbitMQ
@@ -311,8 +307,8 @@ async def test_a_proof_has_a_deadline(autojump_clock: trio.testing.MockClock, mo
 
 @pytest.mark.servers
 @shapes(kind="classic")
-async def test_more_addresses_than_a_session_of_rabbitmq_has_handles(rabbit: Rabbit) -> None:
-    """256 links are allowed on a session: 300 addresses, one after the other and at once, all answer."""
+async def test_publishing_to_more_addresses_than_rabbitmq_allows_links(rabbit: Rabbit) -> None:
+    """RabbitMQ allows 256 links per session. Sequential and concurrent publishes all get a response."""
     broker = AmqpBroker(rabbit.url)
     answered = 0
 
@@ -336,16 +332,16 @@ async def test_more_addresses_than_a_session_of_rabbitmq_has_handles(rabbit: Rab
 
 @pytest.mark.servers
 @shapes(kind="quorum")
-async def test_a_message_too_long_for_rabbitmq_is_refused_here(rabbit: Rabbit) -> None:
-    """16 MiB is what RabbitMQ takes: beyond it nothing is sent, and the next message goes on the same link."""
+async def test_message_over_the_rabbitmq_limit_is_refused_locally(rabbit: Rabbit) -> None:
+    """The limit is 16 MiB. The connection stays usable."""
     broker, name = AmqpBroker(rabbit.url), await rabbit.queue()
     with trio.fail_after(60):
         async with broker.connect():
             publisher = broker.publisher(name)
             await publisher.publish(b"x")
-            life = broker.connection
+            connection = broker.connection
             with pytest.raises(PublishNotAccepted, match="limit of 16777216 bytes; the message was not sent"):
                 await publisher.publish(bytes(17 * 2**20))
             await publisher.publish(b"y")
-            assert broker.connection is life
+            assert broker.connection is connection
     await rabbit.until_depth(name, 2)

@@ -1,4 +1,4 @@
-"""links.amqp.management: its messages byte by byte, and in virtual time a peer that only claims to be a RabbitMQ."""
+"""The management client: its message encoding, and its behaviour against a simulated RabbitMQ in virtual time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 pytestmark = pytest.mark.amqp
 
 
-# --- messages, by hand
+# --- message encoding
 
 
 def test_a_request_is_written_with_an_explicit_null_as_its_body() -> None:
@@ -49,7 +49,7 @@ def test_a_request_carries_a_map_of_bools_longs_strings_and_maps() -> None:
 
 
 @pytest.mark.parametrize("value", [None, 1.5, b"bytes", [1], 2**63])
-def test_an_argument_that_is_not_known_how_to_be_written_is_refused(value: object) -> None:
+def test_unsupported_argument_value_is_refused(value: object) -> None:
     with pytest.raises(ValueError, match=r"^x-it must be a bool, a 64-bit int or a str"):
         request("7", "PUT", "/queues/a", {"arguments": {"x-it": value}})
 
@@ -58,7 +58,7 @@ PROPERTIES = b"\x00\x53\x73\xc0\x0e\x07\x40\x40\x40\xa1\x03200\x40\xa1\x017\x40"
 """Subject 200, correlation-id 7."""
 
 
-def test_an_answer_is_read_with_its_map_and_the_map_in_it() -> None:
+def test_response_with_nested_maps_is_decoded() -> None:
     raw = PROPERTIES + (
         b"\x00\x53\x77\xc1\x36\x06"
         b"\xa1\x0dmessage_count\x80\x00\x00\x00\x00\x00\x00\x00\x03"
@@ -79,24 +79,24 @@ def test_an_answer_is_read_with_its_map_and_the_map_in_it() -> None:
         (b"", Response(200, {}, "")),
     ],
 )
-def test_an_answer_without_a_map_has_no_fields(body: bytes, answer: Response) -> None:
+def test_response_body_may_be_null_text_a_long_map_or_absent(body: bytes, answer: Response) -> None:
     assert response_to("7", PROPERTIES + body) == answer
 
 
 @pytest.mark.parametrize("status", [b"abc", b"20 ", b"999", b"\xd9\xa2\x30"])
-def test_an_answer_without_a_status_cannot_be_read(status: bytes) -> None:
+def test_response_without_a_valid_status_is_undecodable(status: bytes) -> None:
     with pytest.raises(Undecodable, match="has no valid status"):
         response_to("7", PROPERTIES.replace(b"200", status))
 
 
-# --- no RabbitMQ, in virtual time
+# --- simulated RabbitMQ
 
 
 @asynccontextmanager
-async def claimed(
+async def simulated_broker(
     product: str = "RabbitMQ", version: str = "4.3.6"
 ) -> AsyncGenerator[tuple[EmbeddedBroker, ClientConnection], None]:
-    """A connection to an embedded broker that claims to be something else: its `/management` is a queue."""
+    """Connect to an embedded broker that identifies as another product. Its `/management` is an ordinary queue."""
     broker = EmbeddedBroker()
     broker.settings = attrs.evolve(broker.settings, properties={"product": product, "version": version})
     async with broker.running(), trio.open_nursery() as nursery:
@@ -114,7 +114,7 @@ async def claimed(
         connection.close()
 
 
-def test_the_embedded_broker_is_known_as_itself() -> None:
+def test_embedded_broker_is_recognized() -> None:
     assert Peer.of(EmbeddedBroker().settings.properties).is_embedded
 
 
@@ -126,32 +126,32 @@ def test_the_embedded_broker_is_known_as_itself() -> None:
         ("", "", "an unidentified broker"),
     ],
 )
-async def test_a_peer_without_a_management_is_refused_and_gets_no_queue_of_that_name(
+async def test_unsupported_broker_is_refused_without_creating_a_queue(
     product: str, version: str, name: str, autojump_clock: trio.testing.MockClock
 ) -> None:
-    async with claimed(product, version) as (broker, connection):
+    async with simulated_broker(product, version) as (broker, connection):
         with pytest.raises(LinkRefused, match=f"^/management requires RabbitMQ 4.0 or later, not {name}$"):
             async with management(connection):
                 pass
         assert broker.store.queues == {}
 
 
-async def test_a_refused_attach_says_why(autojump_clock: trio.testing.MockClock) -> None:
-    async with claimed() as (broker, connection):
+async def test_refused_attach_reports_the_reason(autojump_clock: trio.testing.MockClock) -> None:
+    async with simulated_broker() as (broker, connection):
         broker.refuse("/management", Condition("amqp:not-allowed", "no"))
         with pytest.raises(LinkRefused, match=r"^/management: .*amqp:not-allowed: no"):
             async with management(connection):
                 pass
 
 
-async def test_a_mute_broker_is_given_up_after_10_s_of_attaching(autojump_clock: trio.testing.MockClock) -> None:
-    async with claimed() as (broker, connection):
+async def test_attach_times_out_after_10_s(autojump_clock: trio.testing.MockClock) -> None:
+    async with simulated_broker() as (broker, connection):
         broker.peers[0].freeze()
-        begun = trio.current_time()
+        start = trio.current_time()
         with pytest.raises(LinkBroken, match=r"^/management: the broker did not answer the attach request within 10 s"):
             async with management(connection):
                 pass
-        assert trio.current_time() - begun == pytest.approx(10, abs=0.1)
+        assert trio.current_time() - start == pytest.approx(10, abs=0.1)
         broker.peers[0].thaw()
 
 
@@ -165,15 +165,15 @@ CALLS: list[tuple[str, Callable[[Management], Coroutine[Any, Any, object]]]] = [
 ]
 
 
-@pytest.mark.parametrize(("said", "call"), CALLS)
-async def test_a_request_without_an_answer_is_given_up_after_10_s(
-    said: str, call: Callable[[Management], Coroutine[Any, Any, object]], autojump_clock: trio.testing.MockClock
+@pytest.mark.parametrize(("prefix", "call"), CALLS)
+async def test_request_times_out_after_10_s(
+    prefix: str, call: Callable[[Management], Coroutine[Any, Any, object]], autojump_clock: trio.testing.MockClock
 ) -> None:
-    async with claimed() as (_, connection), management(connection) as manage:
-        begun = trio.current_time()
-        with pytest.raises(LinkBroken, match=f"^{said}: no answer from /management within 10 s"):
-            await call(manage)  # its own request comes back, which is no answer
-        assert trio.current_time() - begun == pytest.approx(10, abs=0.1)
+    async with simulated_broker() as (_, connection), management(connection) as manage:
+        start = trio.current_time()
+        with pytest.raises(LinkBroken, match=f"^{prefix}: no answer from /management within 10 s"):
+            await call(manage)  # the queue returns the request itself, which is ignored
+        assert trio.current_time() - start == pytest.approx(10, abs=0.1)
 
 
 @pytest.mark.parametrize(
@@ -185,39 +185,39 @@ async def test_a_request_without_an_answer_is_given_up_after_10_s(
         ([(0.3, 0)] * 5 + [(0.0, 5)], 0),
     ],
 )
-async def test_a_count_of_nothing_that_took_long_is_asked_for_again(
+async def test_slow_count_of_zero_is_requested_again(
     answers: list[tuple[float, int]],
     count: int,
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """RabbitMQ says 0 for a quorum queue whose leader is busy: five were ready, and its answer took 0.31 s."""
-    said = iter(answers)
+    """RabbitMQ reports 0 for a quorum queue whose leader is busy, even if messages are ready."""
+    responses = iter(answers)
 
     async def answer(self: Management, number: str, raw: bytes) -> Response:
-        seconds, ready = next(said)
+        seconds, ready = next(responses)
         await trio.sleep(seconds)
         return Response(200, {"message_count": ready}, "")
 
     monkeypatch.setattr(Management, "_round_trip", answer)
-    async with claimed() as (_, connection), management(connection) as manage:
+    async with simulated_broker() as (_, connection), management(connection) as manage:
         assert await manage.count("orders") == count
 
 
 @pytest.mark.parametrize("name", ["", ".", ".."])
-async def test_a_name_that_is_a_step_in_a_path_is_refused_before_it_is_sent(
+async def test_empty_or_dot_segment_name_is_refused_before_sending(
     name: str, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """RabbitMQ takes `/queues/..` for `/`, fails over it, and ends the session."""
-    async with claimed() as (broker, connection), management(connection) as manage:
+    """RabbitMQ resolves `/queues/..` to `/`, fails, and ends the session."""
+    async with simulated_broker() as (broker, connection), management(connection) as manage:
         for call in (manage.queue, manage.count, manage.declare, manage.delete, manage.purge):
             with pytest.raises(LinkRefused, match=f"^queue '{name}': .* rename the queue$"):
                 await call(name)
         assert broker.ready("/management") == []
 
 
-async def test_an_answer_that_cannot_be_read_breaks_the_call(autojump_clock: trio.testing.MockClock) -> None:
-    async with claimed() as (broker, connection), management(connection) as manage:
+async def test_undecodable_response_raises_link_broken(autojump_clock: trio.testing.MockClock) -> None:
+    async with simulated_broker() as (broker, connection), management(connection) as manage:
         for raw in (b"\xff", PROPERTIES.replace(b"200", b"xyz").replace(b"\x017", b"\x012")):
             broker.publish("/management", raw)
             with pytest.raises(LinkBroken, match=r"^queue 'orders': .+"):
@@ -225,8 +225,14 @@ async def test_an_answer_that_cannot_be_read_breaks_the_call(autojump_clock: tri
 
 
 @pytest.mark.parametrize("how", ["session", "connection"])
-async def test_what_breaks_during_a_request_ends_it(how: str, autojump_clock: trio.testing.MockClock) -> None:
-    async with claimed() as (broker, connection), management(connection) as manage, trio.open_nursery() as nursery:
+async def test_link_or_connection_failure_ends_a_pending_request(
+    how: str, autojump_clock: trio.testing.MockClock
+) -> None:
+    async with (
+        simulated_broker() as (broker, connection),
+        management(connection) as manage,
+        trio.open_nursery() as nursery,
+    ):
         broker.peers[0].freeze()
 
         async def ask() -> None:
@@ -243,10 +249,10 @@ async def test_what_breaks_during_a_request_ends_it(how: str, autojump_clock: tr
             connection.abort("the cable is out")
 
 
-async def test_a_block_that_is_left_by_an_error_or_cancelled_ends_its_session(
+async def test_error_or_cancellation_ends_the_management_session(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with claimed() as (_, connection):
+    async with simulated_broker() as (_, connection):
         with pytest.raises(ZeroDivisionError):
             async with management(connection):
                 raise ZeroDivisionError
@@ -255,5 +261,5 @@ async def test_a_block_that_is_left_by_an_error_or_cancelled_ends_its_session(
                 await trio.sleep_forever()
         assert scope.cancelled_caught
         with trio.fail_after(1):
-            while connection.engine._reader.sessions:  # noqa: ASYNC110 -- nobody tells
+            while connection.engine._reader.sessions:  # noqa: ASYNC110 -- there is no event to wait for
                 await trio.sleep(0.001)

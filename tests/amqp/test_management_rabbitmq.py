@@ -1,4 +1,4 @@
-"""links.amqp.management on RabbitMQ 4.3 and 4.0: the facts about queues that `links.amqp.rabbitmq` builds on."""
+"""The management client on RabbitMQ, and the queue behaviour that `links.amqp.rabbitmq` relies on."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ from tests.support.rabbitmq_fixtures import Rabbit, shapes
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
 DATA = b"\x00\x53\x75\xa0\x01x"
-"""A message: a data section."""
+"""A message with one data section."""
 NO_ARGUMENTS: Final[Mapping[str, object]] = MappingProxyType({})
-BOTH = shapes(kind="quorum")
-"""Each version; the kind of queue is the test's own."""
+each_version = shapes(kind="quorum")
+"""Runs a test once per version. The test chooses its queue type."""
 
 
 @attrs.define
-class Scene:
+class Client:
     connection: ClientConnection
     session: Session
     manage: Management
-    made: list[str] = attrs.field(factory=list[str])
+    queues: list[str] = attrs.field(factory=list[str])
 
-    def name(self, what: str = "orders") -> str:
-        """A queue name that nobody else has; deleted at the end."""
-        self.made.append(f"{what} {secrets.token_hex(4)}")
-        return self.made[-1]
+    def name(self, prefix: str = "orders") -> str:
+        """Return a unique queue name. The queue is deleted after the test."""
+        self.queues.append(f"{prefix} {secrets.token_hex(4)}")
+        return self.queues[-1]
 
     async def declare(self, kind: str = "quorum", arguments: Mapping[str, object] = NO_ARGUMENTS) -> str:
         name = self.name()
@@ -67,7 +67,7 @@ class Scene:
         await receiver.detached()
 
     async def fail(self, name: str, times: int) -> None:
-        """Let a message fail so many times."""
+        """Receive a message and settle it as failed, `times` times."""
         async with self.receiver(name) as receiver:
             for _ in range(times):
                 receiver.grant(1)
@@ -75,8 +75,8 @@ class Scene:
                 receiver.settle(arrival, FAILED)
 
     async def until_counted(self, name: str, number: int) -> None:
-        """Wait for it: RabbitMQ says 0 of a quorum queue that does not answer it within 0.25 s."""
-        while await self.manage.count(name) != number:  # noqa: ASYNC110 -- each look is a round trip
+        """Poll the message count, because RabbitMQ reports 0 if a quorum queue takes over 0.25 s to respond."""
+        while await self.manage.count(name) != number:  # noqa: ASYNC110 -- polls the broker
             await trio.sleep(0.01)
 
 
@@ -97,210 +97,209 @@ async def connected(rabbit: Rabbit, user: str) -> AsyncGenerator[ClientConnectio
 
 
 @asynccontextmanager
-async def scene(rabbit: Rabbit) -> AsyncGenerator[Scene, None]:
-    """A connection, with 30 s for all that is done on it."""
+async def open_client(rabbit: Rabbit) -> AsyncGenerator[Client, None]:
+    """Open a connection with a management client. The block times out after 30 s."""
     with trio.fail_after(30):
         async with connected(rabbit, rabbit.user) as connection, management(connection) as manage:
-            at = Scene(connection, await connection.begin(), manage)
+            client = Client(connection, await connection.begin(), manage)
             try:
-                yield at
+                yield client
             finally:
                 with trio.move_on_after(10, shield=True):
-                    for name in at.made:
+                    for name in client.queues:
                         await manage.delete(name)
 
 
-# --- what is asked for
+# --- operations
 
 
-@BOTH
+@each_version
 @pytest.mark.parametrize(("kind", "limit"), [("quorum", 20), ("classic", None), ("stream", None)])
-async def test_a_queue_is_declared_looked_at_and_deleted(rabbit: Rabbit, kind: str, limit: int | None) -> None:
-    async with scene(rabbit) as at:
-        name = at.name()
+async def test_queue_is_declared_inspected_and_deleted(rabbit: Rabbit, kind: str, limit: int | None) -> None:
+    async with open_client(rabbit) as client:
+        name = client.name()
         with pytest.raises(LinkRefused, match=f"^queue '{name}': .*not found.* [(]404[)]; declare it"):
-            await at.manage.queue(name)
+            await client.manage.queue(name)
         for _ in range(2):
-            await at.manage.declare(name, kind=kind)
-        assert await at.manage.queue(name) == QueueInfo(name, kind, {"x-queue-type": kind}, limit, None)
+            await client.manage.declare(name, kind=kind)
+        assert await client.manage.queue(name) == QueueInfo(name, kind, {"x-queue-type": kind}, limit, None)
         for _ in range(2):
-            await at.manage.delete(name)
+            await client.manage.delete(name)
         with pytest.raises(LinkRefused, match="404"):
-            await at.manage.queue(name)
+            await client.manage.queue(name)
 
 
-@BOTH
-@pytest.mark.parametrize("what", ["ä/ö %", "a+b?c#d;e=f&g", "%2F", "a/../b", "'\"\\", "x" * 200, "队列"])
-async def test_any_name_is_encoded_in_the_path(rabbit: Rabbit, what: str) -> None:
-    async with scene(rabbit) as at:
-        name = at.name(what)
-        await at.manage.declare(name)
-        assert (await at.manage.queue(name)).name == name
-        await at.publish(address_of(name))
-        await at.until_counted(name, 1)
-        await at.manage.purge(name)
-        assert await at.manage.count(name) == 0
+@each_version
+@pytest.mark.parametrize("prefix", ["ä/ö %", "a+b?c#d;e=f&g", "%2F", "a/../b", "'\"\\", "x" * 200, "队列"])
+async def test_any_name_is_encoded_in_the_path(rabbit: Rabbit, prefix: str) -> None:
+    async with open_client(rabbit) as client:
+        name = client.name(prefix)
+        await client.manage.declare(name)
+        assert (await client.manage.queue(name)).name == name
+        await client.publish(address_of(name))
+        await client.until_counted(name, 1)
+        await client.manage.purge(name)
+        assert await client.manage.count(name) == 0
 
 
-async def test_other_arguments_are_refused_with_the_reason(rabbit: Rabbit) -> None:
-    async with scene(rabbit) as at:
-        name = await at.declare(rabbit.kind)
+async def test_redeclaring_with_different_arguments_is_refused_with_the_reason(rabbit: Rabbit) -> None:
+    async with open_client(rabbit) as client:
+        name = await client.declare(rabbit.kind)
         refused = f"^queue '{name}' was not declared: inequivalent arg 'x-max-length' .* [(]409[)]; check the name"
         with pytest.raises(LinkRefused, match=refused):
-            await at.manage.declare(name, kind=rabbit.kind, arguments={"x-max-length": 5})
+            await client.manage.declare(name, kind=rabbit.kind, arguments={"x-max-length": 5})
         other = "classic" if rabbit.kind == "quorum" else "quorum"
         with pytest.raises(LinkRefused, match=f"'{name}' was not declared: inequivalent arg 'x-queue-type'"):
-            await at.manage.declare(name, kind=other)
-        assert (await at.manage.queue(name)).arguments == {"x-queue-type": rabbit.kind}
+            await client.manage.declare(name, kind=other)
+        assert (await client.manage.queue(name)).arguments == {"x-queue-type": rabbit.kind}
 
 
-@BOTH
-async def test_what_rabbitmq_does_not_take_is_refused_with_the_reason(rabbit: Rabbit) -> None:
-    async with scene(rabbit) as at:
+@each_version
+async def test_invalid_request_is_refused_with_the_reason(rabbit: Rabbit) -> None:
+    async with open_client(rabbit) as client:
         with pytest.raises(LinkRefused, match=r"^queue 'amq\.orders' was not declared: .*reserved prefix .*\(403\)"):
-            await at.manage.declare("amq.orders")
+            await client.manage.declare("amq.orders")
         with pytest.raises(LinkRefused, match="x-delivery-limit"):
-            await at.manage.declare(at.name(), kind="classic", arguments={"x-delivery-limit": 5})
-        name = at.name()
+            await client.manage.declare(client.name(), kind="classic", arguments={"x-delivery-limit": 5})
+        name = client.name()
         with pytest.raises(LinkRefused, match=f"^queue '{name}' was not purged: no queue .*; check the name"):
-            await at.manage.purge(name)
+            await client.manage.purge(name)
         with pytest.raises(LinkRefused, match=rf"^queue '{name}' was not bound to exchange 'amq\.topic': no queue "):
-            await at.manage.bind(name, "amq.topic", "key")
-        name = await at.declare()
+            await client.manage.bind(name, "amq.topic", "key")
+        name = await client.declare()
         with pytest.raises(LinkRefused, match=f"^queue '{name}' was not bound to exchange 'none': no exchange 'none'"):
-            await at.manage.bind(name, "none", "key")
+            await client.manage.bind(name, "none", "key")
 
 
-@BOTH
-async def test_arguments_come_back_as_they_were_declared(rabbit: Rabbit) -> None:
+@each_version
+async def test_arguments_are_returned_as_declared(rabbit: Rabbit) -> None:
     arguments = {
         "x-delivery-limit": 7,
         "x-dead-letter-exchange": "",
         "x-dead-letter-routing-key": "dead",
         "x-single-active-consumer": True,
     }
-    async with scene(rabbit) as at:
-        name = await at.declare("quorum", arguments)
+    async with open_client(rabbit) as client:
+        name = await client.declare("quorum", arguments)
         expected = QueueInfo(name, "quorum", {"x-queue-type": "quorum", **arguments}, 7, "queue 'dead'")
-        assert await at.manage.queue(name) == expected
-        name = await at.declare("classic", {"x-dead-letter-exchange": "amq.fanout"})
-        assert (await at.manage.queue(name)).dead_letter == "exchange 'amq.fanout'"
+        assert await client.manage.queue(name) == expected
+        name = await client.declare("classic", {"x-dead-letter-exchange": "amq.fanout"})
+        assert (await client.manage.queue(name)).dead_letter == "exchange 'amq.fanout'"
 
 
-async def test_ready_messages_are_counted_and_purged_and_those_with_a_client_are_not(rabbit: Rabbit) -> None:
-    async with scene(rabbit) as at:
-        name = await at.declare(rabbit.kind)
-        await at.publish(address_of(name), times=5)
-        await at.until_counted(name, 5)
-        async with at.receiver(name) as receiver:
+async def test_count_and_purge_exclude_unsettled_messages(rabbit: Rabbit) -> None:
+    async with open_client(rabbit) as client:
+        name = await client.declare(rabbit.kind)
+        await client.publish(address_of(name), times=5)
+        await client.until_counted(name, 5)
+        async with client.receiver(name) as receiver:
             receiver.grant(2)
             taken = 0
             while taken < 2:
                 taken += len(await receiver.receive(2))
-            await at.until_counted(name, 3)
-            await at.manage.purge(name)
-            assert await at.manage.count(name) == 0
-        await at.until_counted(name, 2)
+            await client.until_counted(name, 3)
+            await client.manage.purge(name)
+            assert await client.manage.count(name) == 0
+        await client.until_counted(name, 2)
 
 
-@BOTH
-async def test_a_bound_queue_gets_what_is_published_to_the_exchange(rabbit: Rabbit) -> None:
-    async with scene(rabbit) as at:
-        name, key = await at.declare(), f"key.{secrets.token_hex(4)}"
+@each_version
+async def test_bound_queue_receives_messages_from_the_exchange(rabbit: Rabbit) -> None:
+    async with open_client(rabbit) as client:
+        name, key = await client.declare(), f"key.{secrets.token_hex(4)}"
         for _ in range(2):
-            await at.manage.bind(name, "amq.topic", key)
-        await at.publish(f"/exchanges/amq.topic/{key}")
-        await at.until_counted(name, 1)
+            await client.manage.bind(name, "amq.topic", key)
+        await client.publish(f"/exchanges/amq.topic/{key}")
+        await client.until_counted(name, 1)
 
 
-# --- what its facts mean
+# --- delivery limits
 
 
-@BOTH
+@each_version
 @pytest.mark.parametrize(("arguments", "tries"), [({}, 21), ({"x-delivery-limit": 2}, 3), ({"x-delivery-limit": 0}, 1)])
-async def test_a_message_is_delivered_once_more_than_the_limit_and_goes_to_the_dead_letter(
+async def test_message_is_dead_lettered_after_the_limit_plus_one_deliveries(
     rabbit: Rabbit, arguments: Mapping[str, object], tries: int
 ) -> None:
-    """DESIGN 6, what `advice` says: after `delivery_limit` + 1 tries the broker decides; 20 is the limit by default."""
-    async with scene(rabbit) as at:
-        dead = await at.declare()
+    """`delivery_limit_warning` relies on this. The default limit is 20."""
+    async with open_client(rabbit) as client:
+        dead = await client.declare()
         to_dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
-        name = await at.declare("quorum", {**to_dead, **arguments})
-        assert (await at.manage.queue(name)).delivery_limit == tries - 1
-        await at.publish(address_of(name))
-        await at.fail(name, tries - 1)
-        await at.until_counted(name, 1)
-        assert await at.manage.count(dead) == 0
-        await at.fail(name, 1)
-        await at.until_counted(dead, 1)
-        assert await at.manage.count(name) == 0
+        name = await client.declare("quorum", {**to_dead, **arguments})
+        assert (await client.manage.queue(name)).delivery_limit == tries - 1
+        await client.publish(address_of(name))
+        await client.fail(name, tries - 1)
+        await client.until_counted(name, 1)
+        assert await client.manage.count(dead) == 0
+        await client.fail(name, 1)
+        await client.until_counted(dead, 1)
+        assert await client.manage.count(name) == 0
 
 
-@BOTH
+@each_version
 @pytest.mark.parametrize("limit", [-1, -5])
-async def test_a_negative_limit_is_none(rabbit: Rabbit, limit: int) -> None:
-    async with scene(rabbit) as at:
-        name = await at.declare("quorum", {"x-delivery-limit": limit})
-        assert (await at.manage.queue(name)).delivery_limit is None
-        await at.publish(address_of(name))
-        await at.fail(name, 30)
-        await at.until_counted(name, 1)
+async def test_negative_limit_means_unlimited(rabbit: Rabbit, limit: int) -> None:
+    async with open_client(rabbit) as client:
+        name = await client.declare("quorum", {"x-delivery-limit": limit})
+        assert (await client.manage.queue(name)).delivery_limit is None
+        await client.publish(address_of(name))
+        await client.fail(name, 30)
+        await client.until_counted(name, 1)
 
 
-@BOTH
-async def test_a_policy_of_the_broker_works_and_is_not_seen(rabbit: Rabbit) -> None:
-    """Why `QueueInfo` is about arguments alone, and `advice` says that it cannot see everything."""
-    async with scene(rabbit) as at:
-        dead, name = await at.declare(), at.name()
+@each_version
+async def test_broker_policy_applies_but_is_not_reported(rabbit: Rabbit) -> None:
+    """For this reason `QueueInfo` describes only the queue's arguments."""
+    async with open_client(rabbit) as client:
+        dead, name = await client.declare(), client.name()
         to_dead = {"dead-letter-exchange": "", "dead-letter-routing-key": dead}
         await rabbit.put_policy(f"^{name}$", {"delivery-limit": 1, **to_dead})
-        await at.manage.declare(name)
-        assert await at.manage.queue(name) == QueueInfo(name, "quorum", {"x-queue-type": "quorum"}, 20, None)
-        await at.publish(address_of(name))
-        await at.fail(name, 2)
-        await at.until_counted(dead, 1)
+        await client.manage.declare(name)
+        assert await client.manage.queue(name) == QueueInfo(name, "quorum", {"x-queue-type": "quorum"}, 20, None)
+        await client.publish(address_of(name))
+        await client.fail(name, 2)
+        await client.until_counted(dead, 1)
 
 
-# --- answers
+# --- responses
 
 
-@BOTH
-async def test_an_answer_that_nobody_waits_for_any_more_is_passed_over(rabbit: Rabbit) -> None:
-    """A cancelled call leaves its answer to come."""
-    async with scene(rabbit) as at:
-        name = await at.declare()
-        at.manage._receiver.grant(1)
-        await at.connection.written()
-        await at.manage._sender.send(request("cancelled", "GET", "/queues/none", None))
+@each_version
+async def test_response_to_a_cancelled_request_is_skipped(rabbit: Rabbit) -> None:
+    async with open_client(rabbit) as client:
+        name = await client.declare()
+        client.manage._receiver.grant(1)
+        await client.connection.written()
+        await client.manage._sender.send(request("cancelled", "GET", "/queues/none", None))
         for _ in range(2):
-            assert (await at.manage.queue(name)).name == name
+            assert (await client.manage.queue(name)).name == name
 
 
-@BOTH
+@each_version
 async def test_tasks_that_share_a_client_each_get_their_own_answer(rabbit: Rabbit) -> None:
-    async with scene(rabbit) as at:
-        names = [await at.declare(kind) for kind in ("quorum", "classic", "quorum", "classic")]
+    async with open_client(rabbit) as client:
+        names = [await client.declare(kind) for kind in ("quorum", "classic", "quorum", "classic")]
         kinds: dict[str, str] = {}
 
-        async def look(name: str) -> None:
-            info = await at.manage.queue(name)
+        async def inspect(name: str) -> None:
+            info = await client.manage.queue(name)
             assert info.name == name
             kinds[name] = info.kind
 
         async with trio.open_nursery() as nursery:
             for name in names:
-                nursery.start_soon(look, name)
+                nursery.start_soon(inspect, name)
         assert [kinds[name] for name in names] == ["quorum", "classic", "quorum", "classic"]
 
 
-@BOTH
-async def test_a_user_without_permission_hears_of_it_and_the_connection_lives_on(rabbit: Rabbit) -> None:
-    """RabbitMQ ends the session. To look, a user needs any permission on the queue, and none on 4.0."""
+@each_version
+async def test_permission_error_is_raised_and_the_connection_survives(rabbit: Rabbit) -> None:
+    """RabbitMQ ends the session. Inspecting a queue requires some permission on it, except on 4.0."""
     user = f"{rabbit.user}-reader"
     await rabbit.put_user(user, user)
     await rabbit.put(f"permissions/%2F/{user}", {"configure": "^$", "write": "^$", "read": ".*"})
-    async with scene(rabbit) as at, connected(rabbit, user) as connection:
-        name = await at.declare()
+    async with open_client(rabbit) as client, connected(rabbit, user) as connection:
+        name = await client.declare()
         denied = f"^queue '{name}' was not deleted: .*amqp:unauthorized-access.*'{user}'"
         async with management(connection) as manage:
             with pytest.raises(LinkBroken, match=denied):

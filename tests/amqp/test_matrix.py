@@ -87,10 +87,8 @@ class Client:
     session: Session
 
     def attach(self, address: Address) -> Receiver:
-        current = self.broker.life
-        return current.connection.attach_receiver(
-            self.session, address.on(current.peer), name=current.link_name("matrix")
-        )
+        current = self.broker.connection
+        return current.client.attach_receiver(self.session, address.on(current.peer), name=current.link_name("matrix"))
 
     async def receiver(self, name: str) -> Receiver:
         """Attach a receiver and grant it one credit."""
@@ -101,10 +99,8 @@ class Client:
 
     async def publish(self, address: Address, raw: bytes) -> State:
         """Publish on a new link in this session and return the broker's disposition."""
-        current = self.broker.life
-        sender = current.connection.attach_sender(
-            self.session, address.on(current.peer), name=current.link_name("matrix")
-        )
+        current = self.broker.connection
+        sender = current.client.attach_sender(self.session, address.on(current.peer), name=current.link_name("matrix"))
         await sender.attached()
         outcome = await (await sender.send(raw)).answered()
         assert outcome is not None
@@ -116,7 +112,7 @@ async def open_client(backend: Backend) -> AsyncGenerator[Client, None]:
     broker = backend.broker()
     with trio.fail_after(WAIT_TIMEOUT):
         async with broker.connect():
-            yield Client(broker, await broker.life.connection.begin())
+            yield Client(broker, await broker.connection.client.begin())
 
 
 async def peek(backend: Backend, name: str, count: int) -> list[Sections]:

@@ -1,4 +1,4 @@
-"""Reading and setting AMQP metadata, routing keys, and what retry copies keep of both."""
+"""Reading and setting AMQP metadata and routing keys, and preserving them in retry copies."""
 
 from __future__ import annotations
 

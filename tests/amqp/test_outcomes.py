@@ -1,4 +1,4 @@
-"""What each outcome does to a message, on each broker: caps, dead letters, delays (CONFORMANCE H)."""
+"""The effect of each outcome on each broker: retry limits, dead letters and delays."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ POISONS: dict[bytes, list[Outcome]] = {
     b"mixed": list(islice(cycle([Retry(), RetryAfter(SOON), Retry(), RetryAfter(0)]), 9)),
     b"mixed otherwise": list(islice(cycle([RetryAfter(0), RetryAfter(SOON), Retry()]), 9)),
 }
-"""By body, what a handler answers that never succeeds."""
+"""The outcomes of a handler that never succeeds, by message body."""
 
 
 # --- one outcome
 
 
-async def test_a_retried_message_returns_with_a_count_that_is_one_higher(backend: Backend, clock: Clock | None) -> None:
-    """K-61, A-1.2, A-3.1; where the broker does not count, the attempt stays 1 without a cap."""
+async def test_retry_increments_the_delivery_count(backend: Backend, clock: Clock | None) -> None:
+    """If the broker does not count deliveries and there is no retry limit, the attempt stays 1."""
     name, broker = await backend.queue(), backend.broker()
     handler = Handler({b"again": [Retry(), Retry(), Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
@@ -48,8 +48,7 @@ async def test_a_retried_message_returns_with_a_count_that_is_one_higher(backend
     assert (runtime.ledger(name).retried, runtime.ledger(name).acked) == (3, 1)
 
 
-async def test_a_dropped_message_is_in_the_brokers_own_dead_letter(backend: Backend, clock: Clock | None) -> None:
-    """K-62, A-1.4."""
+async def test_dropped_message_goes_to_the_brokers_dead_letter_queue(backend: Backend, clock: Clock | None) -> None:
     dead = await backend.queue()
     name, broker, handler = await backend.queue(dead), backend.broker(), Handler({b"useless": [Drop("no")]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
@@ -63,8 +62,9 @@ async def test_a_dropped_message_is_in_the_brokers_own_dead_letter(backend: Back
     await backend.until_ready(dead, 1)
 
 
-async def test_a_cap_without_a_dead_letter_rejects_at_the_cap(backend: Backend, clock: Clock | None) -> None:
-    """K-70, A-4.6: the broker's own policy decides, and there is one warning."""
+async def test_retry_limit_without_a_dead_letter_destination_rejects_the_message(
+    backend: Backend, clock: Clock | None
+) -> None:
     dead = await backend.queue()
     name, broker, handler = await backend.queue(dead), backend.broker(), Handler(POISONS)
     policy = Policy(max_attempts=3)
@@ -79,27 +79,29 @@ async def test_a_cap_without_a_dead_letter_rejects_at_the_cap(backend: Backend, 
 # --- a message that never succeeds
 
 
-async def capped(backend: Backend, count: str = "broker", delays: Delays = Copies(), raw: bool = False) -> list[int]:
-    """Handle `POISONS` under a cap of five, until each is in the dead letter: once, and nothing is left in the queue.
+async def exhaust_retries(
+    backend: Backend, count: str = "broker", delays: Delays = Copies(), raw: bool = False
+) -> list[int]:
+    """Handle `POISONS` with a retry limit of five, and check that each is dead-lettered exactly once.
 
-    Returns how many were retried, were delayed, and became a copy.
+    Return the number of deliveries that were retried, were delayed, and were retry copies.
     """
     dead, broker = await backend.queue(), backend.broker()
-    name, handler, buried = await backend.queue(), Handler(POISONS), Handler()
+    name, handler, dead_letters = await backend.queue(), Handler(POISONS), Handler()
     address = backend.address(name) if raw else name
     source = (broker.raw if raw else broker.queue)(address, delays=delays, count=count)
     async with open_runtime(
         Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=dead), name="capped", concurrency=4),
-        Subscription(broker.queue(dead), buried, name="dead"),
+        Subscription(broker.queue(dead), dead_letters, name="dead"),
     ) as runtime:
         for body in POISONS:
             await broker.publisher(name).publish(body, HEADERS)
-        await buried.has(*POISONS)
+        await dead_letters.has(*POISONS)
     assert sorted(handler.bodies) == sorted([*POISONS] * 5)
-    assert sorted(buried.bodies) == sorted(POISONS)
+    assert sorted(dead_letters.bodies) == sorted(POISONS)
     for body in POISONS:
         assert [delivery.attempt for delivery in handler.of(body)] == [1, 2, 3, 4, 5]
-        (last,) = buried.of(body)
+        (last,) = dead_letters.of(body)
         assert {name: value for name, value in publishable(last.headers).items() if name != COUNT} == HEADERS
         assert last.headers.get(COUNT) == handler.of(body)[-1].headers.get(COUNT)
     ledger = runtime.ledger("capped")
@@ -110,50 +112,47 @@ async def capped(backend: Backend, count: str = "broker", delays: Delays = Copie
     return [ledger.retried, ledger.delayed, len(copied)]
 
 
-async def test_a_message_that_never_succeeds_is_handled_five_times_under_a_cap_of_five(
-    backend: Backend, clock: Clock | None
-) -> None:
-    """K-69, A-4.10, DESIGN 6: also when `Retry` and `RetryAfter` are mixed. Then it is in the dead letter once, its
-    body and headers as they were published; a copy has its count besides.
-    """
-    retried, delayed, copied = await capped(backend)
+async def test_failing_message_is_handled_up_to_the_retry_limit(backend: Backend, clock: Clock | None) -> None:
+    """This holds for any mix of `Retry` and `RetryAfter`. The dead letter keeps its body and headers."""
+    retried, delayed, copied = await exhaust_retries(backend)
     assert (retried, delayed) == (4 + 2 + 1, 4 + 4 + 2 + 3)
-    # in the order of `POISONS`; *modified* keeps the count that a copy has
+    # One term for each of `POISONS`. A copy keeps its retry header after *modified*.
     assert copied == (0 + 4 + 4 + 3 + 4 if backend.can.counts and backend.can.header_at_first else 20)
 
 
-async def test_so_it_is_by_an_address_as_it_stands(backend: Backend, clock: Clock | None) -> None:
-    """K-69: a subscription by name; on RabbitMQ its kind of queue is read all the same."""
-    assert (await capped(backend, raw=True))[:2] == [7, 13]
+async def test_retry_limit_holds_for_a_raw_address(backend: Backend, clock: Clock | None) -> None:
+    """On RabbitMQ, the queue type is looked up for a raw address too."""
+    assert (await exhaust_retries(backend, raw=True))[:2] == [7, 13]
 
 
-async def test_so_it_is_where_copies_count(backend: Backend, clock: Clock | None) -> None:
-    """`count="copies"`: each of the four that are not the first is a copy."""
-    assert await capped(backend, count="copies") == [7, 13, 20]
+async def test_retry_limit_holds_when_counting_by_copies(backend: Backend, clock: Clock | None) -> None:
+    """Every delivery after the first is a retry copy."""
+    assert await exhaust_retries(backend, count="copies") == [7, 13, 20]
 
 
-async def test_so_it_is_where_deliveries_are_held(backend: Backend, clock: Clock | None) -> None:
-    """`Hold`: the message itself goes back, where that is counted; else a copy."""
-    assert (await capped(backend, delays=Hold(20)))[:2] == [7, 13]
+async def test_retry_limit_holds_with_held_delays(backend: Backend, clock: Clock | None) -> None:
+    """The original is requeued if the broker counts deliveries. Otherwise a copy is published."""
+    assert (await exhaust_retries(backend, delays=Hold(20)))[:2] == [7, 13]
 
 
-async def test_so_it_is_where_the_broker_delays(backend: Backend, clock: Clock | None) -> None:
-    """`Native`, on quorum queues of RabbitMQ 4.3 and on the embedded broker; elsewhere it is refused by name."""
+async def test_retry_limit_holds_with_native_delays(backend: Backend, clock: Clock | None) -> None:
+    """Only RabbitMQ 4.3 quorum queues and the embedded broker support `Native`. It is refused elsewhere."""
     if backend.can.native:
-        assert (await capped(backend, delays=Native()))[:2] == [7, 13]
+        assert (await exhaust_retries(backend, delays=Native()))[:2] == [7, 13]
         return
     with pytest.raises(LinkRefused, match=r"requires a quorum queue on RabbitMQ 4\.3 or newer, not a"):
-        await capped(backend, delays=Native())
+        await exhaust_retries(backend, delays=Native())
 
 
-# --- copies
+# --- retry copies
 
 
-async def test_a_copy_comes_after_its_delay_with_the_attempt_that_it_copies(
+async def test_retry_copy_arrives_after_its_delay_and_carries_the_attempt(
     backend: Backend, clock: Clock | None
 ) -> None:
-    """K-68, A-1.3, DESIGN 6: the header of a copy is the attempt of the delivery that was copied, also of one that the
-    broker has counted; the original is rejected, so that the broker's own dead letter has each of them.
+    """The retry header includes the attempts that the broker counted.
+
+    Each original is rejected, so it also reaches the broker's dead-letter queue.
     """
     dead = await backend.queue()
     name, broker = await backend.queue(dead), backend.broker()
@@ -164,7 +163,7 @@ async def test_a_copy_comes_after_its_delay_with_the_attempt_that_it_copies(
     if backend.can.counts:
         assert [delivery.attempt for delivery in handler.deliveries] == [1, 2, 3, 4, 5]
         assert [delivery.headers.get(COUNT) for delivery in handler.deliveries] == [None, None, b"2", b"2", b"4"]
-    else:  # without a cap nothing needs counting but the copies
+    else:  # without a retry limit, only copies are counted
         assert [delivery.attempt for delivery in handler.deliveries] == [1, 1, 2, 2, 3]
         assert [delivery.headers.get(COUNT) for delivery in handler.deliveries] == [None, None, b"1", b"1", b"2"]
     assert handler.times[2] - handler.times[1] >= 0.2
@@ -174,12 +173,12 @@ async def test_a_copy_comes_after_its_delay_with_the_attempt_that_it_copies(
     await backend.until_ready(dead, 2)
 
 
-async def test_the_cap_accepts_what_it_has_published(backend: Backend, clock: Clock | None) -> None:
-    """A-4.5 as ruled: the dead letter of the policy has it once, and the broker's own has nothing."""
-    theirs, ours = await backend.queue(), await backend.queue()
-    name, broker = await backend.queue(theirs), backend.broker()
+async def test_original_is_accepted_after_its_dead_letter_is_published(backend: Backend, clock: Clock | None) -> None:
+    """The policy's dead-letter queue receives the message once, and the broker's receives nothing."""
+    broker_dead, policy_dead = await backend.queue(), await backend.queue()
+    name, broker = await backend.queue(broker_dead), backend.broker()
     handler = Handler({b"capped": [Retry()] * 3, b"now": [Retry()]})
-    policy = Policy(max_attempts=2, dead_letter=ours, failures={ValueError: DeadLetter()})
+    policy = Policy(max_attempts=2, dead_letter=policy_dead, failures={ValueError: DeadLetter()})
 
     async def handle(delivery: Delivery[bytes]) -> Outcome | None:
         if delivery.body == b"failed":
@@ -189,20 +188,16 @@ async def test_the_cap_accepts_what_it_has_published(backend: Backend, clock: Cl
     async with open_runtime(Subscription(broker.queue(name), handle, policy=policy)) as runtime:
         for body in (b"capped", b"failed"):
             await broker.publisher(name).publish(body)
-        await backend.until_ready(ours, 2)
+        await backend.until_ready(policy_dead, 2)
     assert handler.bodies == [b"capped", b"capped"]
     assert runtime.ledger(name).dead_lettered == 2
-    await backend.until_ready(theirs, 0)
+    await backend.until_ready(broker_dead, 0)
     await backend.until_ready(name, 0)
 
 
 @backends("embedded", "embedded-tcp")
-async def test_our_own_message_is_not_counted_before_the_broker_has_done_so(
-    backend: Backend, clock: Clock | None
-) -> None:
-    """K-77, A-3.2 to A-3.4, A-4.3 as ruled: without a header section there is no count. Under a cap the first `Retry`
-    publishes a copy, waits until it is confirmed, and then accepts; without a cap it is *modified*, and counted then.
-    """
+async def test_message_without_a_header_section_is_retried_by_copy(backend: Backend, clock: Clock | None) -> None:
+    """It has no delivery count, so under a retry limit a copy is published and confirmed before the accept."""
     name, broker, handler = await backend.queue(), backend.broker(), Handler({b"mine": [Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9))):
         await broker.publisher(name).publish(b"mine")
@@ -217,13 +212,13 @@ async def test_our_own_message_is_not_counted_before_the_broker_has_done_so(
         *((backend.trace.frames.index(each), "accepted") for each in backend.trace(DISPOSITION, ours=True)),
     ]
     assert published == [0, 1]
-    assert [what for _, what in sorted(order)][:5] == ["published", "confirmed", "published", "confirmed", "accepted"]
+    assert [step for _, step in sorted(order)][:5] == ["published", "confirmed", "published", "confirmed", "accepted"]
 
 
-async def test_where_every_delivery_is_counted_our_own_message_is_modified(
+async def test_durable_message_is_retried_without_a_copy_if_the_broker_counts(
     backend: Backend, clock: Clock | None
 ) -> None:
-    """K-77: a message that shall survive the broker has a header section, and RabbitMQ gives one to all."""
+    """A durable message has a header section, and therefore a delivery count."""
     name, broker, handler = await backend.queue(), backend.broker(durable=True), Handler({b"mine": [Retry()]})
     async with open_runtime(Subscription(broker.queue(name), handler, policy=Policy(max_attempts=9))):
         await broker.publisher(name).publish(b"mine")

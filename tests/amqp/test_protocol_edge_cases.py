@@ -1,4 +1,4 @@
-"""links.amqp under review: peers that say odd things, unlucky ticks, and names that C reads differently."""
+"""Unexpected frames from the peer, races within one scheduler tick, and values that proton cannot represent."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ from settlement.delays import Native, Scheduled
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 BODY = b"\x00\x53\x75\xa0\x01x"
-"""A message: one data section, `x`."""
+"""A message with one data section that contains `x`."""
 NULL, TRUE, FALSE = b"\x40", b"\x41", b"\x42"
 DETACH, END = 0x16, 0x17
 
 Clock = trio.testing.MockClock
 
 
-# --- a peer that also says what it is told to
+# --- unexpected frames
 
 
 def transfer(handle: bytes, *, settled: bool) -> bytes:
@@ -65,39 +65,37 @@ def nested(levels: int) -> bytes:
     return value
 
 
-THEIRS = attach(is_receiver=False)
+UNSOLICITED = attach(is_receiver=False)
 LIST_AS_KEY = compound(MAP, 2, compound(LIST, 1, string(b"a")) + string(b"b"))
 DEEP = compound(MAP, 2, symbol("a") + nested(3000))
-NO_CHARACTER = compound(MAP, 2, symbol("a") + b"\x73\x00\x11\xff\xff")
+INVALID_CHAR = compound(MAP, 2, symbol("a") + b"\x73\x00\x11\xff\xff")
 
 
 @pytest.mark.parametrize(
     "frames",
     [
         pytest.param([packed(ATTACH, [string(b"theirs"), uint(9)])], id="an attach without a role"),
-        pytest.param([THEIRS, packed(DETACH, [uint(9), TRUE])], id="a link that nobody asked for"),
-        pytest.param([THEIRS, transfer(uint(9), settled=False)], id="a delivery on it"),
+        pytest.param([UNSOLICITED, packed(DETACH, [uint(9), TRUE])], id="an unsolicited link"),
+        pytest.param([UNSOLICITED, transfer(uint(9), settled=False)], id="a delivery on an unsolicited link"),
         pytest.param(
             [
                 attach(is_receiver=True),
                 packed(FLOW, [*[uint(0), uint(9)] * 2, uint(9), uint(0), uint(9)]),
                 packed(DETACH, [uint(9), TRUE]),
             ],
-            id="credit on it",
+            id="credit on an unsolicited link",
         ),
         pytest.param([attach(is_receiver=False, properties=LIST_AS_KEY)], id="properties with a list as a key"),
         pytest.param([attach(is_receiver=False, properties=DEEP)], id="properties of 3000 levels"),
-        pytest.param([attach(is_receiver=False, properties=NO_CHARACTER)], id="properties with a char that is none"),
+        pytest.param([attach(is_receiver=False, properties=INVALID_CHAR)], id="properties with an invalid char"),
         pytest.param([packed(BEGIN, [b"\x60\x00\x00", uint(0), uint(9), uint(9)], 7)], id="a session begun twice"),
-        pytest.param([packed(END, [], 9)], id="the end of nothing"),
-        pytest.param([transfer(uint(77), settled=False)], id="a delivery on no link"),
+        pytest.param([packed(END, [], 9)], id="an end on an unknown channel"),
+        pytest.param([transfer(uint(77), settled=False)], id="a delivery on an unknown link"),
         pytest.param([packed(0x15, [TRUE, uint(9), uint(4_000_000_000), TRUE])], id="a disposition out of range"),
     ],
 )
-async def test_what_a_peer_says_by_mistake_is_weather_and_never_a_bug(
-    frames: list[bytes], autojump_clock: Clock
-) -> None:
-    """DESIGN 4: only what is no weather propagates; the service goes on, in this life or the next."""
+async def test_protocol_violation_is_at_most_a_transient_failure(frames: list[bytes], autojump_clock: Clock) -> None:
+    """The runtime keeps consuming, and reconnects if necessary."""
     handled = trio.Event()
 
     async def handler(_: Delivery[bytes]) -> None:
@@ -108,7 +106,7 @@ async def test_what_a_peer_says_by_mistake_is_weather_and_never_a_bug(
         client = AmqpBroker("amqp://localhost", connect=server.connect)
         async with open_runtime(Subscription(client.queue("orders"), handler)):
             peer = server.peers[0]
-            # in one piece: the peer's own engine does not know of it, and ends the connection when it is answered
+            # Use one write: the frames bypass the peer's engine, which closes the connection at the first reply.
             await peer.gate._stream.send_all(b"".join(frames))
             await trio.sleep(1)
             server.publish("orders", BODY)
@@ -116,34 +114,34 @@ async def test_what_a_peer_says_by_mistake_is_weather_and_never_a_bug(
                 await handled.wait()
 
 
-# --- unlucky ticks
+# --- races
 
 
 @asynccontextmanager
-async def scene(
+async def open_session(
     server: EmbeddedBroker, wrap: Callable[[trio.abc.Stream], trio.abc.Stream] = lambda stream: stream
 ) -> AsyncGenerator[tuple[ClientConnection, Session, list[BaseException]], None]:
-    """An open connection and a session on it."""
-    ended: list[BaseException] = []
+    """Yield an open connection, a session, and a list that collects the connection's error."""
+    errors: list[BaseException] = []
     async with server.running(), trio.open_nursery() as nursery:
         connection = ClientConnection(wrap(server.connect_in_memory()), Engine(Settings("client", login=Login())))
 
         async def run() -> None:
             try:
                 await connection.run()
-            except Exception as error:  # noqa: BLE001 -- whatever it is, the test looks at it
-                ended.append(error)
+            except Exception as error:  # noqa: BLE001 -- the test inspects the error
+                errors.append(error)
 
         nursery.start_soon(run)
         await connection.opened()
         session = await connection.begin()
         await session.opened()
-        yield connection, session, ended
+        yield connection, session, errors
         nursery.cancel_scope.cancel()
 
 
-class Relaying(trio.abc.Stream):
-    """Passes on what comes and goes; subclasses do something beside that."""
+class RelayStream(trio.abc.Stream):
+    """A pass-through stream that subclasses can hook into."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream = stream
@@ -160,23 +158,23 @@ class Relaying(trio.abc.Stream):
         return data
 
     def received(self, data: bytes) -> None:
-        """Called in the tick in which it is handed on."""
+        """Observe `data` in the same scheduler tick in which the reader gets it."""
 
     async def aclose(self) -> None:
         await self.stream.aclose()
 
 
-async def test_bytes_that_come_in_the_tick_of_a_break_are_nobodys(autojump_clock: Clock) -> None:
-    """A write fails while the reader has something in hand: a break, and no KeyError."""
+async def test_bytes_received_as_the_connection_fails_are_discarded(autojump_clock: Clock) -> None:
+    """A write that fails while the reader holds data must raise `ConnectionBroken`, not `KeyError`."""
     connections: list[ClientConnection] = []
 
-    class Breaking(Relaying):
+    class AbortingStream(RelayStream):
         def received(self, data: bytes) -> None:
             if BODY in data:
                 connections[0].abort("the connection was lost")
 
     server = EmbeddedBroker()
-    async with scene(server, Breaking) as (connection, session, ended):
+    async with open_session(server, AbortingStream) as (connection, session, errors):
         connections.append(connection)
         receiver = connection.attach_receiver(session, Terminus("orders"))
         await receiver.attached()
@@ -185,25 +183,25 @@ async def test_bytes_that_come_in_the_tick_of_a_break_are_nobodys(autojump_clock
         with pytest.raises(ConnectionBroken, match="connection was lost"):
             await receiver.receive(1)
         await trio.testing.wait_all_tasks_blocked()
-        assert [type(error) for error in ended] == [ConnectionBroken]
+        assert [type(error) for error in errors] == [ConnectionBroken]
 
 
-async def test_waiting_for_a_write_ends_where_the_connection_has(autojump_clock: Clock) -> None:
-    """`Driver.written` raises what ended the connection, also where something was ordered since."""
+async def test_waiting_for_a_write_raises_if_the_connection_has_ended(autojump_clock: Clock) -> None:
+    """This holds even if the write was requested after the connection ended."""
     server = EmbeddedBroker()
-    async with scene(server) as (connection, _, ended):
+    async with open_session(server) as (connection, _, errors):
         server.peers[0].close()
         await trio.sleep(10)
-        assert ended
+        assert errors
         connection.kick()
         with trio.fail_after(1), pytest.raises(ConnectionBroken):
             await connection.written()
 
 
-async def test_a_send_that_is_cancelled_in_the_tick_of_the_credit_was_not_sent(autojump_clock: Clock) -> None:
-    """`Sender.send`: cancelled, nothing was sent; and who waits behind it is sent."""
+async def test_send_cancelled_as_credit_arrives_is_not_sent(autojump_clock: Clock) -> None:
+    """The next waiting message is sent instead."""
     server = EmbeddedBroker()
-    async with scene(server) as (connection, session, _):
+    async with open_session(server) as (connection, session, _):
         sender = connection.attach_sender(session, Terminus("orders"))
         await sender.attached()
         await trio.sleep(1)
@@ -226,14 +224,14 @@ async def test_a_send_that_is_cancelled_in_the_tick_of_the_credit_was_not_sent(a
         assert [each.raw for each in server.store.queue("orders")] == [b"second"]
 
 
-async def test_publishers_share_a_session_also_where_beginning_it_takes_time(autojump_clock: Clock) -> None:
-    """A-5.6. A channel rests after the end of a session; three publishers begin meanwhile."""
+async def test_publishers_share_a_session_that_is_slow_to_begin(autojump_clock: Clock) -> None:
+    """A channel is not reused immediately after its session ends. Three publishers start during that pause."""
     server = EmbeddedBroker()
-    async with scene(server) as (connection, session, _):
-        life = AmqpConnection(connection, Peer(), 1)
+    async with open_session(server) as (connection, session, _):
+        amqp_connection = AmqpConnection(connection, Peer(), 1)
 
         async def publish(name: str) -> None:
-            await (await life.sender(Queue(name))).send(BODY)
+            await (await amqp_connection.sender(Queue(name))).send(BODY)
 
         session.end()
         await session.ended()
@@ -243,13 +241,13 @@ async def test_publishers_share_a_session_also_where_beginning_it_takes_time(aut
         assert len({link.session for link in server.peers[0].producers}) == 1
 
 
-async def test_at_most_once_nothing_is_handled_before_it_is_accepted_however_long_the_peer_stalls(
+async def test_at_most_once_waits_for_a_stalled_accept_before_handling(
     autojump_clock: Clock,
 ) -> None:
-    """A-2.1. Else a break after the stall brings it again, and it is handled twice."""
+    """Otherwise a disconnect after the stall would redeliver the message, and it would be handled twice."""
     handled: list[bytes] = []
 
-    class Stalling(Relaying):
+    class StallingStream(RelayStream):
         flows = True
 
         def received(self, data: bytes) -> None:
@@ -266,7 +264,7 @@ async def test_at_most_once_nothing_is_handled_before_it_is_accepted_however_lon
 
     server = EmbeddedBroker()
 
-    streams: list[type[Relaying]] = [Relaying, Stalling]
+    streams: list[type[RelayStream]] = [RelayStream, StallingStream]
 
     async def connect() -> trio.abc.Stream:
         return streams.pop()(await server.connect())
@@ -284,11 +282,11 @@ async def test_at_most_once_nothing_is_handled_before_it_is_accepted_however_lon
             assert (ledger.received, ledger.refused) == (1, 1)
 
 
-# --- the books
+# --- the ledger
 
 
-async def answered(outcome: Outcome, **options: Any) -> tuple[EmbeddedBroker, Any]:
-    """The ledger after one delivery that was answered so, and `Ack` to all later ones; options of the queue."""
+async def run_with_outcome(outcome: Outcome, **options: Any) -> tuple[EmbeddedBroker, Any]:
+    """Return the server and the ledger after a handler returns `outcome` once and `Ack` from then on."""
     server = EmbeddedBroker()
     outcomes = [outcome]
 
@@ -304,10 +302,10 @@ async def answered(outcome: Outcome, **options: Any) -> tuple[EmbeddedBroker, An
 
 
 @pytest.mark.parametrize(("outcome", "acked", "refused"), [(Retry(), 0, 1), (Ack(), 1, 0)])
-async def test_of_a_delivery_that_came_settled_nothing_but_an_ack_is_booked(
+async def test_presettled_delivery_can_only_be_recorded_as_acked_or_refused(
     outcome: Outcome, acked: int, refused: int, autojump_clock: Clock
 ) -> None:
-    """OQ-A10: its sender has let it go; a retry that is booked as one would be a message that is gone in silence."""
+    """The sender has discarded the message, so recording a retry would hide its loss."""
     server = EmbeddedBroker()
 
     async def handler(_: Delivery[bytes]) -> Outcome:
@@ -324,24 +322,24 @@ async def test_of_a_delivery_that_came_settled_nothing_but_an_ack_is_booked(
             assert [lib.pn_link_unsettled(link.pointer) for link in engine._reader.links.values()] == [0]
 
 
-async def test_a_delay_beyond_64_bits_is_the_longest_that_there_is(autojump_clock: Clock) -> None:
-    """A handler may compute it of a header that anybody wrote: one message must not stop the service."""
-    said = disposition(Modified(1e17), 0.0)
-    assert said.annotations == {"x-opt-delivery-time": 9_223_372_036_854_775_807}
-    server, ledger = await answered(RetryAfter(1e17), delays=Native())
+async def test_delay_beyond_64_bits_is_clamped(autojump_clock: Clock) -> None:
+    """A handler may compute the delay from an untrusted header, and one message must not stop the service."""
+    modified = disposition(Modified(1e17), 0.0)
+    assert modified.annotations == {"x-opt-delivery-time": 9_223_372_036_854_775_807}
+    server, ledger = await run_with_outcome(RetryAfter(1e17), delays=Native())
     assert (ledger.delayed, server.delayed("orders")) == (1, 1)
     for annotation in ("x-opt-delivery-time", "x-opt-delivery-delay"):
-        _, ledger = await answered(RetryAfter(1e17), delays=Scheduled(annotation))  # this broker looks at none
+        _, ledger = await run_with_outcome(RetryAfter(1e17), delays=Scheduled(annotation))  # this broker ignores both
         assert (ledger.delayed, ledger.acked) == (1, 1)
 
 
-async def test_an_unreadable_message_that_is_answered_by_retry_after_is_held(autojump_clock: Clock) -> None:
-    """A copy of it could not count, and would go round without an end: it is held, and the broker's limit ends it."""
+async def test_delayed_undecodable_message_is_held(autojump_clock: Clock) -> None:
+    """A copy could not carry a retry count and would loop forever. The broker's limit applies to a held message."""
     server = EmbeddedBroker(policies={"orders": QueuePolicy(dead_letter="dead", delivery_limit=2)})
-    asked: list[tuple[int, int]] = []
+    calls: list[tuple[int, int]] = []
 
-    def again(delivery: Delivery[Any], _: Exception) -> RetryAfter:
-        asked.append((round(trio.current_time()), delivery.attempt))
+    def retry_later(delivery: Delivery[Any], _: Exception) -> RetryAfter:
+        calls.append((round(trio.current_time()), delivery.attempt))
         return RetryAfter(10.0)
 
     async def handler(_: Delivery[bytes]) -> None:
@@ -349,20 +347,20 @@ async def test_an_unreadable_message_that_is_answered_by_retry_after_is_held(aut
 
     async with server.running():
         client = AmqpBroker("amqp://localhost", connect=server.connect)
-        policy = Policy(max_attempts=9, on_undecodable=again)
+        policy = Policy(max_attempts=9, on_undecodable=retry_later)
         server.publish("orders", b"\x00\x53\x75")
         async with open_runtime(Subscription(client.queue("orders"), handler, policy=policy)) as runtime:
-            began = round(trio.current_time())
+            start = round(trio.current_time())
             await trio.sleep(60)
-    assert asked == [(began, 1), (began + 10, 1), (began + 20, 1)]
+    assert calls == [(start, 1), (start + 10, 1), (start + 20, 1)]
     assert [each.raw for each in server.store.queue("dead")] == [b"\x00\x53\x75"]
     assert (runtime.ledger("orders").delayed, runtime.ledger("orders").owed) == (3, 0)
 
 
-async def test_after_a_drain_a_flow_that_was_said_before_proves_nothing(autojump_clock: Clock) -> None:
-    """DESIGN 6: *proved* means that the peer has seen the disposition."""
+async def test_stale_flow_after_a_drain_does_not_confirm_a_settlement(autojump_clock: Clock) -> None:
+    """Confirmation must mean that the peer has received the disposition."""
     server = EmbeddedBroker()
-    async with scene(server) as (connection, session, _):
+    async with open_session(server) as (connection, session, _):
         server.publish("orders", BODY)
         receiver = connection.attach_receiver(session, Terminus("orders"))
         await receiver.attached()
@@ -373,43 +371,42 @@ async def test_after_a_drain_a_flow_that_was_said_before_proves_nothing(autojump
         peer = server.peers[0]
         peer.freeze()
         receiver.settle(arrival)
-        proved: list[bool] = []
+        confirmations: list[bool] = []
 
-        async def prove() -> None:
-            proved.append(await receiver.proved(math.inf))
+        async def confirm() -> None:
+            confirmations.append(await receiver.proved(math.inf))
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(prove)
+            nursery.start_soon(confirm)
             await trio.sleep(1)
-            said = flow_frame(0, b"\x43", incoming=0, outgoing=1, window=9, delivery_count=1, credit=0)
-            await peer.gate._stream.send_all(said)
+            stale_flow = flow_frame(0, b"\x43", incoming=0, outgoing=1, window=9, delivery_count=1, credit=0)
+            await peer.gate._stream.send_all(stale_flow)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
         assert peer.unsettled == 1
-        assert proved == []
+        assert confirmations == []
 
 
-# --- what a user gives
+# --- user input
 
 
 @pytest.mark.parametrize("name", ["orders\0dead", "\ud800"])
 @pytest.mark.parametrize("kind", [Queue, Topic, Raw])
-def test_a_name_that_the_wire_would_cut_is_refused(kind: type[Queue | Topic | Raw], name: str) -> None:
-    """A-5.3. C ends a text at its NUL: a message for "orders", NUL, "dead" went to "orders"."""
+def test_name_with_nul_or_a_surrogate_is_refused(kind: type[Queue | Topic | Raw], name: str) -> None:
+    """C strings end at NUL, so the message would go to a different address."""
     with pytest.raises(ValueError, match="name must be Unicode text without NUL"):
         kind(name)
 
 
 @pytest.mark.parametrize("argument", ["container_id", "retry_header"])
-def test_a_text_that_the_wire_would_cut_is_refused(argument: str) -> None:
-    """DESIGN: bad input is a ValueError that names the argument, before there is any IO."""
+def test_option_with_a_surrogate_is_refused(argument: str) -> None:
     options: dict[str, Any] = {argument: "\ud800"}
     with pytest.raises(ValueError, match=f"{argument} must be Unicode text without NUL"):
         AmqpBroker("amqp://localhost", **options)
 
 
-async def test_a_heartbeat_of_months_is_as_good_as_none(autojump_clock: Clock) -> None:
-    """The wire says milliseconds in 32 bits: 49 days; a longer one is no OverflowError in the middle of a dial."""
+async def test_very_long_heartbeat_does_not_overflow(autojump_clock: Clock) -> None:
+    """The wire format has 32 bits of milliseconds, which is about 49 days."""
     server = EmbeddedBroker()
     async with server.running():
         client = AmqpBroker("amqp://localhost", connect=server.connect, heartbeat=1e7)
@@ -418,9 +415,10 @@ async def test_a_heartbeat_of_months_is_as_good_as_none(autojump_clock: Clock) -
     assert [each.raw for each in server.store.queue("orders")] == [BODY]
 
 
-@pytest.mark.parametrize("error", [ConnectionRefusedError("nobody listens"), trio.BrokenResourceError("cut")])
-async def test_a_tunnel_that_is_not_there_is_weather(error: Exception, autojump_clock: Clock) -> None:
-    """DESIGN 4: `connect=` raises what sockets raise; the next life tries again, and the service is not dead."""
+@pytest.mark.parametrize("error", [ConnectionRefusedError("refused"), trio.BrokenResourceError("cut")])
+async def test_socket_error_from_a_custom_connect_function_is_transient(
+    error: Exception, autojump_clock: Clock
+) -> None:
     server = EmbeddedBroker()
     failures = [error, error]
     handled = trio.Event()

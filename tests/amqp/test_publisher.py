@@ -1,4 +1,4 @@
-"""Publishing, as a user has it, to each broker: confirmed, in order, many at once, and what is not taken (A-7, A-8)."""
+"""Publishing to each broker: confirmation, ordering, concurrency and refused messages."""
 
 from __future__ import annotations
 
@@ -25,16 +25,15 @@ pytestmark = pytest.mark.amqp
 
 
 def message_of(user: bytes) -> bytes:
-    """A message with a user-id and a `to`."""
+    """Return an encoded message with a user-id and a `to` field."""
     fields = b"\x40\xa0%c%b\xa1\x01t" % (len(user), user)
     return b"\x00\x53\x73\xc0%c\x03%b\x00\x53\x75\xa0\x01x" % (len(fields) + 1, fields)
 
 
-# --- confirmed
+# --- confirmation
 
 
-async def test_a_publish_that_returns_is_in_the_queue(backend: Backend, clock: Clock | None) -> None:
-    """A-8.2: it waits for the broker's word."""
+async def test_publish_returns_after_the_message_is_queued(backend: Backend, clock: Clock | None) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         for count in range(1, 4):
@@ -42,8 +41,8 @@ async def test_a_publish_that_returns_is_in_the_queue(backend: Backend, clock: C
             assert await backend.ready(name) == count
 
 
-async def test_many_publishes_are_on_their_way_at_once_and_in_order(backend: Backend, clock: Clock | None) -> None:
-    """A-8.1: 100 tasks, one link: none waits for another's confirmation, and they go in the order of the calls."""
+async def test_concurrent_publishes_are_pipelined_in_call_order(backend: Backend, clock: Clock | None) -> None:
+    """100 tasks share one link, and none waits for another's confirmation."""
     name, broker, order = await backend.queue(), backend.broker(), list[bytes]()
 
     async def publish(publisher: AmqpPublisher, number: int) -> None:
@@ -73,7 +72,6 @@ async def test_many_publishes_are_on_their_way_at_once_and_in_order(backend: Bac
 async def test_our_messages_carry_no_header_section_unless_they_are_durable(
     backend: Backend, clock: Clock | None
 ) -> None:
-    """A-3.3, A-8.5."""
     name, plain, durable = await backend.queue(), backend.broker(), backend.broker(durable=True)
     async with plain.connect(), durable.connect():
         await plain.publisher(name).publish(b"x")
@@ -82,11 +80,11 @@ async def test_our_messages_carry_no_header_section_unless_they_are_durable(
     assert sent == [b"\x00\x53\x75\xa0\x01x", b"\x00\x53\x70\xc0\x02\x01\x41\x00\x53\x75\xa0\x01x"]
 
 
-# --- headers, both ways
+# --- headers
 
 
-async def test_headers_go_out_as_properties_and_come_in_as_headers(backend: Backend, clock: Clock | None) -> None:
-    """A-7.1: known names as properties, others as application properties: a string, or a binary where it is no text."""
+async def test_headers_are_sent_as_properties(backend: Backend, clock: Clock | None) -> None:
+    """Well-known names become properties. Others become application properties: strings if UTF-8, else binary."""
     name, broker = await backend.queue(), backend.broker()
     headers = {"content-type": b"text/plain", "reply-to": b"r", "correlation-id": b"c", "message-id": b"m"}
     async with broker.connect():
@@ -102,8 +100,8 @@ async def test_headers_go_out_as_properties_and_come_in_as_headers(backend: Back
     assert sections.application_properties == {"text": "Zoë", "raw": b"\xff"}
 
 
-async def test_the_properties_of_others_come_as_headers(backend: Backend, clock: Clock | None) -> None:
-    """A-7.2: a ulong as a decimal, a uuid as text, a truth, a number, a time, a symbol, a null not at all."""
+async def test_typed_properties_are_received_as_text_headers(backend: Backend, clock: Clock | None) -> None:
+    """A null property produces no header."""
     name, broker = await backend.queue(), backend.broker()
     properties = b"\x00\x53\x73\xc0\x2a\x06\x80\x00\x00\x00\x00\x00\x00\x30\x39\x40\x40\xa1\x01s\xa1\x04back\x98"
     properties += bytes(range(16))
@@ -127,8 +125,7 @@ async def test_the_properties_of_others_come_as_headers(backend: Backend, clock:
     assert found.id == "12345"
 
 
-async def test_what_amqp_cannot_carry_is_not_taken(backend: Backend, clock: Clock | None) -> None:
-    """A-7.5: a well-known header that is no UTF-8; nothing is sent."""
+async def test_well_known_header_that_is_not_utf8_is_refused(backend: Backend, clock: Clock | None) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
         with pytest.raises(PublishNotAccepted, match="'correlation-id' must be UTF-8"):
@@ -136,38 +133,36 @@ async def test_what_amqp_cannot_carry_is_not_taken(backend: Backend, clock: Cloc
     await backend.until_ready(name, 0)
 
 
-# --- what is not taken
+# --- refused messages
 
 
 @rabbits
-async def test_what_goes_nowhere_is_not_accepted(backend: Backend, clock: Clock | None) -> None:
-    """A-8.2: *released* where no queue is bound; no such queue; no such exchange. The connection is none the worse."""
+async def test_unroutable_message_is_not_accepted(backend: Backend, clock: Clock | None) -> None:
+    """The connection stays usable after a missing binding, exchange or queue."""
     name, broker = await backend.queue(), backend.broker()
     async with broker.connect():
-        for to, why in (
+        for to, reason in (
             (Raw("/exchanges/amq.direct/nowhere"), r"\(released\); check that a queue is bound"),
             (Raw("/exchanges/missing/nowhere"), "amqp:not-found: no exchange 'missing'.*; the message was not sent"),
             (f"{name}.missing", f"{name}.missing' in vhost '/'.*; the message was not sent"),
         ):
-            with pytest.raises(PublishNotAccepted, match=why):
+            with pytest.raises(PublishNotAccepted, match=reason):
                 await broker.publisher(to).publish(b"x")
             await broker.publisher(name).publish(b"x")
     await backend.until_ready(name, 3)
 
 
 @backends("embedded", "embedded-tcp")
-async def test_on_the_embedded_broker_a_queue_is_there_as_soon_as_it_is_named(
-    backend: Backend, clock: Clock | None
-) -> None:
+async def test_embedded_broker_creates_a_queue_on_first_use(backend: Backend, clock: Clock | None) -> None:
     broker = backend.broker()
     async with broker.connect():
-        await broker.publisher("nobody ever heard of it").publish(b"x")
-    await backend.until_ready("nobody ever heard of it", 1)
+        await broker.publisher("undeclared queue").publish(b"x")
+    await backend.until_ready("undeclared queue", 1)
 
 
 @rabbits
-async def test_a_queue_that_is_full_says_so(backend: Backend, clock: Clock | None) -> None:
-    """*rejected*, and the next one may be taken."""
+async def test_full_queue_rejects_the_message(backend: Backend, clock: Clock | None) -> None:
+    """Publishing succeeds again once the queue has capacity."""
     assert isinstance(backend, OnRabbitMQ)
     name = await backend.rabbit.queue({"x-max-length": 1, "x-overflow": "reject-publish"})
     broker = backend.broker()
@@ -181,11 +176,11 @@ async def test_a_queue_that_is_full_says_so(backend: Backend, clock: Clock | Non
 
 
 @rabbits
-async def test_a_queue_that_is_deleted_while_we_publish(backend: Backend, clock: Clock | None) -> None:
-    """What was on its way may be there or not, what comes after that was not sent; a new queue of the name is found."""
+async def test_publishing_resumes_after_a_deleted_queue_is_redeclared(backend: Backend, clock: Clock | None) -> None:
+    """The result of a publish in flight during the deletion is unknown. Later ones are refused."""
     assert isinstance(backend, OnRabbitMQ)
     name, broker, other = await backend.queue(), backend.broker(), await backend.queue()
-    errors, published, some = list[Exception](), 0, trio.Event()
+    errors, published, first_published = list[Exception](), 0, trio.Event()
 
     async def publish() -> None:
         nonlocal published
@@ -197,12 +192,12 @@ async def test_a_queue_that_is_deleted_while_we_publish(backend: Backend, clock:
                 errors.append(error)
             else:
                 published += 1
-                some.set()
+                first_published.set()
 
     async with broker.connect():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish)
-            await some.wait()
+            await first_published.wait()
             await backend.rabbit.delete(name)
         assert published
         with pytest.raises(PublishNotAccepted, match=r"the message was not sent|released"):
@@ -215,8 +210,8 @@ async def test_a_queue_that_is_deleted_while_we_publish(backend: Backend, clock:
 
 
 @rabbits
-async def test_a_link_that_is_refused_leaves_the_others_unharmed(backend: Backend, clock: Clock | None) -> None:
-    """No permission, no exchange, no queue: RabbitMQ ends the session of such a link, but nobody else is in it."""
+async def test_refused_link_does_not_affect_other_publishers(backend: Backend, clock: Clock | None) -> None:
+    """RabbitMQ ends the session of a refused link, so no other link may be in that session."""
     assert isinstance(backend, OnRabbitMQ)
     name, rabbit, done = await backend.queue(), backend.rabbit, False
     await rabbit.put_user(f"{rabbit.user}.b", "pw", rf"^(amq\.default|{name})$")
@@ -240,12 +235,12 @@ async def test_a_link_that_is_refused_leaves_the_others_unharmed(backend: Backen
     await backend.until_ready(name, published)
 
 
-# --- copies, and whose they are
+# --- dead letters
 
 
 @rabbits
-async def test_a_copy_drops_the_user_id_of_somebody_else(backend: Backend, clock: Clock | None) -> None:
-    """DESIGN 6: RabbitMQ refuses a user-id that is not who logged in, 4.0 by ending the session of all publishers."""
+async def test_copy_omits_the_user_id_of_another_user(backend: Backend, clock: Clock | None) -> None:
+    """RabbitMQ refuses a user-id that differs from the login. 4.0 does so by ending the publishers' session."""
     assert isinstance(backend, OnRabbitMQ)
     dead = await backend.queue()
     name, rabbit, broker = await backend.queue(), backend.rabbit, backend.broker()
@@ -257,7 +252,7 @@ async def test_a_copy_drops_the_user_id_of_somebody_else(backend: Backend, clock
     async with theirs.connect():
         assert await put(theirs, name, message_of(other.encode())) == [State.ACCEPTED]
     async with open_runtime(Subscription(broker.queue(name), handler, policy=policy)):
-        await backend.until_ready(dead, 1)  # else it may be on the wire in the session that ends now, and comes twice
+        await backend.until_ready(dead, 1)  # a publish in flight when the session ends could be duplicated
         with pytest.raises(LinkBroken, match=f"amqp:unauthorized-access: user_id property set to '{other}'"):
             await put(broker, name, message_of(other.encode()))
         assert await put(broker, name, message_of(rabbit.user.encode())) == [State.ACCEPTED]
@@ -268,12 +263,13 @@ async def test_a_copy_drops_the_user_id_of_somebody_else(backend: Backend, clock
 
 
 @rabbits
-async def test_a_copy_that_is_refused_waits_and_others_go_on(backend: Backend, clock: Clock | None) -> None:
-    """DESIGN 3.6: a dead letter that takes no more stops its own line alone, is tried again, and nothing is lost."""
+async def test_refused_dead_letter_is_retried_without_blocking_other_subscriptions(
+    backend: Backend, clock: Clock | None
+) -> None:
     assert isinstance(backend, OnRabbitMQ)
     full = await backend.rabbit.queue({"x-max-length": 1, "x-overflow": "reject-publish"})
     poisoned, healthy, broker = await backend.queue(), await backend.queue(), backend.broker()
-    handler, other, said = Handler({b"x": [Retry()] * 9}), Handler(), list[type[Event]]()
+    handler, other, events = Handler({b"x": [Retry()] * 9}), Handler(), list[type[Event]]()
     policy = Policy(dead_letter=full)
 
     async with broker.connect():
@@ -283,16 +279,16 @@ async def test_a_copy_that_is_refused_waits_and_others_go_on(backend: Backend, c
     async with open_runtime(
         Subscription(broker.queue(poisoned), handler, policy=policy, name="poisoned"),
         Subscription(broker.queue(healthy), other, name="healthy"),
-        observers=[lambda event: said.append(type(event))],
+        observers=[lambda event: events.append(type(event))],
     ) as runtime:
         await broker.publisher(poisoned).publish(b"x")
-        await until(lambda: Degraded in said)
+        await until(lambda: Degraded in events)
         await broker.publisher(healthy).publish(b"y")
         await other.has(b"y")
         assert runtime.ledger("poisoned").in_flight == 1
         await backend.rabbit.delete(full)
         await backend.rabbit.declare(full)
-        await until(lambda: Recovered in said)
+        await until(lambda: Recovered in events)
     assert handler.bodies == [b"x"]
     assert runtime.ledger("poisoned").dead_lettered == 1
     await backend.until_ready(full, 1)

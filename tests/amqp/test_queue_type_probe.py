@@ -1,4 +1,4 @@
-"""What could not be learned of a queue is weather: said as such, asked again, and never read as a no (DESIGN 6)."""
+"""A failed lookup of the queue type is transient: it is reported and retried, and never treated as "unsupported"."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ STREAM = b"\x00\x53\x72\xc1\x14\x02\xa3\x0fx-stream-offset\x55\x07\x00\x53\x75\x
 
 
 @attrs.define
-class Management:
-    """What the management of a pretended RabbitMQ says; None: nothing, for ten seconds."""
+class FakeManagement:
+    """A fake RabbitMQ management client. If `response` is None, requests time out after ten seconds."""
 
-    says: QueueInfo | LinkRefused | None = None
-    asked: int = 0
+    response: QueueInfo | LinkRefused | None = None
+    lookups: int = 0
 
     async def queue(self, name: str) -> QueueInfo:
-        self.asked += 1
-        if self.says is None:
+        self.lookups += 1
+        if self.response is None:
             await trio.sleep(10.0)
             raise LinkBroken(f"queue {name!r}: no answer")
         await trio.lowlevel.checkpoint()
-        if isinstance(self.says, LinkRefused):
-            raise self.says
-        return self.says
+        if isinstance(self.response, LinkRefused):
+            raise self.response
+        return self.response
 
 
 def kind(name: str) -> QueueInfo:
@@ -50,13 +50,13 @@ def kind(name: str) -> QueueInfo:
 
 
 @pytest.fixture
-def manage(monkeypatch: pytest.MonkeyPatch) -> Management:
-    management = Management()
+def manage(monkeypatch: pytest.MonkeyPatch) -> FakeManagement:
+    management = FakeManagement()
 
-    async def ask(_: AmqpConnection, name: str) -> QueueInfo:
+    async def lookup(_: AmqpConnection, name: str) -> QueueInfo:
         return await management.queue(name)
 
-    monkeypatch.setattr(AmqpConnection, "_lookup", ask)
+    monkeypatch.setattr(AmqpConnection, "_lookup", lookup)
     return management
 
 
@@ -70,138 +70,136 @@ async def handler(_: Delivery[bytes]) -> None:
     await trio.lowlevel.checkpoint()
 
 
-async def test_native_waits_for_a_mute_management_and_attaches_soon_after_it_speaks(
-    autojump_clock: trio.testing.MockClock, manage: Management
+async def test_native_delays_attach_soon_after_management_recovers(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement
 ) -> None:
-    """Weather at start-up: no refusal; attached within ten seconds of the answer, after an alarm of minutes."""
+    """Start-up waits through a broker alarm of several minutes instead of failing."""
     embedded, broker = rabbitmq()
-    spoke = 0.0
+    recovered_at = 0.0
 
-    async def speak() -> None:
-        nonlocal spoke
+    async def recover() -> None:
+        nonlocal recovered_at
         await trio.sleep(200.0)
-        manage.says, spoke = kind("quorum"), trio.current_time()
+        manage.response, recovered_at = kind("quorum"), trio.current_time()
 
     async with embedded.running(), trio.open_nursery() as nursery:
-        nursery.start_soon(speak)
+        nursery.start_soon(recover)
         async with open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)):
-            assert 0.0 < spoke <= trio.current_time() <= spoke + 16.0
+            assert 0.0 < recovered_at <= trio.current_time() <= recovered_at + 16.0
 
 
-async def test_native_says_what_it_waits_for(
-    autojump_clock: trio.testing.MockClock, manage: Management, caplog: pytest.LogCaptureFixture
+async def test_native_delays_report_a_failed_lookup_as_degraded(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A link that comes back in an alarm is degraded by what it cannot learn, and not by a no."""
+    """A link that reconnects during a broker alarm waits for the queue type instead of being refused."""
     embedded, broker = rabbitmq()
-    manage.says = kind("quorum")
+    manage.response = kind("quorum")
     async with (
         embedded.running(),
         open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)) as runtime,
     ):
-        manage.says = None
+        manage.response = None
         embedded.peers[0].abort("cut")
         await trio.sleep(15.0)
-        (why,) = runtime.statistics()["orders"].degraded
-        assert "cannot read the type of queue 'orders'" in why
+        (reason,) = runtime.statistics()["orders"].degraded
+        assert "cannot read the type of queue 'orders'" in reason
         assert not runtime.statistics()["orders"].attached
-        manage.says = kind("quorum")
+        manage.response = kind("quorum")
         await trio.sleep(16.0)
         assert runtime.statistics()["orders"].degraded == ()
         assert runtime.statistics()["orders"].attached
 
 
-@pytest.mark.parametrize(("version", "says"), [("4.0.5", None), ("4.3.6", kind("classic"))])
-async def test_native_is_refused_where_it_is_known_to_be_missing(
-    autojump_clock: trio.testing.MockClock, manage: Management, version: str, says: QueueInfo | None
+@pytest.mark.parametrize(("version", "response"), [("4.0.5", None), ("4.3.6", kind("classic"))])
+async def test_native_delays_are_refused_if_known_to_be_unsupported(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement, version: str, response: QueueInfo | None
 ) -> None:
-    """A version that never has it needs no answer."""
+    """For an old version, this needs no lookup."""
     embedded, broker = rabbitmq(version)
-    manage.says = says
+    manage.response = response
     async with embedded.running():
         with pytest.raises(LinkRefused, match=r"delays=Native\(\) requires a quorum queue on RabbitMQ 4.3"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)):
                 pass
 
 
-async def test_who_attached_without_knowing_learns_and_counts_by_the_broker(
-    autojump_clock: trio.testing.MockClock, manage: Management
+async def test_link_switches_to_the_broker_count_once_the_type_is_known(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement
 ) -> None:
-    """Not by copies for the link's whole life: a retry before the answer is a copy, one after it *modified*."""
+    """A retry before the lookup succeeds publishes a copy, and a later one uses *modified*."""
     embedded, broker = rabbitmq()
     counted, copied = b"\x00\x53\x70\x45\x00\x53\x75\xa0\x01b", b"\x00\x53\x70\x45\x00\x53\x75\xa0\x01a"
-    work = Handler({b"a": [Retry()], b"b": [Retry()]})
+    recorder = Handler({b"a": [Retry()], b"b": [Retry()]})
     async with (
         embedded.running(),
-        open_runtime(Subscription(broker.queue("orders"), work, policy=Policy(max_attempts=3))) as runtime,
+        open_runtime(Subscription(broker.queue("orders"), recorder, policy=Policy(max_attempts=3))) as runtime,
     ):
         embedded.publish("/queues/orders", copied)
-        await work.has(b"a", b"a")
-        assert [each.redelivery_count for each in work.of(b"a")] == [None, None]
-        manage.says = kind("quorum")
-        asked = manage.asked
+        await recorder.has(b"a", b"a")
+        assert [each.redelivery_count for each in recorder.of(b"a")] == [None, None]
+        manage.response = kind("quorum")
+        lookups = manage.lookups
         await trio.sleep(30.0)
         embedded.publish("/queues/orders", counted)
-        await work.has(b"b", b"b")
-        assert [(each.attempt, each.redelivery_count) for each in work.of(b"b")] == [(1, 0), (2, 1)]
-        learned = manage.asked
-        assert learned > asked
+        await recorder.has(b"b", b"b")
+        assert [(each.attempt, each.redelivery_count) for each in recorder.of(b"b")] == [(1, 0), (2, 1)]
+        final_lookups = manage.lookups
+        assert final_lookups > lookups
         await trio.sleep(100.0)
-        assert manage.asked == learned
+        assert manage.lookups == final_lookups
         assert runtime.statistics()["orders"].restarts == 0
 
 
 @pytest.mark.parametrize("delays", [Copies(), Hold(3), Native()])
 async def test_a_stream_is_refused_as_a_source(
-    autojump_clock: trio.testing.MockClock, manage: Management, delays: Any
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement, delays: Any
 ) -> None:
-    """Nothing in it comes back: at attach, with the way out."""
+    """Streams do not redeliver messages. The error names the supported queue types."""
     embedded, broker = rabbitmq()
-    manage.says = kind("stream")
+    manage.response = kind("stream")
     async with embedded.running():
         with pytest.raises(LinkRefused, match=r"'orders'.*streams are not supported.*quorum or classic queue"):
             async with open_runtime(Subscription(broker.queue("orders", delays=delays), handler)):
                 pass
 
 
-async def test_a_stream_that_is_learned_of_later_ends_the_life(
-    autojump_clock: trio.testing.MockClock, manage: Management
+async def test_stream_detected_after_start_up_degrades_the_subscription(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement
 ) -> None:
-    """After start-up a refusal is weather: loud and degraded."""
     embedded, broker = rabbitmq()
     async with embedded.running(), open_runtime(Subscription(broker.queue("orders"), handler)) as runtime:
-        manage.says = kind("stream")
+        manage.response = kind("stream")
         await trio.sleep(30.0)
-        (why,) = runtime.statistics()["orders"].degraded
-        assert "streams are not supported" in why
+        (reason,) = runtime.statistics()["orders"].degraded
+        assert "streams are not supported" in reason
 
 
-async def test_a_stream_is_known_by_its_messages_where_nobody_says_it(
-    autojump_clock: trio.testing.MockClock, manage: Management
+async def test_stream_is_detected_by_its_messages_if_the_lookup_fails(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement
 ) -> None:
-    """Each has its offset: no handler is called for one."""
+    """Stream messages carry an offset annotation. They never reach the handler."""
     embedded, broker = rabbitmq()
-    work = Handler()
-    async with embedded.running(), open_runtime(Subscription(broker.queue("orders"), work)) as runtime:
+    recorder = Handler()
+    async with embedded.running(), open_runtime(Subscription(broker.queue("orders"), recorder)) as runtime:
         embedded.publish("/queues/orders", STREAM)
         await until(lambda: bool(runtime.statistics()["orders"].degraded))
         assert "streams are not supported" in runtime.statistics()["orders"].degraded[0]
-    assert work.bodies == []
+    assert recorder.bodies == []
 
 
-async def test_one_warning_says_that_it_is_asked_again(
-    autojump_clock: trio.testing.MockClock, manage: Management, caplog: pytest.LogCaptureFixture
+async def test_repeated_lookup_failures_log_one_warning(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """However long the management is mute."""
     embedded, broker = rabbitmq()
     async with (
         embedded.running(),
         open_runtime(Subscription(broker.queue("orders"), handler, policy=Policy(on_undecodable=FailFast()))),
     ):
         await trio.sleep(300.0)
-    said = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert len(said) == 1
-    assert "cannot read the type" in said[0]
-    assert "until it succeeds, retries are counted by republishing" in said[0]
+    warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    assert len(warnings) == 1
+    assert "cannot read the type" in warnings[0]
+    assert "until it succeeds, retries are counted by republishing" in warnings[0]
 
 
 # --- on RabbitMQ
@@ -209,8 +207,7 @@ async def test_one_warning_says_that_it_is_asked_again(
 
 @pytest.mark.servers
 @shapes(kind="quorum")
-async def test_a_stream_of_rabbitmq_is_refused(rabbit: Rabbit) -> None:
-    """DESIGN 6, read over `/management`."""
+async def test_rabbitmq_stream_is_refused(rabbit: Rabbit) -> None:
     name = await rabbit.queue(kind="stream")
     broker = AmqpBroker(rabbit.url)
     with pytest.raises(LinkRefused, match="streams are not supported"):
@@ -220,13 +217,14 @@ async def test_a_stream_of_rabbitmq_is_refused(rabbit: Rabbit) -> None:
 
 @pytest.mark.servers
 @shapes(kind="quorum")
-async def test_a_stream_of_rabbitmq_is_known_by_its_messages(rabbit: Rabbit, manage: Management) -> None:
-    """Where its management says nothing."""
+async def test_rabbitmq_stream_is_detected_by_its_messages_if_the_lookup_fails(
+    rabbit: Rabbit, manage: FakeManagement
+) -> None:
     name = await rabbit.queue(kind="stream")
-    broker, work = AmqpBroker(rabbit.url), Handler()
-    manage.says = None
-    async with connected(broker), open_runtime(Subscription(broker.queue(name), work)) as runtime:
+    broker, recorder = AmqpBroker(rabbit.url), Handler()
+    manage.response = None
+    async with connected(broker), open_runtime(Subscription(broker.queue(name), recorder)) as runtime:
         await broker.publisher(name).publish(b"x")
         await until(lambda: bool(runtime.statistics()[name].degraded))
         assert "streams are not supported" in runtime.statistics()[name].degraded[0]
-    assert work.bodies == []
+    assert recorder.bodies == []

@@ -1,4 +1,4 @@
-"""links.amqp.rabbitmq: what is known of a peer and of its queues. Facts of RabbitMQ 4.0.5 and 4.3.6."""
+"""Broker identification, queue capabilities and the delivery-limit warning, based on RabbitMQ 4.0.5 and 4.3.6."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ pytestmark = pytest.mark.amqp
 
 RABBITMQ_40, RABBITMQ_43 = Peer("RabbitMQ", "4.0.5"), Peer("RabbitMQ", "4.3.6")
 RABBITMQ_310, RABBITMQ_UNKNOWN = Peer("RabbitMQ", "3.10.8"), Peer("RabbitMQ", "snapshot")
-EMBEDDED, ARTEMIS, NOBODY = Peer("trio-settlement embedded"), Peer("apache-activemq-artemis", "2.40.0"), Peer()
+EMBEDDED, ARTEMIS, UNIDENTIFIED = Peer("trio-settlement embedded"), Peer("apache-activemq-artemis", "2.40.0"), Peer()
 
 
 # --- peers
 
 
-def test_a_peer_is_what_it_says_when_it_opens_the_connection() -> None:
+def test_peer_is_identified_by_its_connection_properties() -> None:
     peer = Peer.of({"product": "RabbitMQ", "version": "4.3.6", "node": "rabbit@one", "cluster_name": "one"})
     assert peer == Peer("RabbitMQ", "4.3.6")
     assert (peer.name, peer.version) == ("RabbitMQ 4.3.6", (4, 3, 6))
@@ -27,9 +27,9 @@ def test_a_peer_is_what_it_says_when_it_opens_the_connection() -> None:
 @pytest.mark.parametrize(
     "properties", [{}, {"product": None, "version": 4}, {"product": b"RabbitMQ", "version": [4, 3]}, {"Product": "x"}]
 )
-def test_a_peer_that_says_nothing_of_use_is_nobody(properties: dict[str, object]) -> None:
+def test_peer_without_usable_properties_is_unidentified(properties: dict[str, object]) -> None:
     peer = Peer.of(properties)
-    assert peer == NOBODY
+    assert peer == UNIDENTIFIED
     assert (peer.name, peer.version) == ("an unidentified broker", ())
     assert (peer.is_rabbitmq, peer.is_embedded, peer.too_old) == (False, False, False)
 
@@ -50,7 +50,7 @@ def test_a_peer_that_says_nothing_of_use_is_nobody(properties: dict[str, object]
         ("9" * 5000, (999999999,)),
     ],
 )
-def test_a_version_is_the_numbers_that_the_release_begins_with(release: str, version: tuple[int, ...]) -> None:
+def test_version_is_the_numeric_prefix_of_the_release(release: str, version: tuple[int, ...]) -> None:
     assert Peer("RabbitMQ", release).version == version
 
 
@@ -66,7 +66,7 @@ def test_a_version_is_the_numbers_that_the_release_begins_with(release: str, ver
     ],
 )
 def test_a_rabbitmq_before_4_is_too_old(peer: Peer, too_old: bool) -> None:
-    """DESIGN 6: any *modified* ends its session."""
+    """It ends the session on any *modified* disposition."""
     assert peer.too_old is too_old
 
 
@@ -86,11 +86,11 @@ def test_a_rabbitmq_before_4_is_too_old(peer: Peer, too_old: bool) -> None:
         (RABBITMQ_43, None, False),
         (EMBEDDED, None, True),
         (ARTEMIS, None, True),
-        (NOBODY, None, True),
+        (UNIDENTIFIED, None, True),
     ],
 )
-def test_who_counts_deliveries(peer: Peer, kind: str | None, expected: bool) -> None:
-    """DESIGN 6: a peer that does not count is treated as carrying no count, so that copies count."""
+def test_delivery_counting_depends_on_the_broker_and_queue_type(peer: Peer, kind: str | None, expected: bool) -> None:
+    """If the broker does not count deliveries, retry copies carry the count."""
     assert counts(peer, kind) is expected
 
 
@@ -108,8 +108,9 @@ def test_who_counts_deliveries(peer: Peer, kind: str | None, expected: bool) -> 
         (ARTEMIS, "quorum", False),
     ],
 )
-def test_who_keeps_a_message_until_its_time(peer: Peer, kind: str | None, expected: bool) -> None:
-    """DESIGN 6: `Native()` is for quorum queues of RabbitMQ 4.3 and newer."""
+def test_native_delay_support_depends_on_the_broker_and_queue_type(
+    peer: Peer, kind: str | None, expected: bool
+) -> None:
     assert delays_natively(peer, kind) is expected
 
 
@@ -130,13 +131,15 @@ def test_who_keeps_a_message_until_its_time(peer: Peer, kind: str | None, expect
         ("stream", {}, None),
     ],
 )
-def test_the_delivery_limit_of_a_queue(kind: str, arguments: dict[str, object], limit: int | None) -> None:
+def test_delivery_limit_is_read_from_the_queue_arguments(
+    kind: str, arguments: dict[str, object], limit: int | None
+) -> None:
     info = queue_info({"name": "orders", "type": kind, "arguments": arguments, "message_count": 3, "durable": True})
     assert info == QueueInfo("orders", kind, arguments, limit, None)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected"),
     [
         ({}, None),
         ({"x-dead-letter-exchange": "dead"}, "exchange 'dead'"),
@@ -146,16 +149,18 @@ def test_the_delivery_limit_of_a_queue(kind: str, arguments: dict[str, object], 
         ({"x-dead-letter-exchange": 7}, None),
     ],
 )
-def test_the_dead_letter_target_of_a_queue(arguments: dict[str, object], words: str | None) -> None:
-    assert queue_info({"name": "orders", "type": "classic", "arguments": arguments}).dead_letter == words
+def test_dead_letter_destination_is_read_from_the_queue_arguments(
+    arguments: dict[str, object], expected: str | None
+) -> None:
+    assert queue_info({"name": "orders", "type": "classic", "arguments": arguments}).dead_letter == expected
 
 
 @pytest.mark.parametrize("answer", [{}, {"name": 1, "type": None, "arguments": []}])
-def test_an_answer_that_says_nothing_is_a_queue_of_no_kind(answer: dict[str, object]) -> None:
+def test_empty_or_malformed_response_gives_empty_queue_info(answer: dict[str, object]) -> None:
     assert queue_info(answer) == QueueInfo("", "", {}, None, None)
 
 
-# --- advice
+# --- the delivery-limit warning
 
 
 def queue(limit: int | None, dead_letter: str | None = None) -> QueueInfo:
@@ -180,17 +185,17 @@ def queue(limit: int | None, dead_letter: str | None = None) -> QueueInfo:
         (None, 1000, False, False),
     ],
 )
-def test_a_limit_is_warned_of_whatever_our_cap_is(
+def test_delivery_limit_warns_regardless_of_the_retry_limit(
     limit: int | None, max_attempts: int | None, has_dead_letter: bool, warns: bool
 ) -> None:
-    """DESIGN 6: crashes spend tries too, also of what is innocent beside a message that kills its process."""
-    said = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=has_dead_letter)
-    assert (said is not None) is warns
+    """A crash also counts as a delivery, for every message that was in flight."""
+    warning = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=has_dead_letter)
+    assert (warning is not None) is warns
 
 
 @pytest.mark.parametrize("max_attempts", [None, 3, 100])
-def test_a_queue_with_a_dead_letter_target_is_not_warned_of(max_attempts: int | None) -> None:
-    """DESIGN 6: what the broker takes out is kept there."""
+def test_queue_with_a_dead_letter_destination_does_not_warn(max_attempts: int | None) -> None:
+    """Messages that exceed the delivery limit are kept there."""
     assert (
         delivery_limit_warning(queue(3, "queue 'orders.dead'"), max_attempts=max_attempts, has_dead_letter=False)
         is None
@@ -211,15 +216,15 @@ def test_a_queue_with_a_dead_letter_target_is_not_warned_of(max_attempts: int | 
         (1, 5, ["'orders'", "after 2 deliveries (delivery limit 1)", "max_attempts=5", "x-delivery-limit"]),
     ],
 )
-def test_the_warning_says_after_how_many_tries_and_what_to_do(
+def test_warning_gives_the_number_of_deliveries_and_the_remedy(
     limit: int, max_attempts: int | None, parts: list[str]
 ) -> None:
-    said = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=False)
-    assert said is not None
-    assert [part for part in parts if part not in said] == []
-    assert ("Retries can also reach the limit" in said) is (max_attempts is None or max_attempts > limit)
+    warning = delivery_limit_warning(queue(limit), max_attempts=max_attempts, has_dead_letter=False)
+    assert warning is not None
+    assert [part for part in parts if part not in warning] == []
+    assert ("Retries can also reach the limit" in warning) is (max_attempts is None or max_attempts > limit)
 
 
 @pytest.mark.parametrize("info", [queue(20, "exchange 'dead'"), queue(None)])
-def test_who_follows_the_warning_is_not_warned_again(info: QueueInfo) -> None:
+def test_following_the_advice_removes_the_warning(info: QueueInfo) -> None:
     assert delivery_limit_warning(info, max_attempts=None, has_dead_letter=False) is None

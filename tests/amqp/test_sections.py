@@ -1,4 +1,4 @@
-"""The message layer of links.amqp without a broker: what is read out of bytes that are typed from the standard."""
+"""Decoding message sections from byte literals that follow the AMQP 1.0 specification."""
 
 from decimal import Decimal
 from uuid import UUID
@@ -13,19 +13,19 @@ from tests.faults.schedule import sized
 pytestmark = pytest.mark.amqp
 
 DATA = b"\x00\x53\x75\xa0\x02hi"
-IDENTITY = bytes(range(16))
+UUID_BYTES = bytes(range(16))
 
 
 def section(code: int, value: bytes) -> bytes:
     return b"\x00\x53" + bytes((code,)) + value
 
 
-def listed(*values: bytes) -> bytes:
+def amqp_list(*values: bytes) -> bytes:
     payload = b"".join(values)
     return bytes((0xC0, len(payload) + 1, len(values))) + payload
 
 
-def mapped(*pairs: tuple[bytes, bytes]) -> bytes:
+def amqp_map(*pairs: tuple[bytes, bytes]) -> bytes:
     payload = b"".join(key + value for key, value in pairs)
     return b"\xd1" + (len(payload) + 4).to_bytes(4) + (2 * len(pairs)).to_bytes(4) + payload
 
@@ -35,18 +35,17 @@ def text(value: bytes) -> bytes:
 
 
 def with_property(value: bytes) -> Sections:
-    return split(section(0x74, mapped((text(b"it"), value))) + DATA)
+    return split(section(0x74, amqp_map((text(b"it"), value))) + DATA)
 
 
 def with_id(value: bytes) -> Sections:
-    return split(section(0x73, listed(value)) + DATA)
+    return split(section(0x73, amqp_list(value)) + DATA)
 
 
 # --- counting
 
 
-def test_no_header_section_is_no_count() -> None:
-    """A-3.2: a message without a header section has no count of the broker's."""
+def test_delivery_count_is_none_without_a_header_section() -> None:
     assert split(DATA).delivery_count is None
 
 
@@ -57,43 +56,39 @@ def test_no_header_section_is_no_count() -> None:
         b"\xc0\x01\x00",
         b"\xd0\x00\x00\x00\x04\x00\x00\x00\x00",
         b"\x40",
-        listed(b"\x41"),
-        listed(b"\x42", b"\x50\x04", b"\x40", b"\x41", b"\x40"),
-        listed(b"\x42", b"\x50\x04", b"\x40", b"\x41", b"\x43"),
+        amqp_list(b"\x41"),
+        amqp_list(b"\x42", b"\x50\x04", b"\x40", b"\x41", b"\x40"),
+        amqp_list(b"\x42", b"\x50\x04", b"\x40", b"\x41", b"\x43"),
     ],
 )
-def test_a_header_section_without_the_field_counts_nought(header: bytes) -> None:
-    """A-3.5: an absent or null delivery-count in a header section is 0, which is not None."""
+def test_absent_or_null_delivery_count_field_is_zero(header: bytes) -> None:
     sections = split(section(0x70, header) + DATA)
     assert (sections.delivery_count, sections.body) == (0, b"hi")
 
 
 @pytest.mark.parametrize("code", [b"\x53\x70", b"\x80" + bytes(7) + b"\x70", b"\xa3\x10amqp:header:list"])
 @pytest.mark.parametrize(("count", "number"), [(b"\x52\x03", 3), (b"\x70\x00\x01\x00\x00", 65536)])
-def test_every_descriptor_of_a_header_section_counts(code: bytes, count: bytes, number: int) -> None:
-    """A-3.5: the header section is found under its small, its full and its symbolic descriptor."""
-    raw = b"\x00" + code + listed(b"\x41", b"\x50\x07", b"\x70\x00\x00\x03\xe8", b"\x42", count) + DATA
+def test_header_section_is_recognized_by_every_descriptor_encoding(code: bytes, count: bytes, number: int) -> None:
+    raw = b"\x00" + code + amqp_list(b"\x41", b"\x50\x07", b"\x70\x00\x00\x03\xe8", b"\x42", count) + DATA
     sections = split(raw)
     assert (sections.delivery_count, sections.durable, sections.priority, sections.ttl) == (number, True, 7, 1000)
 
 
-def test_no_header_section_says_nothing_of_durability() -> None:
-    """Part 3 §3.2.1: without a header section a message is not durable, of the usual priority, and never too old."""
+def test_header_fields_have_defaults_without_a_header_section() -> None:
     sections = split(DATA)
     assert (sections.durable, sections.priority, sections.ttl) == (False, None, None)
 
 
-def test_a_priority_that_is_no_number_is_not_said() -> None:
-    """Part 3 §3.2.1: what nobody decides by is no reason to lose a message."""
-    sections = split(section(0x70, listed(text(b"yes"), b"\x41", text(b"soon"))) + DATA)
+def test_mistyped_header_fields_are_ignored() -> None:
+    """Settlement does not depend on these fields, so they must not make the message undecodable."""
+    sections = split(section(0x70, amqp_list(text(b"yes"), b"\x41", text(b"soon"))) + DATA)
     assert (sections.durable, sections.priority, sections.ttl) == (False, None, None)
 
 
 @pytest.mark.parametrize("count", [b"\xa1\x013", b"\x41", b"\x54\xff", b"\x82" + bytes(8)])
-def test_a_count_that_is_none_is_undecodable(count: bytes) -> None:
-    """A-3.1: a delivery-count is a whole number; anything else is no message to count by."""
+def test_invalid_delivery_count_is_undecodable(count: bytes) -> None:
     with pytest.raises(Undecodable, match="delivery-count must be a non-negative integer"):
-        split(section(0x70, listed(b"\x42", b"\x40", b"\x40", b"\x41", count)) + DATA)
+        split(section(0x70, amqp_list(b"\x42", b"\x40", b"\x40", b"\x41", count)) + DATA)
 
 
 @pytest.mark.parametrize(
@@ -101,13 +96,12 @@ def test_a_count_that_is_none_is_undecodable(count: bytes) -> None:
     [(text(b"2"), 2), (b"\x55\x02", 2), (b"\xa0\x012", 2), (text(b"two"), 0), (b"\x40", 0), (b"\x54\xff", 0)],
 )
 def test_the_retry_count_is_read_from_the_application_property(value: bytes, count: int) -> None:
-    """C-2.3: the retry count is a decimal number however its sender typed it; anything else counts as absent."""
-    raw = section(0x74, mapped((text(b"a"), text(b"9")), (text(RETRY_HEADER.encode()), value))) + DATA
+    """Any type that reads as a non-negative decimal integer is accepted. Other values count as absent."""
+    raw = section(0x74, amqp_map((text(b"a"), text(b"9")), (text(RETRY_HEADER.encode()), value))) + DATA
     assert split(raw).copies(RETRY_HEADER) == count
 
 
-def test_no_retry_count_is_no_copy() -> None:
-    """C-2.2: a message without the retry count stands behind no copy."""
+def test_missing_retry_count_is_zero() -> None:
     assert [split(DATA).copies(RETRY_HEADER), with_property(text(b"3")).copies(RETRY_HEADER)] == [0, 0]
 
 
@@ -130,15 +124,15 @@ def test_no_retry_count_is_no_copy() -> None:
         (DATA + section(0x78, b"\xc1\x01\x00"), b"hi"),
     ],
 )
-def test_a_body_of_bytes(body: bytes, expected: bytes) -> None:
-    """A-7.3: data sections end to end, an amqp-value of a binary, a string or null; no body section is empty."""
+def test_supported_body_is_read_as_bytes(body: bytes, expected: bytes) -> None:
+    """Data sections are concatenated. An amqp-value may be binary, string or null. A missing body is empty."""
     assert split(section(0x73, b"\x45") + body).body == expected
 
 
 @pytest.mark.parametrize(
-    ("body", "what"),
+    ("body", "error"),
     [
-        (section(0x76, listed(text(b"a"))), "amqp-sequence"),
+        (section(0x76, amqp_list(text(b"a"))), "amqp-sequence"),
         (section(0x76, b"\x45") * 2, "amqp-sequence"),
         (section(0x77, b"\x54\x05"), "amqp-value of type int"),
         (section(0x77, b"\xc1\x01\x00"), "amqp-value of type map"),
@@ -148,11 +142,10 @@ def test_a_body_of_bytes(body: bytes, expected: bytes) -> None:
         (DATA + section(0x75, b"\x40"), "a binary, not a value of type null"),
     ],
 )
-def test_a_body_without_bytes_is_named(body: bytes, what: str) -> None:
-    """A-7.3: another body is undecodable, says what it is, and leaves the headers readable."""
-    sections = split(section(0x73, listed(text(b"m-1"))) + body)
+def test_unsupported_body_is_undecodable_but_headers_are_readable(body: bytes, error: str) -> None:
+    sections = split(section(0x73, amqp_list(text(b"m-1"))) + body)
     assert sections.headers == {"message-id": b"m-1"}
-    with pytest.raises(Undecodable, match=what):
+    with pytest.raises(Undecodable, match=error):
         _ = sections.body
 
 
@@ -183,7 +176,7 @@ def test_a_body_without_bytes_is_named(body: bytes, what: str) -> None:
         (b"\x72\x3f\xc0\x00\x00", 1.5, b"1.5"),
         (b"\x82\xbf\xf8" + bytes(6), -1.5, b"-1.5"),
         (b"\x83\x00\x00\x01\x8b\xcf\xe5\x68\x00", Timestamp(1700000000000), b"1700000000000"),
-        (b"\x98" + IDENTITY, UUID(bytes=IDENTITY), b"00010203-0405-0607-0809-0a0b0c0d0e0f"),
+        (b"\x98" + UUID_BYTES, UUID(bytes=UUID_BYTES), b"00010203-0405-0607-0809-0a0b0c0d0e0f"),
         (b"\x73\x00\x01\xf4\x07", "\U0001f407", "\U0001f407".encode()),
         (b"\x73\x00\x00\xd8\x00", "\ufffd", "\ufffd".encode()),
         (b"\xa0\x02\x00\xff", b"\x00\xff", b"\x00\xff"),
@@ -203,8 +196,9 @@ def test_a_body_without_bytes_is_named(body: bytes, what: str) -> None:
         (b"\x94\x30\x3e" + bytes(13) + b"\x0f", Decimal("1.5"), b"1.5"),
     ],
 )
-def test_an_application_property_in_its_type_and_as_a_header(value: bytes, typed: Value, header: bytes) -> None:
-    """A-7.2: true and false, numbers as decimals, timestamps in ms, ids as text, text as UTF-8, binaries as such."""
+def test_application_property_is_read_as_a_typed_value_and_as_a_header(
+    value: bytes, typed: Value, header: bytes
+) -> None:
     sections = with_property(value)
     read = sections.application_properties["it"]
     assert (read, type(read)) == (typed, type(typed))
@@ -212,8 +206,7 @@ def test_an_application_property_in_its_type_and_as_a_header(value: bytes, typed
 
 
 @pytest.mark.parametrize("value", [b"\x74\x7c\x00\x00\x00", b"\x72\x7f\xc0\x00\x00"])
-def test_not_a_number_is_a_header_all_the_same(value: bytes) -> None:
-    """A-7.2: a number that is none has a text, too."""
+def test_nan_is_converted_to_a_header(value: bytes) -> None:
     assert with_property(value).headers["it"].lower() == b"nan"
 
 
@@ -221,15 +214,14 @@ def test_not_a_number_is_a_header_all_the_same(value: bytes) -> None:
     ("value", "typed"),
     [
         (b"\x40", None),
-        (listed(b"\x41"), Other("list", listed(b"\x41"))),
+        (amqp_list(b"\x41"), Other("list", amqp_list(b"\x41"))),
         (b"\x45", Other("list", b"\x45")),
-        (mapped((text(b"a"), b"\x41")), Other("map", mapped((text(b"a"), b"\x41")))),
+        (amqp_map((text(b"a"), b"\x41")), Other("map", amqp_map((text(b"a"), b"\x41")))),
         (b"\xe0\x04\x02\x50\x01\x02", Other("array", b"\xe0\x04\x02\x50\x01\x02")),
         (b"\x00\x53\x01\x00\x53\x02\x41", Other("described value", b"\x00\x53\x01\x00\x53\x02\x41")),
     ],
 )
-def test_a_value_without_a_text_is_no_header(value: bytes, typed: Value) -> None:
-    """A-7.2: null, lists, maps, arrays and described values are kept with the message, and are no header."""
+def test_null_compound_and_described_values_produce_no_header(value: bytes, typed: Value) -> None:
     sections = with_property(value)
     assert (sections.application_properties, dict(sections.headers)) == ({"it": typed}, {})
 
@@ -240,23 +232,21 @@ def test_a_value_without_a_text_is_no_header(value: bytes, typed: Value) -> None
         (b"\x44", b"0"),
         (b"\x53\x07", b"7"),
         (b"\x80" + b"\xff" * 8, b"18446744073709551615"),
-        (b"\x98" + IDENTITY, b"00010203-0405-0607-0809-0a0b0c0d0e0f"),
+        (b"\x98" + UUID_BYTES, b"00010203-0405-0607-0809-0a0b0c0d0e0f"),
         (b"\xa0\x02\x00\xff", b"\x00\xff"),
         (text(b"m-1"), b"m-1"),
         (b"\xb1\x00\x00\x00\x03m-1", b"m-1"),
     ],
 )
-def test_a_message_id_of_every_type(value: bytes, header: bytes) -> None:
-    """A-7.2: ids of type ulong are decimals, of type uuid canonical text, of type binary raw bytes."""
+def test_message_id_of_every_type_becomes_a_header(value: bytes, header: bytes) -> None:
     assert with_id(value).headers == {"message-id": header}
 
 
 def test_the_well_known_properties_are_headers() -> None:
-    """A-7.2: message-id, reply-to, correlation-id, content-type and group-id are headers of these names."""
     none = b"\x40"
     raw = section(
         0x73,
-        listed(
+        amqp_list(
             *(text(b"m"), b"\xa0\x01u", text(b"to"), none, text(b"back"), b"\x53\x05", b"\xa3\x0atext/plain", none),
             *(b"\x83" + bytes(8), b"\x83" + bytes(7) + b"\x09", text(b"lane"), b"\x52\x03", text(b"answers")),
         ),
@@ -285,39 +275,35 @@ def test_the_well_known_properties_are_headers() -> None:
     )
 
 
-def test_fields_that_the_standard_does_not_know_are_passed_over() -> None:
-    """Part 3 §3.2.4: there are thirteen properties; a later standard's are its own."""
-    sections = split(section(0x73, listed(text(b"m"), *[b"\x40"] * 12, text(b"new"))) + DATA)
+def test_extra_property_fields_are_ignored() -> None:
+    """AMQP 1.0 defines thirteen properties."""
+    sections = split(section(0x73, amqp_list(text(b"m"), *[b"\x40"] * 12, text(b"new"))) + DATA)
     assert sections.properties == Properties(message_id="m")
 
 
-def test_no_properties_section_is_no_property() -> None:
-    """Part 3 §3.2: every section may be missing."""
+def test_missing_sections_give_empty_properties() -> None:
     sections = split(DATA)
     assert (sections.properties, sections.application_properties, sections.key) == (Properties(), {}, None)
     assert dict(sections.headers) == {}
 
 
 def test_a_well_known_header_hides_an_application_property_of_its_name() -> None:
-    """A-7.2: one name is one header; the field that the standard has for it is seen where it is set."""
-    named = section(0x74, mapped((text(b"message-id"), text(b"theirs")), (text(b"reply-to"), text(b"there"))))
-    headers = split(section(0x73, listed(text(b"ours"))) + named + DATA).headers
+    named = section(0x74, amqp_map((text(b"message-id"), text(b"theirs")), (text(b"reply-to"), text(b"there"))))
+    headers = split(section(0x73, amqp_list(text(b"ours"))) + named + DATA).headers
     assert headers == {"message-id": b"ours", "reply-to": b"there"}
 
 
-def test_a_name_may_be_a_symbol_or_long_and_other_keys_have_no_name() -> None:
-    """A-7.2: names are text, in every form that text has; a key that is none is passed over."""
+def test_string_and_symbol_keys_are_read_and_other_keys_are_skipped() -> None:
     pairs = (
         (b"\xa3\x01s", b"\x41"),
         (b"\xb1\x00\x00\x00\x01l", b"\x42"),
         (b"\x54\x05", b"\x41"),
         (text(b"\xff"), b"\x43"),
     )
-    assert split(section(0x74, mapped(*pairs)) + DATA).headers == {"s": b"true", "l": b"false", "\\xff": b"0"}
+    assert split(section(0x74, amqp_map(*pairs)) + DATA).headers == {"s": b"true", "l": b"false", "\\xff": b"0"}
 
 
-def test_headers_are_read_once_and_only_when_looked_at() -> None:
-    """DESIGN 6: sections are decoded on first use."""
+def test_headers_are_decoded_lazily_and_cached() -> None:
     headers = with_property(text(b"1")).headers
     assert headers._read is None
     assert ("it" in headers, "other" in headers, len(headers), headers.get("other"), repr(headers)) == (
@@ -332,11 +318,11 @@ def test_headers_are_read_once_and_only_when_looked_at() -> None:
         headers["other"]
 
 
-# --- what is no message
+# --- malformed messages
 
 
 @pytest.mark.parametrize(
-    ("raw", "what"),
+    ("raw", "error"),
     [
         (b"\xff\x00garbage", "expected a section at byte 0, not a value of type 0xff"),
         (DATA + b"\x41", "expected a section at byte 7, not a value of type boolean"),
@@ -351,7 +337,7 @@ def test_headers_are_read_once_and_only_when_looked_at() -> None:
         (b"\x00\x53\x10" + b"\x45", "not an AMQP 1.0 message"),
         (b"\x00\x53\x79" + b"\x45", "not an AMQP 1.0 message"),
         (b"\x00\xa3\x05other\x45", "not an AMQP 1.0 message"),
-        (b"\x00\x98" + IDENTITY + b"\x45", "not an AMQP 1.0 message"),
+        (b"\x00\x98" + UUID_BYTES + b"\x45", "not an AMQP 1.0 message"),
         (DATA + section(0x73, b"\x45"), "the section properties at byte 7 must not come after data"),
         (section(0x70, b"\x45") * 2, "the section header at byte 4 must not come after header"),
         (DATA + section(0x77, b"\x40"), "the section amqp-value at byte 7 must not come after data"),
@@ -371,17 +357,15 @@ def test_headers_are_read_once_and_only_when_looked_at() -> None:
         (section(0x74, b"\xd1\x00\x00\x00\x06\xff\xff\xff\xff\x40\x40"), "declared number of keys and values"),
     ],
 )
-def test_what_is_no_message_is_undecodable(raw: bytes, what: str) -> None:
-    """A-7.4: malformed, truncated and alien bytes are undecodable, and the error says what is wrong with them."""
-    with pytest.raises(Undecodable, match=what):
+def test_malformed_message_is_undecodable_with_a_specific_error(raw: bytes, error: str) -> None:
+    with pytest.raises(Undecodable, match=error):
         split(raw)
 
 
-def test_depth_costs_no_stack_and_sizes_no_time() -> None:
-    """A-7.4: nesting far beyond the recursion limit and very many sections end like everything else."""
+def test_deep_nesting_and_many_sections_are_handled_without_recursion() -> None:
     size = sized(fast=20_000, full=100_000, long=1_000_000)
     deep = b"\x00" * size
-    for raw in (deep, deep + b"\x53\x75" * size, section(0x77, deep), section(0x73, listed(b"\x00")) + deep):
+    for raw in (deep, deep + b"\x53\x75" * size, section(0x77, deep), section(0x73, amqp_list(b"\x00")) + deep):
         with pytest.raises(Undecodable):
             split(raw)
     nested = b"\x45"

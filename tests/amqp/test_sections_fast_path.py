@@ -1,4 +1,4 @@
-"""The one pass over a message as most are written: it says what `split` says, or nothing."""
+"""The single-pass decoder `quick` either agrees with `split` or returns None."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.amqp_strategies import letters, messages
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
-many = settings(database=None, max_examples=sized(fast=10, full=50, long=300))
+fuzz_settings = settings(database=None, max_examples=sized(fast=10, full=50, long=300))
 
 HEADER = bytes.fromhex("005370c0060542404041 43")
 COUNTED = bytes.fromhex("005370c007054240404152 07")
@@ -29,30 +29,30 @@ DELIVERED = bytes.fromhex("005371c10a04a3016155 01a3016240")
 ROUTED = b"\x00\x53\x72\xc1\x1a\x02\xa3\x0dx-routing-key\xa1\x08thequeue"
 LONG_ROUTED = b"\x00\x53\x72\xd1\0\0\0\x0e\0\0\0\x02\xa3\x04x-id\xa1\x02q1"
 NAMED_ID = b"\x00\x53\x73\xc0\x06\x01\xa1\x03abc"
-LISTED_BY_FOUR = b"\x00\x53\x73\xd0\0\0\0\x0c\0\0\0\x03\xa1\x03abc\x40\xa1\x00"
+PROPERTIES_LIST32 = b"\x00\x53\x73\xd0\0\0\0\x0c\0\0\0\x03\xa1\x03abc\x40\xa1\x00"
 EMPTY_LIST = b"\x00\x53\x73\x45"
 GROUPED = b"\x00\x53\x73\xc0\x15\x0b\x80" + bytes(7) + b"\x05" + b"\x40" * 9 + b"\xa1\x00"
 KIND = b"\x00\x53\x74\xc1\x0a\x02\xa1\x04kind\xa1\x01x"
-KIND_BY_FOUR = b"\x00\x53\x74\xd1\0\0\0\x0d\0\0\0\x02\xa1\x04kind\xa1\x01x"
+KIND_MAP32 = b"\x00\x53\x74\xd1\0\0\0\x0d\0\0\0\x02\xa1\x04kind\xa1\x01x"
 NESTED = b"\x00\x53\x74\xc1\x0c\x02\xa1\x01m\xc1\x06\x02\xa1\x01n\x55\x07"
 DATA = b"\x00\x53\x75\xa0\x02hi"
 LONG_DATA = b"\x00\x53\x75\xb0\0\0\0\x02hi"
 SYMBOLIC = b"\x00\xa3\x10amqp:data:binary\xa0\x02hi"
 FULL = b"\x00\x80" + bytes(7) + b"\x75\xa0\x02hi"
 
-USUAL = {
-    "one of ours from RabbitMQ": HEADER + ROUTED + NAMED_ID + KIND + LONG_DATA,
+COMMON = {
+    "delivered by RabbitMQ": HEADER + ROUTED + NAMED_ID + KIND + LONG_DATA,
     "counted by a quorum queue": COUNTED + ROUTED + NAMED_ID + KIND + DATA,
-    "one of proton's": HEADER + NAMED_ID + KIND_BY_FOUR + DATA,
-    "one of rhea's": LONG_ROUTED + LISTED_BY_FOUR + KIND_BY_FOUR + DATA,
+    "sent by proton": HEADER + NAMED_ID + KIND_MAP32 + DATA,
+    "sent by rhea": LONG_ROUTED + PROPERTIES_LIST32 + KIND_MAP32 + DATA,
     "with delivery annotations": DELIVERED + ROUTED + KIND + DATA,
     "an id that is a number, a key": GROUPED + DATA,
     "a map in a map": NESTED + LONG_DATA,
     "an empty list": EMPTY_LIST + DATA,
     "a body alone": DATA,
 }
-"""In the forms in which RabbitMQ, proton, rhea and we write them."""
-UNUSUAL = {
+"""Messages as encoded by RabbitMQ, proton, rhea and this library."""
+UNCOMMON = {
     "no body": HEADER + NAMED_ID + KIND,
     "two data sections": HEADER + DATA + DATA,
     "a value": KIND + b"\x00\x53\x77\xa1\x02hi",
@@ -68,8 +68,8 @@ UNUSUAL = {
 }
 
 
-def law(raw: bytes) -> bool:
-    """Did `quick` say something? Then it is what `split` says."""
+def takes_fast_path(raw: bytes) -> bool:
+    """Return whether `quick` decodes `raw`, and if so check that it agrees with `split`."""
     found = quick(raw)
     if found is None:
         return False
@@ -80,78 +80,73 @@ def law(raw: bytes) -> bool:
     return True
 
 
-@pytest.mark.parametrize("what", USUAL)
-def test_a_message_as_most_are_takes_one_pass(what: str) -> None:
-    """DESIGN 3.2: what RabbitMQ, proton, rhea and we write is not looked at twice."""
-    assert law(USUAL[what])
+@pytest.mark.parametrize("case", COMMON)
+def test_common_message_takes_the_fast_path(case: str) -> None:
+    assert takes_fast_path(COMMON[case])
 
 
-@pytest.mark.parametrize("what", UNUSUAL)
-def test_another_message_is_looked_at_again(what: str) -> None:
-    """DESIGN 3.2: of anything else the one pass says nothing."""
-    assert not law(UNUSUAL[what])
+@pytest.mark.parametrize("case", UNCOMMON)
+def test_uncommon_message_takes_the_slow_path(case: str) -> None:
+    assert not takes_fast_path(UNCOMMON[case])
 
 
-@pytest.mark.parametrize("what", [*USUAL, *UNUSUAL])
-def test_a_message_cut_short_is_never_usual(what: str) -> None:
-    """A-7.4: at whatever byte a message ends, the one pass says no more than `split`, and nothing of a broken one."""
-    raw = {**USUAL, **UNUSUAL}[what]
+@pytest.mark.parametrize("case", [*COMMON, *UNCOMMON])
+def test_decoders_agree_on_truncated_messages(case: str) -> None:
+    raw = {**COMMON, **UNCOMMON}[case]
     for end in range(len(raw)):
-        law(raw[:end])
-        law(raw[:end] + DATA)
-        law(raw[end:])
+        takes_fast_path(raw[:end])
+        takes_fast_path(raw[:end] + DATA)
+        takes_fast_path(raw[end:])
 
 
-def test_a_count_that_is_none_is_never_usual() -> None:
-    """A-3.1: a header section that `split` refuses is refused each time, not remembered as something else."""
+def test_invalid_delivery_count_never_takes_the_fast_path() -> None:
+    """Decoding twice checks that the invalid header is not cached as valid."""
     raw = b"\x00\x53\x70\xc0\x08\x05\x42\x40\x40\x41\xa1\x013" + DATA
     for _ in range(2):
-        assert not law(raw)
+        assert not takes_fast_path(raw)
         with pytest.raises(Undecodable, match="delivery-count"):
             split(raw)
 
 
-@many
+@fuzz_settings
 @given(messages)
-def test_the_law_for_messages(raw: bytes) -> None:
-    """A-7.2: a well-formed message of any types, with any sections, is read alike both ways, or one way."""
-    law(raw)
+def test_decoders_agree_on_well_formed_messages(raw: bytes) -> None:
+    takes_fast_path(raw)
 
 
-@many
+@fuzz_settings
 @given(letters, st.booleans())
-def test_every_letter_of_ours_takes_one_pass(letter: OutgoingMessage, durable: bool) -> None:
-    """A-7.1: what we publish is a message as most are."""
-    assert law(encode(letter, durable=durable))
+def test_every_message_that_we_encode_takes_the_fast_path(message: OutgoingMessage, durable: bool) -> None:
+    assert takes_fast_path(encode(message, durable=durable))
 
 
-@many
+@fuzz_settings
 @given(
-    st.sampled_from(list(USUAL.values())) | messages,
+    st.sampled_from(list(COMMON.values())) | messages,
     st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 255)), max_size=4),
     st.lists(st.tuples(st.integers(0, 1000), st.binary(max_size=3)), max_size=2),
 )
-def test_the_law_for_spoilt_messages(raw: bytes, wrong: list[tuple[int, int]], added: list[tuple[int, bytes]]) -> None:
-    """A-7.4: with bytes changed, or put in between, both ways agree, or the one pass says nothing."""
-    spoilt = bytearray(raw or b"\0")
+def test_decoders_agree_on_corrupted_messages(
+    raw: bytes, wrong: list[tuple[int, int]], added: list[tuple[int, bytes]]
+) -> None:
+    corrupted = bytearray(raw or b"\0")
     for at, byte in wrong:
-        spoilt[at % len(spoilt)] = byte
+        corrupted[at % len(corrupted)] = byte
     for at, more in added:
-        spoilt[at % len(spoilt) : at % len(spoilt)] = more
-    law(bytes(spoilt))
+        corrupted[at % len(corrupted) : at % len(corrupted)] = more
+    takes_fast_path(bytes(corrupted))
 
 
-@many
+@fuzz_settings
 @given(
     st.binary(max_size=40),
     st.sampled_from([b"", HEADER, b"\x00\x53\x70\xc0", b"\x00\x53\x73\xc0", b"\x00\x53\x74\xd1"]),
 )
 @example(b"\x02\x01\x00\x00\x53\x75\xa0\x00", b"\x00\x53\x73\xc0")
 @example(b"\x01\x05" + DATA, b"\x00\x53\x70\xc0")
-def test_the_law_for_noise(noise: bytes, head: bytes) -> None:
-    """A-7.4: whatever the bytes are."""
-    law(head + noise)
-    law(head + noise + DATA)
+def test_decoders_agree_on_random_bytes(noise: bytes, head: bytes) -> None:
+    takes_fast_path(head + noise)
+    takes_fast_path(head + noise + DATA)
 
 
 # --- deliveries
@@ -166,24 +161,23 @@ def read(arrivals: list[Arrival], *, counts: bool = True) -> list[Received[bytes
     return received(arrivals, source="orders", before=4, retry_header=RETRY_HEADER, counts=counts)
 
 
-def facts(delivery: Delivery[bytes]) -> tuple[object, ...]:
+def fields(delivery: Delivery[bytes]) -> tuple[object, ...]:
     return delivery.body, dict(delivery.headers), delivery.attempt, delivery.redelivery_count, delivery.key
 
 
 @pytest.mark.parametrize("counts", [True, False])
-@pytest.mark.parametrize("what", USUAL)
-def test_a_usual_message_is_the_same_delivery_in_its_other_form(what: str, counts: bool) -> None:
-    """DESIGN 3.2: body, headers, attempt, count, id and key are those of the same message with a footer behind it."""
-    usual, other = (
-        each.delivery for each in read(arrived(USUAL[what], USUAL[what] + b"\x00\x53\x78\xc1\x01\x00"), counts=counts)
+@pytest.mark.parametrize("case", COMMON)
+def test_both_paths_produce_the_same_delivery(case: str, counts: bool) -> None:
+    """Appending a footer forces the slow path."""
+    common, other = (
+        each.delivery for each in read(arrived(COMMON[case], COMMON[case] + b"\x00\x53\x78\xc1\x01\x00"), counts=counts)
     )
-    assert facts(usual) == facts(other)
-    assert usual.body == b"hi"
-    assert (usual.id == other.id) or (usual.id, other.id) == ("#5", "#6")
+    assert fields(common) == fields(other)
+    assert common.body == b"hi"
+    assert (common.id == other.id) or (common.id, other.id) == ("#5", "#6")
 
 
-def test_the_attempt_is_read_before_the_headers_are() -> None:
-    """C-2.3, A-3.1: copies and redeliveries are added up, for a message in its usual form and for others."""
+def test_attempt_includes_copies_and_redeliveries_on_both_paths() -> None:
     count = RETRY_HEADER.encode()
     named = b"\xa1" + bytes((len(count),)) + count + b"\xa1\x012"
     application = b"\x00\x53\x74\xc1" + bytes((len(named) + 1, 2)) + named
@@ -194,8 +188,7 @@ def test_the_attempt_is_read_before_the_headers_are() -> None:
         assert (one.delivery.attempt, one.delivery.redelivery_count) == (3, None)
 
 
-def test_a_body_that_holds_the_name_is_no_count() -> None:
-    """C-2.3: the retry count is an application property of that name, not these bytes somewhere else."""
+def test_retry_header_name_in_a_value_or_body_is_not_a_count() -> None:
     value = RETRY_HEADER.encode()
     named = b"\xa1\x01a\xa1" + bytes((len(value),)) + value
     application = b"\x00\x53\x74\xc1" + bytes((len(named) + 1, 2)) + named
@@ -204,13 +197,13 @@ def test_a_body_that_holds_the_name_is_no_count() -> None:
 
 
 def test_messages_without_an_id_are_numbered() -> None:
-    """C-10.1: the number goes on over what has an id, and over what cannot be read."""
+    """Messages that have an id or are undecodable also advance the number."""
     deliveries = [each.delivery for each in read(arrived(DATA, NAMED_ID + DATA, b"\xff", DATA + DATA))]
     assert [each.id for each in deliveries] == ["#5", "abc", "#7", "#8"]
 
 
-def test_the_message_is_found_again_by_the_delivery() -> None:
-    """DESIGN 3.8: a copy is spliced from the original, which the delivery's handle holds, also when it is decoded."""
+def test_delivery_keeps_the_raw_message_after_decoding() -> None:
+    """Copies are built from the original bytes."""
     (arrival,) = arrived(HEADER + DATA)
     (one,) = read([arrival])
     assert raw_of(one.delivery) is arrival.raw

@@ -1,4 +1,4 @@
-"""The message layer of links.amqp, tried at random."""
+"""Property-based tests of AMQP message encoding, decoding and copying."""
 
 from contextlib import suppress
 from functools import partial
@@ -17,11 +17,11 @@ from tests.support.amqp_strategies import ascii_text, letters, messages, sized
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
-many = settings(database=None, max_examples=schedule.sized(fast=10, full=30, long=300))
+fuzz_settings = settings(database=None, max_examples=schedule.sized(fast=10, full=30, long=300))
 
 
-def look(raw: bytes) -> None:
-    """Read everything there is."""
+def read_all(raw: bytes) -> None:
+    """Read every field of a message."""
     sections = split(raw)
     assert sections.delivery_count is None or sections.delivery_count >= 0
     assert isinstance(sections.copies(RETRY_HEADER), int)
@@ -33,13 +33,13 @@ def look(raw: bytes) -> None:
         assert isinstance(sections.body, bytes)
 
 
-def outside(raw: bytes, *codes: int) -> list[tuple[int, bytes]]:
-    """The sections of a message but those of `codes`, each with its bytes."""
+def sections_except(raw: bytes, *codes: int) -> list[tuple[int, bytes]]:
+    """Return the code and bytes of each section that is not in `codes`."""
     return [(code, raw[start:end]) for code, start, _, end in walk(raw) if code not in codes]
 
 
 def entries(raw: bytes, section: int) -> dict[str, bytes]:
-    """The raw values of a section that is a map, by name."""
+    """Return the raw values of a map section, by name."""
     return {
         name: raw[at : skip(raw, at, end)]
         for code, _, start, end in walk(raw)
@@ -48,69 +48,69 @@ def entries(raw: bytes, section: int) -> dict[str, bytes]:
     }
 
 
-@many
+@fuzz_settings
 @given(letters)
-def test_a_letter_comes_back(letter: OutgoingMessage) -> None:
-    """A-4.11, C-10.1: body, headers and key of what we publish are what we receive."""
-    sections = split(encode(letter, durable=False))
-    key = {} if letter.key is None else {"partition-key": letter.key.encode()}
-    assert sections.headers == {**letter.headers, **key}
-    assert (sections.body, sections.key, sections.delivery_count) == (letter.body, letter.key, None)
-    durable = split(encode(letter, durable=True))
+def test_outgoing_message_round_trips(message: OutgoingMessage) -> None:
+    sections = split(encode(message, durable=False))
+    key = {} if message.key is None else {"partition-key": message.key.encode()}
+    assert sections.headers == {**message.headers, **key}
+    assert (sections.body, sections.key, sections.delivery_count) == (message.body, message.key, None)
+    durable = split(encode(message, durable=True))
     assert (durable.durable, durable.delivery_count, durable.headers) == (True, 0, sections.headers)
 
 
-@many
+@fuzz_settings
 @given(messages)
-def test_every_message_can_be_read(raw: bytes) -> None:
-    """A-7.2: whatever types its sender used, a well-formed message is read to the end."""
-    look(raw)
+def test_every_well_formed_message_can_be_read(raw: bytes) -> None:
+    read_all(raw)
 
 
-@many
+@fuzz_settings
 @given(messages, st.integers(1, 10**18 - 1))
-def test_a_copy_changes_what_it_must(raw: bytes, attempt: int) -> None:
+def test_copy_changes_only_the_required_fields(raw: bytes, attempt: int) -> None:
     """A copy has a retry count, no expiry time and no null annotations, and keeps the rest of the original."""
-    was = split(raw)
+    before = split(raw)
     new = copy(raw, retry_header=RETRY_HEADER, attempt=attempt)
-    now = split(new)
-    assert now.copies(RETRY_HEADER) == attempt
-    assert now.delivery_count == (0 if was.durable or was.priority is not None else None)
-    assert now.priority == was.priority
-    assert (now.durable, now.properties.user_id) == (was.durable, None)
-    if was.durable:
-        assert (now.priority, now.ttl) == (was.priority, was.ttl)
-    assert outside(new, 0x70, 0x72, 0x73, 0x74) == outside(raw, 0x70, 0x71, 0x72, 0x73, 0x74)
+    after = split(new)
+    assert after.copies(RETRY_HEADER) == attempt
+    assert after.delivery_count == (0 if before.durable or before.priority is not None else None)
+    assert after.priority == before.priority
+    assert (after.durable, after.properties.user_id) == (before.durable, None)
+    if before.durable:
+        assert (after.priority, after.ttl) == (before.priority, before.ttl)
+    assert sections_except(new, 0x70, 0x72, 0x73, 0x74) == sections_except(raw, 0x70, 0x71, 0x72, 0x73, 0x74)
     annotations = entries(new, 0x72)
     expiry = annotations.pop("x-original-absolute-expiry-time", None)
-    assert (expiry is None, now.properties.absolute_expiry_time) == (was.properties.absolute_expiry_time is None, None)
+    assert (expiry is None, after.properties.absolute_expiry_time) == (
+        before.properties.absolute_expiry_time is None,
+        None,
+    )
     original = entries(raw, 0x72)  # if a name is repeated, a null can hide an earlier value
     assert {pair for pair in original.items() if pair[1] != b"\x40"} <= annotations.items()
     assert annotations.keys() <= original.keys()
     assert b"\x40" not in annotations.values()
     others = {name: raw for name, raw in entries(raw, 0x74).items() if name != RETRY_HEADER}
     assert entries(new, 0x74) == {**others, RETRY_HEADER: sized(0xA1, b"%d" % attempt)}
-    assert dict(now.headers) == {**was.headers, RETRY_HEADER: b"%d" % attempt}
+    assert dict(after.headers) == {**before.headers, RETRY_HEADER: b"%d" % attempt}
     assert copy(new, retry_header=RETRY_HEADER, attempt=attempt) == new
 
 
-@many
+@fuzz_settings
 @given(messages, ascii_text.map(bytes.decode), st.integers(0, (1 << 63) - 1), st.booleans())
 def test_an_annotation_changes_one_section(raw: bytes, name: str, number: int, stamp: bool) -> None:
-    """DESIGN 6, Scheduled: the annotation is there, the others stay, no other section is touched."""
     annotated = with_annotation(raw, name, Timestamp(number) if stamp else number)
-    assert outside(annotated, 0x72) == outside(raw, 0x72)
-    now = entries(annotated, 0x72)
-    value = now.pop(name)
+    assert sections_except(annotated, 0x72) == sections_except(raw, 0x72)
+    after = entries(annotated, 0x72)
+    value = after.pop(name)
     assert (value[0] == 0x83) is stamp
     assert int.from_bytes(value[1:]) == number
-    assert now == {other: raw for other, raw in entries(raw, 0x72).items() if other != name}
+    assert after == {other: raw for other, raw in entries(raw, 0x72).items() if other != name}
 
 
-def withstand(raw: bytes) -> None:
-    """Whatever the bytes are, whatever is done with them: it is done, or they are undecodable."""
+def check_only_undecodable(raw: bytes) -> None:
+    """Check that reading, copying and annotating `raw` raise nothing but `Undecodable`."""
     for call in (
-        partial(look, raw),
+        partial(read_all, raw),
         partial(copy, raw, retry_header=RETRY_HEADER, attempt=1),
         partial(with_annotation, raw, "a", 1),
     ):
@@ -119,20 +119,20 @@ def withstand(raw: bytes) -> None:
     assert isinstance(copy(raw), bytes)
 
 
-@many
+@fuzz_settings
 @given(st.binary(max_size=60) | st.binary(max_size=60).map(lambda noise: b"\x00\x53\x73\xc0" + noise))
 @example(b"\x00\x53\x73\xc0\x02\x01\x00\x00\x53\x75\xa0\x00")
-def test_noise_is_undecodable(raw: bytes) -> None:
-    """A-7.4: bytes that are no message are undecodable and nothing else, in whatever way one looks at them."""
-    withstand(raw)
+def test_random_bytes_raise_only_undecodable(raw: bytes) -> None:
+    check_only_undecodable(raw)
 
 
-@many
+@fuzz_settings
 @given(messages, st.integers(0, 1000), st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 255)), max_size=3))
-def test_a_broken_message_is_undecodable(raw: bytes, cut: int, wrong: list[tuple[int, int]]) -> None:
-    """A-7.4: a message cut short or with a wrong byte is read or undecodable; reading what was split never fails."""
-    withstand(raw[: cut % (len(raw) + 1)])
-    spoilt = bytearray(raw or b"\0")
+def test_truncated_or_corrupted_message_raises_only_undecodable(
+    raw: bytes, cut: int, wrong: list[tuple[int, int]]
+) -> None:
+    check_only_undecodable(raw[: cut % (len(raw) + 1)])
+    corrupted = bytearray(raw or b"\0")
     for at, byte in wrong:
-        spoilt[at % len(spoilt)] = byte
-    withstand(bytes(spoilt))
+        corrupted[at % len(corrupted)] = byte
+    check_only_undecodable(bytes(corrupted))

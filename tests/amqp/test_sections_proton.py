@@ -1,4 +1,4 @@
-"""The message layer of links.amqp against proton's own encoder and decoder, and what we do not take from proton."""
+"""Message encoding and decoding compared with proton's, including the deliberate differences."""
 
 import datetime as dt
 from typing import Any
@@ -21,35 +21,34 @@ pytestmark = pytest.mark.amqp
 
 @pytest.fixture(scope="module")
 def proton() -> Any:
-    """The other implementation."""
+    """Import proton, or skip the test."""
     return pytest.importorskip("proton", reason="cross-checked with python-qpid-proton, which is not installed")
 
 
 texts = st.text(st.characters(codec="utf-8"), max_size=20)
-own_headers = st.dictionaries(
+custom_headers = st.dictionaries(
     st.one_of(texts, st.just(RETRY_HEADER)).filter(lambda name: name not in WELL_KNOWN),
     st.one_of(st.binary(max_size=20), texts.map(str.encode), st.binary(min_size=250, max_size=260)),
     max_size=8,
 )
 field_texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=20)
-letters = st.builds(
-    lambda letter, known, key: OutgoingMessage(letter.body, {**letter.headers, **known}, key),
-    st.builds(OutgoingMessage, st.binary(max_size=300), own_headers),
+outgoing_messages = st.builds(
+    lambda outgoing, known, key: OutgoingMessage(outgoing.body, {**outgoing.headers, **known}, key),
+    st.builds(OutgoingMessage, st.binary(max_size=300), custom_headers),
     st.fixed_dictionaries(
         {"content-type": st.just(b"a/b")},
         optional={name: field_texts.map(str.encode) for name in ("message-id", "reply-to", "correlation-id")},
     ),
     st.none() | field_texts,
 )
-"""proton's fields are C strings, an empty one is none, and it reads no content-type as the symbol "None"."""
+"""Avoids proton's quirks: fields are C strings, empty means absent, and a missing content-type reads as "None" """
 
 
 @settings(database=None, max_examples=sized(fast=10, full=30, long=200))
-@given(letters)
-def test_proton_reads_what_we_write(proton: Any, letter: OutgoingMessage) -> None:
-    """A-7.1: the other implementation finds every field where the standard has it, and no header section."""
+@given(outgoing_messages)
+def test_proton_reads_what_we_write(proton: Any, outgoing: OutgoingMessage) -> None:
     message = proton.Message()
-    message.decode(encode(letter, durable=False))
+    message.decode(encode(outgoing, durable=False))
     fields = {
         "message-id": message.id,
         "reply-to": message.reply_to,
@@ -57,19 +56,19 @@ def test_proton_reads_what_we_write(proton: Any, letter: OutgoingMessage) -> Non
         "content-type": message.content_type,
     }
     assert {name: value.encode() for name, value in fields.items() if value is not None} == {
-        name: value for name, value in letter.headers.items() if name in WELL_KNOWN
+        name: value for name, value in outgoing.headers.items() if name in WELL_KNOWN
     }
     assert isinstance(message.content_type, proton.symbol)
-    assert (message.group_id or None) == letter.key
+    assert (message.group_id or None) == outgoing.key
     assert {
         name: value.encode() if isinstance(value, str) else bytes(value)
         for name, value in (message.properties or {}).items()
-    } == {name: value for name, value in letter.headers.items() if name not in WELL_KNOWN}
-    assert (bytes(message.body), message.inferred, message.durable) == (letter.body, True, False)
+    } == {name: value for name, value in outgoing.headers.items() if name not in WELL_KNOWN}
+    assert (bytes(message.body), message.inferred, message.durable) == (outgoing.body, True, False)
 
 
 def typed(proton: Any) -> dict[str, tuple[Any, Any, bytes | None]]:
-    """What is given to proton, how we read it, and as which header."""
+    """Return, for each AMQP type, the value given to proton, the decoded value and the header."""
     identity = UUID(int=5)
     return {
         "null": (None, None, None),
@@ -95,7 +94,6 @@ def typed(proton: Any) -> dict[str, tuple[Any, Any, bytes | None]]:
 
 
 def test_we_read_what_proton_writes(proton: Any) -> None:
-    """A-7.2: every type that the other implementation writes is read, in its type and as a header."""
     cases = typed(proton)
     message = proton.Message(
         body=b"\x00" * 300,
@@ -132,7 +130,7 @@ def test_we_read_what_proton_writes(proton: Any) -> None:
 
 
 def test_proton_reads_our_copy(proton: Any) -> None:
-    """DESIGN 6: in a copy the other implementation finds the types of the original, our count, and no user."""
+    """The copy has the original's types and the new retry count, but no user-id."""
     message = proton.Message(
         body="text",
         delivery_count=3,
@@ -155,15 +153,13 @@ def test_proton_reads_our_copy(proton: Any) -> None:
 
 
 def test_proton_keeps_the_last_data_section_and_we_keep_all(proton: Any) -> None:
-    """A-7.3: proton's own decoder loses data sections, so the bytes are read by us."""
     raw = b"\x00\x53\x75\xa0\x01a\x00\x53\x75\xa0\x01b"
     message = proton.Message()
     message.decode(raw)
     assert (bytes(message.body), split(raw).body, copy(raw)) == (b"b", b"ab", raw)
 
 
-def test_proton_cannot_tell_no_header_from_an_empty_one_and_we_can(proton: Any) -> None:
-    """A-3.5: proton says 0 for an absent section and for an absent field."""
+def test_absent_and_empty_headers_are_distinguished_unlike_in_proton(proton: Any) -> None:
     data = b"\x00\x53\x75\xa0\x01a"
     found: list[tuple[int, int | None]] = []
     for raw in (data, b"\x00\x53\x70\x45" + data):
@@ -173,8 +169,7 @@ def test_proton_cannot_tell_no_header_from_an_empty_one_and_we_can(proton: Any) 
     assert found == [(0, None), (0, 0)]
 
 
-def test_proton_takes_garbage_and_we_do_not(proton: Any) -> None:
-    """A-7.4: what proton's decoder lets through as an empty message is undecodable here."""
+def test_garbage_that_proton_accepts_is_undecodable(proton: Any) -> None:
     message = proton.Message()
     message.decode(b"\xff\x00garbage")
     assert message.body is None
@@ -182,8 +177,8 @@ def test_proton_takes_garbage_and_we_do_not(proton: Any) -> None:
         split(b"\xff\x00garbage")
 
 
-def test_what_we_hand_out_is_our_own(proton: Any) -> None:
-    """AMQP lab, gotcha 1: proton's binaries lie in its memory; ours are bytes that outlive the message."""
+def test_decoded_values_are_bytes_that_outlive_the_message(proton: Any) -> None:
+    """Proton returns binary values as views of memory that its message owns."""
     message = proton.Message(body=b"AAAA", inferred=True, id=b"BBBB", properties={"b": b"CCCC"})
     assert isinstance(split(bytes(message.encode())).body, bytes)
     sections = split(bytes(message.encode()))

@@ -1,4 +1,4 @@
-"""links.amqp.send_queue: one queue of letters per address, which outlives the connection's life."""
+"""Each address has one queue of outgoing messages, which survives reconnects."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def brokers() -> tuple[EmbeddedBroker, AmqpBroker]:
 
 
 def bodies(embedded: EmbeddedBroker) -> list[bytes]:
-    return [letter.body for letter in embedded.ready("orders")]
+    return [message.body for message in embedded.ready("orders")]
 
 
-class Asked:
-    """Publishes from many tasks, and remembers the order of the calls and what became of them."""
+class PublishRecorder:
+    """Publishes from many tasks, and records the order and result of the calls."""
 
     def __init__(self, broker: AmqpBroker) -> None:
         self.broker = broker
@@ -49,43 +49,43 @@ class Asked:
 
 
 @pytest.mark.parametrize("count", [1, 100, 1000])
-async def test_letters_beyond_the_credit_go_in_the_order_of_the_calls(
+async def test_messages_waiting_for_credit_are_sent_in_call_order(
     autojump_clock: trio.testing.MockClock, count: int
 ) -> None:
-    """All publishers to one address stand in one queue."""
+    """All publishers to one address share a queue."""
     embedded, broker = brokers()
-    asked = Asked(broker)
+    recorder = PublishRecorder(broker)
     async with embedded.running(), broker.connect(), trio.open_nursery() as nursery:
         for number in range(count):
-            nursery.start_soon(asked.publish, number)
-    assert bodies(embedded) == asked.order
-    assert len(asked.published) == count
+            nursery.start_soon(recorder.publish, number)
+    assert bodies(embedded) == recorder.order
+    assert len(recorder.published) == count
 
 
-async def test_what_waits_keeps_its_order_over_reconnects(autojump_clock: trio.testing.MockClock) -> None:
-    """What was on the wire is LinkBroken and is not sent again; what waited goes in order, once, in later lives."""
+async def test_waiting_messages_keep_their_order_across_reconnects(autojump_clock: trio.testing.MockClock) -> None:
+    """Messages in flight raise `LinkBroken` and are not resent. Waiting messages are sent once."""
     embedded, broker = brokers()
-    asked = Asked(broker)
+    recorder = PublishRecorder(broker)
     async with embedded.running(), connected(broker), trio.open_nursery() as nursery:
         await broker.publisher("orders").publish(b"first")
         embedded.peers[0].freeze()
         for number in range(800):
-            nursery.start_soon(asked.publish, number)
+            nursery.start_soon(recorder.publish, number)
         for _ in range(3):
             await trio.sleep(0.5)
             embedded.peers[-1].abort("cut")
-            nursery.start_soon(asked.publish, len(asked.order))
-    came = bodies(embedded)[1:]
-    assert came == [body for body in asked.order if body in asked.published]
-    assert set(asked.order) == asked.published | set(asked.errors)
-    assert all(isinstance(error, LinkBroken) for error in asked.errors.values())
-    assert asked.published
+            nursery.start_soon(recorder.publish, len(recorder.order))
+    arrived = bodies(embedded)[1:]
+    assert arrived == [body for body in recorder.order if body in recorder.published]
+    assert set(recorder.order) == recorder.published | set(recorder.errors)
+    assert all(isinstance(error, LinkBroken) for error in recorder.errors.values())
+    assert recorder.published
 
 
-async def test_a_letter_that_is_cancelled_while_it_waits_is_never_sent(autojump_clock: trio.testing.MockClock) -> None:
-    """The first one, one in the middle and the last: the others go on behind them."""
+async def test_message_cancelled_while_waiting_is_never_sent(autojump_clock: trio.testing.MockClock) -> None:
+    """Cancelling at the front, middle or end of the queue does not block the other messages."""
     embedded, broker = brokers()
-    asked = Asked(broker)
+    recorder = PublishRecorder(broker)
     scopes: dict[bytes, trio.CancelScope] = {}
 
     async def publish(  # noqa: ASYNC114
@@ -94,78 +94,77 @@ async def test_a_letter_that_is_cancelled_while_it_waits_is_never_sent(autojump_
         with trio.CancelScope() as scope:
             scopes[b"%04d" % number] = scope
             task_status.started()
-            await asked.publish(number)
+            await recorder.publish(number)
 
     async with embedded.running():
-        with broker.opened():  # and no connection yet
+        with broker.opened():  # open, but not yet connected
             async with trio.open_nursery() as nursery:
                 for number in range(20):
                     await nursery.start(publish, number)
                 await trio.testing.wait_all_tasks_blocked()
                 for body in (b"0000", b"0001", b"0010", b"0019"):
                     scopes[body].cancel()
-                async with trio.open_nursery() as lives:
-                    await lives.start(broker.run)
-                    while len(asked.published) < 16:
+                async with trio.open_nursery() as connection_nursery:
+                    await connection_nursery.start(broker.run)
+                    while len(recorder.published) < 16:
                         await trio.sleep(0.01)
-                    lives.cancel_scope.cancel()
+                    connection_nursery.cancel_scope.cancel()
     assert bodies(embedded) == [b"%04d" % number for number in range(20) if number not in (0, 1, 10, 19)]
 
 
-async def test_a_refused_address_refuses_each_letter_and_then_takes_the_next(
+async def test_refused_address_fails_every_waiting_message_and_is_tried_again(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Nobody waits for ever behind a refusal, and it is asked again."""
     embedded, broker = brokers()
-    asked = Asked(broker)
+    recorder = PublishRecorder(broker)
     embedded.refuse("orders", Condition("amqp:not-found", "no"))
     async with embedded.running(), broker.connect():
         async with trio.open_nursery() as nursery:
             for number in range(10):
-                nursery.start_soon(asked.publish, number)
-        assert len(asked.errors) == 10
+                nursery.start_soon(recorder.publish, number)
+        assert len(recorder.errors) == 10
         embedded.refuse("orders", None)
         await broker.publisher("orders").publish(b"x")
         await broker.publisher(Raw("other")).publish(b"y")
     assert bodies(embedded) == [b"x"]
 
 
-async def test_a_letter_whose_link_makes_room_just_when_it_gets_credit_takes_the_next_link(
+async def test_message_uses_a_new_link_if_its_link_is_evicted_as_credit_arrives(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """In the tick of the credit nobody waits for it any more, and nothing is on its way: the link looks idle."""
+    """In that scheduler tick the link has no waiter and nothing in flight, so it appears idle."""
     embedded, broker = brokers()
-    asked = Asked(broker)
+    recorder = PublishRecorder(broker)
     async with embedded.running(), broker.connect(), trio.open_nursery() as nursery:
-        await asked.publish(0)
+        await recorder.publish(0)
         sender = broker.connection.sender_now(Queue("orders"))
         assert sender is not None
         sender.credit = 0
-        nursery.start_soon(asked.publish, 1)
+        nursery.start_soon(recorder.publish, 1)
         await trio.testing.wait_all_tasks_blocked()
         sender.on_credit(False)
         assert await broker.connection._evict_idle_link(0.0)
-    assert asked.errors == {}
-    assert bodies(embedded) == asked.order
+    assert recorder.errors == {}
+    assert bodies(embedded) == recorder.order
 
 
-async def test_a_thousand_tasks_wake_the_queue_once_for_each_credit(
+async def test_queue_wakes_once_per_credit_grant(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not once for each letter: who is first sends for all behind."""
+    """The first waiting task sends the messages of the tasks after it."""
     embedded, broker = brokers()
-    asked = Asked(broker)
-    carried = 0
-    carry = SendQueue._send_when_ready
+    recorder = PublishRecorder(broker)
+    wakeups = 0
+    original = SendQueue._send_when_ready
 
     async def counting(self: Any, first: Any) -> None:
-        nonlocal carried
-        carried += 1
-        await carry(self, first)
+        nonlocal wakeups
+        wakeups += 1
+        await original(self, first)
 
     monkeypatch.setattr(SendQueue, "_send_when_ready", counting)
     async with embedded.running(), broker.connect(), trio.open_nursery() as nursery:
         for number in range(1000):
-            nursery.start_soon(asked.publish, number)
-    assert len(asked.published) == 1000
-    assert carried < 100
+            nursery.start_soon(recorder.publish, number)
+    assert len(recorder.published) == 1000
+    assert wakeups < 100

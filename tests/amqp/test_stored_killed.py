@@ -16,7 +16,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import connected
 from links.amqp import AmqpBroker, EmbeddedBroker
 from tests.support.rabbitmq_fixtures import Rabbit, any_broker
-from tests.support.stored_consumer import DELAYS, POINTS, Child, Where, a_child, in_this_process
+from tests.support.stored_consumer import DELAYS, POINTS, Child, Target, child_process, in_this_process
 
 pytestmark = [pytest.mark.amqp, pytest.mark.sqlite, pytest.mark.servers, pytest.mark.slow]
 
@@ -86,9 +86,9 @@ async def test_kill_at_any_step_loses_nothing(
     def done() -> bool:
         return not (server.ready("orders") or server.unsettled("orders") or row_count(tmp_path))
 
-    target, log = Where(url, "orders", create_database(tmp_path)), tmp_path / "log"
+    target, log = Target(url, "orders", create_database(tmp_path)), tmp_path / "log"
     calls = 1 if point in CONCURRENT_POINTS else 3
-    with a_child(log, target, stored=True, delay=DELAY, point=point, calls=calls) as child:
+    with child_process(log, target, stored=True, delay=DELAY, point=point, calls=calls) as child:
         await until(lambda: child.code is not None, child)
         assert child.code == -9, (tmp_path / "log.err").read_text()
     update(tmp_path, "locked_until = locked_until - ?", HOUR)  # expire the killed process's leases
@@ -111,13 +111,13 @@ async def test_kill_with_two_hundred_waiting_messages(
     server, url = embedded_server
     bodies = [f"order {number}" for number in range(200)]
     await fill(url, "orders", bodies)
-    target, log = Where(url, "orders", create_database(tmp_path)), tmp_path / "log"
+    target, log = Target(url, "orders", create_database(tmp_path)), tmp_path / "log"
     stored, delay = kind == "Stored", HOUR
 
     def settled() -> bool:
         return not (server.ready("orders") or server.unsettled("orders"))
 
-    with a_child(log, target, stored=stored, delay=delay) as child:
+    with child_process(log, target, stored=stored, delay=delay) as child:
         await until(lambda: len(child.calls()) == 200 and settled(), child)
         assert [call.attempt for call in child.calls()] == [1] * 200
         assert row_count(tmp_path) == (200 if stored else 0)
@@ -146,10 +146,10 @@ async def test_another_process_relays_the_rows_of_a_killed_one(
     server, url = embedded_server
     await fill(url, "orders", BODIES)
     database = create_database(tmp_path)
-    target, other_target = Where(url, "orders", database), Where(url, "others", database)
+    target, other_target = Target(url, "orders", database), Target(url, "others", database)
     log = tmp_path / "log"
     async with in_this_process(log, other_target, stored=True, delay=DELAY):
-        with a_child(log, target, stored=True, delay=HOUR) as child:
+        with child_process(log, target, stored=True, delay=HOUR) as child:
             await until(lambda: row_count(tmp_path) == 12 and not server.unsettled("orders"), child)
         assert server.ready("orders") == []
         await until(lambda: len(server.peers) == 1, child)
@@ -166,8 +166,8 @@ async def test_stored_delays_survive_a_kill_on_rabbitmq(
 ) -> None:
     name = await rabbit.queue()
     await fill(rabbit.url, name, BODIES)
-    target, log = Where(rabbit.url, name, create_database(tmp_path)), tmp_path / "log"
-    with a_child(log, target, stored=True, delay=HOUR) as child:
+    target, log = Target(rabbit.url, name, create_database(tmp_path)), tmp_path / "log"
+    with child_process(log, target, stored=True, delay=HOUR) as child:
         await until(lambda: row_count(tmp_path) == 12, child)
     due = make_due_soon(tmp_path)
     async with in_this_process(log, target, stored=True, delay=DELAY):

@@ -1,4 +1,4 @@
-"""`Stored(queue)` on MySQL and MariaDB, in each form of claim."""
+"""`Stored(queue)` on MySQL and MariaDB, with each claim strategy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import RetryAfter, Stored
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.amqp_fixtures import Handler, until
 from tests.support.mysql_fixtures import run
 from tests.support.stored_consumer import DELAYS
@@ -23,7 +23,7 @@ __all__ = ["quick_retries"]
 pytestmark = [pytest.mark.amqp, pytest.mark.mysql, pytest.mark.servers]
 
 BODY = b"\xff\x00late" * 20_000
-"""Longer than what a BLOB holds, and no text."""
+"""Too long for a BLOB, and not valid UTF-8."""
 
 
 UNLEASED = Table(
@@ -38,8 +38,8 @@ def create(url: str, table: Table[bytes] = DELAYS) -> None:
 
 
 @pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=["lease", "row", "advisory"])
-async def test_each_form_of_claim_forwards_when_it_is_due(mysql_database: str, claim: ClaimForm) -> None:
-    """DESIGN 6, SQL: due is computed and compared in the statements, by the database's clock."""
+async def test_each_claim_strategy_relays_the_row_when_due(mysql_database: str, claim: ClaimStrategy) -> None:
+    """The due time is computed and compared in SQL, using the database's clock."""
     table = DELAYS if isinstance(claim, Lease) else UNLEASED
     create(mysql_database, table)
     server, handler = EmbeddedBroker(), Handler({BODY: [RetryAfter(0.2)]})
@@ -57,7 +57,7 @@ async def test_each_form_of_claim_forwards_when_it_is_due(mysql_database: str, c
 
 
 async def test_a_payload_column_that_is_too_small_keeps_the_original(mysql_database: str) -> None:
-    """DESIGN 3.6: the row is not accepted; the delivery stays until somebody makes room."""
+    """The delivery stays unsettled until the column is enlarged."""
     create(mysql_database)
     run(mysql_database, "ALTER TABLE delays MODIFY payload TINYBLOB NOT NULL")
     server, handler = EmbeddedBroker(), Handler({BODY: [RetryAfter(0.1)]})
@@ -73,7 +73,7 @@ async def test_a_payload_column_that_is_too_small_keeps_the_original(mysql_datab
     assert runtime.ledger("orders").delayed == 1
 
 
-async def test_a_payload_of_texts_is_refused(mysql_database: str) -> None:
+async def test_text_payload_column_is_refused(mysql_database: str) -> None:
     create(mysql_database)
     run(mysql_database, "ALTER TABLE delays MODIFY payload LONGTEXT NOT NULL")
     server = EmbeddedBroker()
@@ -82,11 +82,11 @@ async def test_a_payload_of_texts_is_refused(mysql_database: str) -> None:
         store = SqlBroker(mysql_database).queue(DELAYS)
         with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) has a text type.*BLOB"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Stored(store)), Handler())):
-                pytest.fail("it was entered")
+                pytest.fail("the runtime should not have started")
 
 
 @pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=["lease", "row", "advisory"])
-async def test_two_brokers_share_a_table(mysql_database: str, claim: ClaimForm) -> None:
+async def test_two_brokers_share_a_table(mysql_database: str, claim: ClaimStrategy) -> None:
     table = DELAYS if isinstance(claim, Lease) else UNLEASED
     create(mysql_database, table)
     await check_shared_table(lambda: SqlBroker(mysql_database, poll_interval=0.05).queue(table, claim=claim))

@@ -1,4 +1,4 @@
-"""`Stored(queue)` on PostgreSQL: the server's clock is the judge, each form forwards, an outage costs nothing."""
+"""`Stored(queue)` on PostgreSQL, with each claim strategy and during an outage."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock
 from settlement import RetryAfter, Stored
-from settlement.sql import ClaimForm
+from settlement.sql import ClaimStrategy
 from tests.support.amqp_fixtures import Handler, until
 from tests.support.postgres_tables import PostgresTables
 from tests.support.stored_fixtures import check_shared_table, quick_retries
@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.amqp, pytest.mark.postgres, pytest.mark.servers]
 @pytest.mark.parametrize(
     "claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=lambda claim: type(claim).__name__
 )
-async def test_each_form_of_claim_forwards_when_it_is_due(database: str, claim: ClaimForm) -> None:
-    """DESIGN 6, SQL: due is computed in the statement, by the database's clock, and compared by it."""
+async def test_each_claim_strategy_relays_the_row_when_due(database: str, claim: ClaimStrategy) -> None:
+    """The due time is computed and compared in SQL, using the database's clock."""
     tables = PostgresTables(database, grouped=True, leased=isinstance(claim, Lease)).create()
     server = EmbeddedBroker()
     handler = Handler({b"\xfflate\0": [RetryAfter(3600)]})
@@ -54,7 +54,7 @@ async def test_each_form_of_claim_forwards_when_it_is_due(database: str, claim: 
     assert tables.rows() == []
 
 
-async def test_a_payload_of_texts_is_refused(database: str) -> None:
+async def test_text_payload_column_is_refused(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.run("ALTER TABLE jobs ALTER COLUMN payload TYPE text USING NULL")
     server = EmbeddedBroker()
@@ -63,13 +63,10 @@ async def test_a_payload_of_texts_is_refused(database: str) -> None:
         store = tables.broker().queue(tables.table())
         with pytest.raises(LinkRefused, match=r"column 'payload' \(payload\) has a text type.*bytea"):
             async with open_runtime(Subscription(broker.queue("orders", delays=Stored(store)), Handler())):
-                pytest.fail("it was entered")
+                pytest.fail("the runtime should not have started")
 
 
-async def test_a_server_that_is_away_keeps_the_delayed_and_others_go_on(
-    database: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """DESIGN 3.6: a step before a verb waits, *degraded*; what needs no table is handled as ever."""
+async def test_database_outage_blocks_only_delayed_messages(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actors.publishing.SLOW", 0.2)
     tables = PostgresTables(database).create()
     server = EmbeddedBroker()
@@ -102,6 +99,6 @@ def _allow(admin: PostgresTables, name: Any, allowed: str) -> None:
 
 
 @pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=["lease", "row", "advisory"])
-async def test_two_brokers_share_a_table(database: str, claim: ClaimForm) -> None:
+async def test_two_brokers_share_a_table(database: str, claim: ClaimStrategy) -> None:
     tables = PostgresTables(database, leased=isinstance(claim, Lease)).create()
     await check_shared_table(lambda: tables.broker().queue(tables.table(), claim=claim))

@@ -1,4 +1,4 @@
-"""links.amqp.urls: what a URL says, what it may not say, and who logs in. No socket."""
+"""URL parsing and the choice of SASL mechanism. These tests open no sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from links.amqp.urls import Target, login, parse
 pytestmark = pytest.mark.amqp
 
 USER, PASSWORD = "wren", "hush7"
-"""In no error, name or repr."""
+"""Must not appear in any error, name or repr."""
 
 
 @pytest.mark.parametrize(
@@ -39,8 +39,8 @@ USER, PASSWORD = "wren", "hush7"
         ),
     ],
 )
-def test_a_url_says_where_and_who(url: str, target: Target) -> None:
-    """A-6.1: two schemes and their ports; user, password and path are percent-decoded."""
+def test_valid_url_is_parsed(url: str, target: Target) -> None:
+    """Each scheme has a default port. The user, password and path are percent-decoded."""
     assert parse(url) == target
 
 
@@ -54,7 +54,7 @@ def test_a_url_says_where_and_who(url: str, target: Target) -> None:
         ("amqp://broker/shop", "vhost:shop"),
     ],
 )
-def test_a_virtual_host_is_said_as_rabbitmq_reads_it(url: str, hostname: str) -> None:
+def test_virtual_host_uses_the_rabbitmq_hostname_convention(url: str, hostname: str) -> None:
     assert parse(url).hostname == hostname
 
 
@@ -65,8 +65,8 @@ def test_a_virtual_host_is_said_as_rabbitmq_reads_it(url: str, hostname: str) ->
         (f"amqps://{USER}:{PASSWORD}@[::1]:7/a%2fb", "amqps://[::1]:7/a%2Fb"),
     ],
 )
-def test_a_targets_name_has_no_credentials(url: str, name: str) -> None:
-    """A-6.5: nor has its repr; its name leads to the same place."""
+def test_target_name_and_repr_contain_no_credentials(url: str, name: str) -> None:
+    """The name still parses to the same host and virtual host."""
     target = parse(url)
     assert target.name == name
     assert (parse(name).host, parse(name).vhost, parse(name).user) == (target.host, target.vhost, None)
@@ -75,11 +75,11 @@ def test_a_targets_name_has_no_credentials(url: str, name: str) -> None:
         assert PASSWORD not in shown
 
 
-LEGAL = r"url must be amqp://\[user\[:password\]@\]host\[:port\]\[/vhost\], or amqps:// for TLS, "
+SYNTAX = r"url must be amqp://\[user\[:password\]@\]host\[:port\]\[/vhost\], or amqps:// for TLS, "
 
 
 @pytest.mark.parametrize(
-    ("url", "why"),
+    ("url", "reason"),
     [
         ("", "the scheme is missing"),
         ("broker", "the scheme is missing"),
@@ -143,38 +143,37 @@ LEGAL = r"url must be amqp://\[user\[:password\]@\]host\[:port\]\[/vhost\], or a
         ("amqp://wren:hush7@broker/%c3", "not amqp://broker…: percent-encoded text must be UTF-8 without NUL"),
     ],
 )
-def test_a_malformed_url_is_refused_with_the_legal_form(url: str, why: str) -> None:
-    """A-6.1, A-6.5: it says what is wrong, and shows neither user nor password wherever they stand."""
-    with pytest.raises(ValueError, match=LEGAL) as refused:
+def test_malformed_url_is_refused_with_the_expected_syntax(url: str, reason: str) -> None:
+    """The error explains the problem without revealing the user or password."""
+    with pytest.raises(ValueError, match=SYNTAX) as refused:
         parse(url)
-    assert why in str(refused.value)
-    said = "".join(traceback.format_exception(refused.value))
+    assert reason in str(refused.value)
+    formatted = "".join(traceback.format_exception(refused.value))
     for secret in ("wren", "hush7", "sh7"):
-        assert secret not in said
+        assert secret not in formatted
 
 
-def test_a_url_is_a_text() -> None:
-    with pytest.raises(ValueError, match=LEGAL):
+def test_url_must_be_a_str() -> None:
+    with pytest.raises(ValueError, match=SYNTAX):
         parse(b"amqp://broker")  # type: ignore[arg-type]
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1))
-def test_whatever_is_percent_encoded_comes_back(text: str) -> None:
-    said = "".join(f"%{byte:02X}" for byte in text.encode())
-    target = parse(f"amqp://{said}:{said}@broker/{said}")
+def test_percent_encoded_text_round_trips(text: str) -> None:
+    encoded = "".join(f"%{byte:02X}" for byte in text.encode())
+    target = parse(f"amqp://{encoded}:{encoded}@broker/{encoded}")
     assert (target.user, target.password, target.vhost) == (text, text, text)
 
 
 @given(st.text("amqps:/@[]%?#1.x \n\u00e4"), st.text("amqps:/@[]%?#1.x \n\u00e4"))
-def test_no_text_gets_anything_else_than_a_value_error(before: str, after: str) -> None:
-    """And what stands between the scheme and the last '@' is not in it."""
+def test_arbitrary_malformed_url_raises_value_error_without_credentials(before: str, after: str) -> None:
     url = f"amqp://{before}hush7{after}@broker/?"
-    with pytest.raises(ValueError, match=LEGAL) as refused:
+    with pytest.raises(ValueError, match=SYNTAX) as refused:
         parse(url)
     assert "hush7" not in str(refused.value)
 
 
-# --- who logs in
+# --- authentication
 
 
 @pytest.mark.parametrize(
@@ -194,22 +193,21 @@ def test_no_text_gets_anything_else_than_a_value_error(before: str, after: str) 
         ("amqps://u:p@broker", None, None, Login("PLAIN", "u", "p")),
     ],
 )
-def test_one_mechanism_is_pinned(url: str, sasl: str | None, password: str | None, expected: Login) -> None:
-    """A-6.2, OQ-A14: a user in the URL means PLAIN, what is said explicitly wins."""
+def test_exactly_one_mechanism_is_selected(url: str, sasl: str | None, password: str | None, expected: Login) -> None:
+    """A user in the URL implies PLAIN. Explicit arguments take precedence."""
     assert login(parse(url), sasl=sasl, password=password) == expected
 
 
-def test_a_password_may_come_later() -> None:
-    """The function is not called; all else is checked, and checked again with what it gave."""
+def test_password_function_is_not_called_during_validation() -> None:
 
-    def later() -> str:
+    def get_password() -> str:
         raise AssertionError("called before there is a connection")
 
-    assert login(parse("amqp://u:p@localhost"), password=later) == Login("PLAIN", "u", "")
+    assert login(parse("amqp://u:p@localhost"), password=get_password) == Login("PLAIN", "u", "")
     with pytest.raises(ValueError, match="plain_text=True"):
-        login(parse("amqp://u@broker"), password=later)
+        login(parse("amqp://u@broker"), password=get_password)
     with pytest.raises(ValueError, match="password requires SASL PLAIN"):
-        login(parse("amqp://localhost"), password=later)
+        login(parse("amqp://localhost"), password=get_password)
 
 
 @pytest.mark.parametrize(
@@ -228,18 +226,18 @@ def test_a_password_may_come_later() -> None:
         ("0.0.0.0", False),  # noqa: S104 -- not bound to
         ("[::]", False),
         ("[fe80::1]", False),
-        ("2130706433", False),  # the resolver takes it for 127.0.0.1: better refused than guessed
+        ("2130706433", False),  # resolves to 127.0.0.1, but ambiguous notations are refused
     ],
 )
-def test_a_password_goes_to_another_machine_by_tls_alone(host: str, is_loopback: bool) -> None:
-    """Or where somebody has said that the network is trusted."""
+def test_password_for_a_remote_host_requires_tls(host: str, is_loopback: bool) -> None:
+    """`plain_text=True` lifts the requirement for a trusted network."""
     target = parse(f"amqp://{USER}:{PASSWORD}@{host}")
-    welcome = Login("PLAIN", USER, PASSWORD)
+    expected = Login("PLAIN", USER, PASSWORD)
     assert target.is_loopback is is_loopback
-    assert login(parse(f"amqps://{USER}:{PASSWORD}@{host}")) == welcome
-    assert login(target, plain_text=True) == welcome
+    assert login(parse(f"amqps://{USER}:{PASSWORD}@{host}")) == expected
+    assert login(target, plain_text=True) == expected
     if is_loopback:
-        assert login(target) == welcome
+        assert login(target) == expected
     else:
         with pytest.raises(ValueError, match=r"use an amqps:// URL.*plain_text=True") as refused:
             login(target)
@@ -249,7 +247,7 @@ def test_a_password_goes_to_another_machine_by_tls_alone(host: str, is_loopback:
 
 
 @pytest.mark.parametrize(
-    ("url", "sasl", "password", "why"),
+    ("url", "sasl", "password", "reason"),
     [
         ("amqp://localhost", "PLAIN", None, "sasl must be 'anonymous', 'plain' or 'external', not 'PLAIN'"),
         ("amqp://localhost", "", None, "sasl must be 'anonymous', 'plain' or 'external', not ''"),
@@ -265,11 +263,11 @@ def test_a_password_goes_to_another_machine_by_tls_alone(host: str, is_loopback:
         ("amqp://wren@localhost", None, b"hush7", "password must be a str or a function that returns one, not bytes"),
     ],
 )
-def test_a_login_that_cannot_be_meant_is_refused(url: str, sasl: str | None, password: str | None, why: str) -> None:
-    """A-6.2, A-6.5: nobody becomes anonymous because of a wrong setup; no error shows a credential."""
+def test_invalid_login_options_are_refused(url: str, sasl: str | None, password: str | None, reason: str) -> None:
+    """A mistake never falls back to an anonymous login, and no error reveals a credential."""
     with pytest.raises(ValueError, match=r"\b(sasl|url|password)\b") as refused:
         login(parse(url), sasl=sasl, password=password)
-    assert why in str(refused.value)
-    said = "".join(traceback.format_exception(refused.value))
-    assert "wren" not in said
-    assert "hush7" not in said
+    assert reason in str(refused.value)
+    formatted = "".join(traceback.format_exception(refused.value))
+    assert "wren" not in formatted
+    assert "hush7" not in formatted

@@ -37,14 +37,14 @@ def install() -> Rhea:
     return Rhea(node, modules)
 
 
-def only(facts: list[Event], name: str) -> list[Any]:
+def only(events: list[Event], name: str) -> list[Any]:
     """Return the values of the key `name` in the events that have it."""
-    return [event[name] for event in facts if name in event]
+    return [event[name] for event in events if name in event]
 
 
-def seen(facts: list[Event]) -> list[tuple[int, int | None]]:
+def seen(events: list[Event]) -> list[tuple[int, int | None]]:
     """Return the number and delivery-count (None if absent) of each received message."""
-    return [(event["n"], event.get("delivery_count")) for event in facts if "n" in event]
+    return [(event["n"], event.get("delivery_count")) for event in events if "n" in event]
 
 
 def digest(n: int, size: int = 1024) -> str:
@@ -64,7 +64,7 @@ class Program:
     """A running client."""
 
     process: trio.Process
-    facts: list[Event] = attrs.field(factory=list[Event])
+    events: list[Event] = attrs.field(factory=list[Event])
     """The events that it has printed so far."""
     _waiters: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
     _eof: bool = False
@@ -75,7 +75,7 @@ class Program:
         async with stdout:
             async for chunk in stdout:
                 *lines, partial_line = (partial_line + chunk).split(b"\n")
-                self.facts += [json.loads(line) for line in lines]
+                self.events += [json.loads(line) for line in lines]
                 self._waiters.unpark_all()
         self._eof = True
         self._waiters.unpark_all()
@@ -86,24 +86,24 @@ class Program:
             with trio.fail_after(TIMEOUT):
                 yield
         except trio.TooSlowError:
-            pytest.fail(f"timed out waiting for the client; its output so far: {self.facts}")
+            pytest.fail(f"timed out waiting for the client; its output so far: {self.events}")
 
-    async def tells(self, name: str, times: int = 1) -> list[Any]:
+    async def wait_for(self, name: str, times: int = 1) -> list[Any]:
         """Wait until `times` events have the key `name`, and return their values."""
         with self._timeout():
-            while len(values := only(self.facts, name)) < times:
-                assert not self._eof, self.facts
+            while len(values := only(self.events, name)) < times:
+                assert not self._eof, self.events
                 await self._waiters.park()
         return values
 
-    async def ends(self, code: int = 0) -> list[Event]:
+    async def wait_for_exit(self, code: int = 0) -> list[Event]:
         """Wait for the program to exit with `code`, and return all its events."""
         with self._timeout():
             exit_code = await self.process.wait()
             while not self._eof:
                 await self._waiters.park()
-        assert exit_code == code, self.facts
-        return self.facts
+        assert exit_code == code, self.events
+        return self.events
 
 
 @attrs.frozen
@@ -135,4 +135,4 @@ class Rhea:
     async def run(self, program: str, url: str, address: str, *options: str, code: int = 0) -> list[Event]:
         """Run a program from this folder to completion and return its events."""
         async with self.running(program, url, address, *options) as running:
-            return await running.ends(code)
+            return await running.wait_for_exit(code)

@@ -1,14 +1,14 @@
 'use strict';
 // Receives messages, settles them as scripted and reports each one.
 //
-//     node consume.js URL ADDRESS [--count 1] [--credit 10] [--answers accept,...] [--lives 1] [--goodbye close]
+//     node consume.js URL ADDRESS [--count 1] [--credit 10] [--answers accept,...] [--links 1] [--end close]
 //         [--drain] [--topic] [--second] [--settled] [--window FRAMES]
 //
 // --count: messages per link. With 0, it runs until the broker detaches the link.
-// --lives: how many links to attach in sequence, all with the same name.
+// --links: how many links to attach in sequence, all with the same name.
 // --answers: the outcome of each message; the last one repeats. One of accept, reject, release, modify, nothing,
 //     fail (modified with delivery-failed), later (fail, due in 3 s) and undeliverable (fail with undeliverable-here).
-// --goodbye: how each link ends: close, detach, session or connection (closes that without detaching first),
+// --end: how each link ends: close, detach, session or connection (closes that without detaching first),
 //     or never (the test must kill the process).
 // --drain: drain the link, and finish when the broker confirms it.
 // --second: settle only after the sender has (rcv-settle-mode second).
@@ -18,13 +18,13 @@
 const { rhea, read, connect, report, fail, sha256 } = require('./kit.js');
 
 const options = read({
-    count: '1', credit: '10', answers: 'accept', lives: '1', goodbye: 'close',
+    count: '1', credit: '10', answers: 'accept', links: '1', end: 'close',
     drain: false, topic: false, second: false, settled: false, window: '',
 });
 const [count, credit] = [Number(options.count), Number(options.credit)];
 const script = options.answers.split(',');
 const waiting = []; // deliveries not yet settled
-let linksLeft = Number(options.lives);
+let linksLeft = Number(options.links);
 let seen = 0;
 let answered = 0;
 let drained; // the receiver, once it is drained
@@ -132,10 +132,10 @@ function answerNext() {
 
 function end(receiver) {
     report({ answered });
-    if (options.goodbye === 'close') receiver.close();
-    else if (options.goodbye === 'detach') receiver.detach();
-    else if (options.goodbye === 'session') receiver.session.close();
-    else if (options.goodbye === 'connection') connection.close();
+    if (options.end === 'close') receiver.close();
+    else if (options.end === 'detach') receiver.detach();
+    else if (options.end === 'session') receiver.session.close();
+    else if (options.end === 'connection') connection.close();
 }
 
 function next() {

@@ -1,7 +1,6 @@
-"""A service of its own process whose delayed copies are stored, or held: `Child` here, the program behind `-m`.
+"""A consumer with delayed retries that runs as a child process, and the helpers that control it.
 
-It writes a line for each call of its handler, and may kill itself at one of `POINTS`, by SIGKILL: nothing of Python's
-runs behind that.
+It logs each handler call to a file. It can send itself SIGKILL at one of `POINTS`, so that no cleanup code runs.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from links.sql.lease_link import LeaseLink
 from settlement import Ack, Copies, Delivery, Outcome, RetryAfter, Stored
 from settlement.attempts import RETRY_HEADER
 
-__all__ = ["DELAYS", "POINTS", "Call", "Child", "Where", "a_child", "in_this_process"]
+__all__ = ["DELAYS", "POINTS", "Call", "Child", "Target", "child_process", "in_this_process"]
 
 DELAYS: Final = Table(
     "delays",
@@ -63,32 +62,32 @@ class Call:
     is_copy: bool
 
 
-# --- the program
+# --- the child process
 
 
 def _die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _strike(point: int, calls: int) -> None:
-    """Die at this point, when it is passed for the so-and-so-manieth time."""
-    left = calls
+def _install_kill_point(point: int, calls: int) -> None:
+    """Patch the library so that the process kills itself after reaching `point` `calls` times."""
+    remaining = calls
 
-    def passed() -> None:
-        nonlocal left
-        left -= 1
-        if not left:
+    def count_call() -> None:
+        nonlocal remaining
+        remaining -= 1
+        if not remaining:
             _die()
 
-    def around(owner: Any, method: str, points: tuple[int, int], counts: Callable[[Any], bool]) -> None:
+    def around(owner: Any, method: str, points: tuple[int, int], matches: Callable[[Any], bool]) -> None:
         original = getattr(owner, method)
 
-        async def wrapped(self: Any, what: Any) -> Any:
-            if points[0] == point and counts(what):
-                passed()
-            result = await original(self, what)
-            if points[1] == point and counts(what):
-                passed()
+        async def wrapped(self: Any, argument: Any) -> Any:
+            if points[0] == point and matches(argument):
+                count_call()
+            result = await original(self, argument)
+            if points[1] == point and matches(argument):
+                count_call()
             return result
 
         setattr(owner, method, wrapped)
@@ -98,7 +97,7 @@ def _strike(point: int, calls: int) -> None:
 
     around(SqlPublisher, "send", (1, 2), lambda _: True)
     around(AmqpLink, "settle", (0, 3), accepts)
-    around(AmqpPublisher, "send", (4, 5), lambda letter: isinstance(letter, Encoded))
+    around(AmqpPublisher, "send", (4, 5), lambda message: isinstance(message, Encoded))
     around(LeaseLink, "settle", (0, 6), lambda _: True)
 
 
@@ -121,18 +120,18 @@ async def _serve(options: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    given: dict[str, Any] = json.loads(sys.argv[1])
-    if given["point"]:
-        _strike(given["point"], given["calls"])
-    trio.run(partial(_serve, given))
+    arguments: dict[str, Any] = json.loads(sys.argv[1])
+    if arguments["point"]:
+        _install_kill_point(arguments["point"], arguments["calls"])
+    trio.run(partial(_serve, arguments))
 
 
-# --- the test's side
+# --- the parent process
 
 
 @attrs.frozen
-class Where:
-    """Which queue of which broker, and the table's database."""
+class Target:
+    """The broker and queue to consume from, and the database that stores delays."""
 
     url: str
     queue: str
@@ -145,12 +144,12 @@ class Child:
     log: Path
 
     def calls(self) -> list[Call]:
-        """What its handler got so far; of all children that share the file."""
+        """Return the handler calls so far, from all consumers that share the log file."""
         lines = self.log.read_text().splitlines() if self.log.exists() else []
         return [Call(*json.loads(line)) for line in lines]
 
     def kill(self) -> None:
-        """With -9."""
+        """Send SIGKILL and wait for the process to exit."""
         self.process.kill()
         self.process.wait(10)
 
@@ -160,13 +159,13 @@ class Child:
 
 
 @contextmanager
-def a_child(
-    log: Path, where: Where, *, stored: bool, delay: float, point: int = 0, calls: int = 1
+def child_process(
+    log: Path, target: Target, *, stored: bool, delay: float, point: int = 0, calls: int = 1
 ) -> Generator[Child, None, None]:
-    """Run one for the block; it is killed behind it. `point`: of `POINTS`, from 1; 0: it lives."""
+    """Run a consumer process and kill it on exit. `point` is a 1-based index into `POINTS`, or 0 for none."""
     options = {
         "log": str(log),
-        **attrs.asdict(where),
+        **attrs.asdict(target),
         "stored": stored,
         "delay": delay,
         "point": point,
@@ -183,9 +182,9 @@ def a_child(
 
 
 @asynccontextmanager
-async def in_this_process(log: Path, where: Where, *, stored: bool, delay: float) -> AsyncGenerator[None, None]:
-    """Run the same service for the block without the cost of a process, where it need not be killed."""
+async def in_this_process(log: Path, target: Target, *, stored: bool, delay: float) -> AsyncGenerator[None, None]:
+    """Run the same consumer in a task, which is faster if it does not have to be killed."""
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_serve, {"log": log, **attrs.asdict(where), "stored": stored, "delay": delay})
+        nursery.start_soon(_serve, {"log": log, **attrs.asdict(target), "stored": stored, "delay": delay})
         yield
         nursery.cancel_scope.cancel()

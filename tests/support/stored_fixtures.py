@@ -1,7 +1,4 @@
-"""What the tests of `Stored` stand on: an embedded broker that can be cut off, and a file with a table for what waits.
-
-A database answers in real time, so nothing here runs in virtual time.
-"""
+"""Fixtures for the `Stored` tests, which run in real time because the database does not follow a virtual clock."""
 
 from __future__ import annotations
 
@@ -20,11 +17,11 @@ from settlement import Delivery, Policy, RetryAfter, Stored
 from tests.support.amqp_fixtures import Handler, until
 from tests.support.sqlite_fixtures import Database
 
-__all__ = ["World", "check_shared_table", "quick_retries", "serving", "world"]
+__all__ = ["Harness", "check_shared_table", "harness", "quick_retries", "serving"]
 
 
-class World:
-    """`down`: is the broker out of reach?"""
+class Harness:
+    """An embedded broker and a SQLite delay table. While `down` is true, new broker connections fail."""
 
     def __init__(self, path: Path) -> None:
         self.server = EmbeddedBroker()
@@ -37,12 +34,12 @@ class World:
 
     async def _connect(self) -> trio.abc.Stream:
         if self.down:
-            raise OSError("nobody is there")
+            raise OSError("the broker is unreachable")
         self._streams.append(await self.server.connect())
         return self._streams[-1]
 
     async def cut(self) -> None:
-        """Break each connection."""
+        """Abort every connection to the broker."""
         streams, self._streams = self._streams, []
         for stream in streams:
             await trio.aclose_forcefully(stream)
@@ -51,24 +48,24 @@ class World:
         return self.database.queue()
 
     def put(self, payload: bytes, headers: str, due: float = 0.0) -> None:
-        """A row as a copy has it."""
+        """Insert a row directly into the delay table."""
         self.database.run("INSERT INTO jobs (payload, headers, retry_after) VALUES (?, ?, ?)", payload, headers, due)
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncGenerator[World, None]:
-    world = World(tmp_path)
-    async with world.server.running():
-        yield world
+async def harness(tmp_path: Path) -> AsyncGenerator[Harness, None]:
+    harness = Harness(tmp_path)
+    async with harness.server.running():
+        yield harness
 
 
 @asynccontextmanager
 async def serving(
-    world: World, handler: Handler, *, concurrency: int = 1, grace: float = 15.0, **policy: Any
+    harness: Harness, handler: Handler, *, concurrency: int = 1, grace: float = 15.0, **policy: Any
 ) -> AsyncGenerator[tuple[AmqpBroker, Runtime], None]:
-    """A subscription on the queue `orders` whose delays are stored."""
-    broker = world.amqp()
-    source = broker.queue("orders", delays=Stored(world.store()))
+    """Run a subscription on the queue `orders` with stored delays."""
+    broker = harness.amqp()
+    source = broker.queue("orders", delays=Stored(harness.store()))
     orders = Subscription(source, handler, policy=Policy(**policy), concurrency=concurrency)
     async with open_runtime(orders, grace=grace, close_timeout=2.0) as runtime:
         yield broker, runtime
