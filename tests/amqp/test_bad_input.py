@@ -1,6 +1,4 @@
-"""links.amqp: what a user gets wrong is refused where it was written, or at start-up, by a text that names what and the
-way out, and holds no credential.
-"""
+"""Invalid configuration fails at construction or startup, with an actionable error that contains no credential."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ from tests.support.rabbitmq_fixtures import Rabbit, any_broker, shapes
 pytestmark = pytest.mark.amqp
 
 NUMBER: Any = 7
-SECRET = "hunter2"  # noqa: S105 -- shall be in no message
+SECRET = "hunter2"  # noqa: S105 -- must not appear in any error
 
 
 async def handler(delivery: Delivery[Any]) -> Outcome:
@@ -48,7 +46,7 @@ def queue(**options: Any) -> Any:
 @pytest.mark.parametrize(
     ("make", "fragments"),
     [
-        # the URL (K-76)
+        # the URL
         (lambda: broker(f"amqp://scott:{SECRET}@"), ["url must be", "host is missing"]),
         (lambda: broker(f"http://scott:{SECRET}@host"), ["url must be", "amqp://", "scheme 'http'"]),
         (lambda: broker(f"scott:{SECRET}@host"), ["url must be", "scheme is missing"]),
@@ -57,7 +55,7 @@ def queue(**options: Any) -> Any:
         (lambda: broker(None), ["url must be"]),
         (lambda: broker([]), ["url must be", "empty list"]),
         (lambda: broker(["amqp://localhost", f"amqp://a:{SECRET}@b:99999"]), ["url must be"]),
-        # who logs in
+        # authentication
         (lambda: broker(f"amqp://scott:{SECRET}@bank.example"), ["amqps://", "unencrypted", "plain_text=True"]),
         (lambda: broker("amqp://scott@localhost"), ["password is missing"]),
         (lambda: broker("amqp://localhost", password=SECRET), ["password requires SASL PLAIN"]),
@@ -99,14 +97,14 @@ def queue(**options: Any) -> Any:
             ["needs an unsettled delivery", "AT_MOST_ONCE", "Native"],
         ),
         (lambda: Scheduled(""), ["Scheduled(annotation) must not be empty"]),
-        # a dead letter that goes round for ever
+        # a dead-letter loop
         (
             lambda: Subscription(queue(), handler, policy=Policy(dead_letter="orders")),
             ["dead_letter must differ from the source 'orders'"],
         ),
     ],
 )
-def test_a_mistake_is_a_value_error_that_says_what_is_legal(make: Callable[[], object], fragments: list[str]) -> None:
+def test_invalid_argument_raises_a_descriptive_value_error(make: Callable[[], object], fragments: list[str]) -> None:
     with pytest.raises(ValueError, match=re.escape(fragments[0])) as caught:
         make()
     text = str(caught.value)
@@ -114,43 +112,42 @@ def test_a_mistake_is_a_value_error_that_says_what_is_legal(make: Callable[[], o
     assert SECRET not in repr(caught.value)
 
 
-def test_a_dead_letter_that_is_the_address_itself_is_refused_in_each_form() -> None:
-    one = broker()
+def test_dead_lettering_to_the_source_is_rejected_for_every_address_type() -> None:
+    client = broker()
     for source, to in (
-        (one.queue("orders"), one.publisher("orders")),
-        (one.raw("/x"), one.publisher(Raw("/x"))),
-        (one.topic("t"), one.publisher(Topic("t"))),
-        (one.raw("orders"), "orders"),  # elsewhere than on RabbitMQ that is the queue's address
-        (one.queue("orders"), broker().publisher(Queue("orders"))),  # on the same host
+        (client.queue("orders"), client.publisher("orders")),
+        (client.raw("/x"), client.publisher(Raw("/x"))),
+        (client.topic("t"), client.publisher(Topic("t"))),
+        (client.raw("orders"), "orders"),  # the queue's address on brokers other than RabbitMQ
+        (client.queue("orders"), broker().publisher(Queue("orders"))),  # on the same host
     ):
         with pytest.raises(ValueError, match="dead_letter must differ from the source"):
             Subscription(source, handler, policy=Policy(dead_letter=to))
-    Subscription(one.raw("orders"), handler, policy=Policy(dead_letter=Raw("/queues/others").name))
+    Subscription(client.raw("orders"), handler, policy=Policy(dead_letter=Raw("/queues/others").name))
 
 
 def test_no_repr_shows_a_credential() -> None:
-    """A-6.5, K-47."""
-    one = broker([f"amqp://scott:{SECRET}@localhost", f"amqps://scott:{SECRET}@bank.example/ledger"])
-    things = [one, one.queue("q"), one.publisher("q"), *vars(one).values()]
-    assert [thing for thing in things if SECRET in repr(thing)] == []
-    assert one.name == "amqp://localhost:5672, amqps://bank.example:5671/ledger"
+    client = broker([f"amqp://scott:{SECRET}@localhost", f"amqps://scott:{SECRET}@bank.example/ledger"])
+    objects = [client, client.queue("q"), client.publisher("q"), *vars(client).values()]
+    assert [obj for obj in objects if SECRET in repr(obj)] == []
+    assert client.name == "amqp://localhost:5672, amqps://bank.example:5671/ledger"
 
 
-async def test_a_password_that_is_none_is_refused_when_it_is_asked_for(autojump_clock: trio.testing.MockClock) -> None:
-    def forgotten() -> Any:
+async def test_password_function_returning_none_fails_on_connect(autojump_clock: trio.testing.MockClock) -> None:
+    def returns_none() -> Any:
         return None
 
-    one = broker("amqp://scott@localhost", password=forgotten)
+    client = broker("amqp://scott@localhost", password=returns_none)
     with pytest.raises(ValueError, match="password function must return a str"):
-        async with one.connect():
+        async with client.connect():
             pass
 
 
 # --- at start-up
 
 
-async def refused(source: Any, **options: Any) -> str:
-    """The refusal of a subscription on this source."""
+async def refusal_text(source: Any, **options: Any) -> str:
+    """Subscribe to `source` and return the text of the resulting `LinkRefused`."""
     with pytest.raises(LinkRefused) as caught:
         async with open_runtime(Subscription(source, handler, name="billing", **options)):
             pass
@@ -166,95 +163,93 @@ def embedded_client(embedded: EmbeddedBroker, url: str = "amqp://localhost") -> 
 async def test_a_wrong_password(autojump_clock: trio.testing.MockClock) -> None:
     embedded = EmbeddedBroker(users={"scott": "tiger"}, anonymous=False)
     async with embedded.running():
-        said = await refused(embedded_client(embedded, f"amqp://scott:{SECRET}@localhost").queue("orders"))
-    assert "amqp://localhost:5672" in said
-    assert "SASL PLAIN authentication failed" in said
-    assert "billing" in said
+        text = await refusal_text(embedded_client(embedded, f"amqp://scott:{SECRET}@localhost").queue("orders"))
+    assert "amqp://localhost:5672" in text
+    assert "SASL PLAIN authentication failed" in text
+    assert "billing" in text
 
 
-async def test_nobody_is_logged_in_as_somebody_else(autojump_clock: trio.testing.MockClock) -> None:
-    """A-6.2: the mechanism is pinned; a broker that offers PLAIN alone gets no anonymous login, and the reverse."""
+async def test_sasl_does_not_fall_back_to_another_mechanism(autojump_clock: trio.testing.MockClock) -> None:
     embedded = EmbeddedBroker(users={"scott": "tiger"}, anonymous=False)
     async with embedded.running():
-        said = await refused(embedded_client(embedded).queue("orders"))
-        assert "does not offer SASL ANONYMOUS" in said
+        text = await refusal_text(embedded_client(embedded).queue("orders"))
+        assert "does not offer SASL ANONYMOUS" in text
     embedded = EmbeddedBroker()
     async with embedded.running():
-        said = await refused(embedded_client(embedded, f"amqp://scott:{SECRET}@localhost").queue("orders"))
-        assert "does not offer SASL PLAIN" in said
+        text = await refusal_text(embedded_client(embedded, f"amqp://scott:{SECRET}@localhost").queue("orders"))
+        assert "does not offer SASL PLAIN" in text
 
 
 @pytest.mark.parametrize("by_session", [False, True])
 async def test_a_refused_address(by_session: bool, autojump_clock: trio.testing.MockClock) -> None:
-    """A-5.7, in both forms: the link is detached, or the session ended."""
+    """A broker refuses an address either by detaching the link or by ending the session."""
     embedded = EmbeddedBroker()
     embedded.refuses_by_session = by_session
     embedded.refuse("orders", Condition("amqp:not-found", "no queue 'orders'"))
     async with embedded.running():
-        said = await refused(embedded_client(embedded).queue("orders"))
-    assert "'billing'" in said
-    assert "'orders' on amqp://localhost:5672" in said
-    assert "amqp:not-found: no queue 'orders'" in said
+        text = await refusal_text(embedded_client(embedded).queue("orders"))
+    assert "'billing'" in text
+    assert "'orders' on amqp://localhost:5672" in text
+    assert "amqp:not-found: no queue 'orders'" in text
 
 
-def posing(product: str, version: str) -> EmbeddedBroker:
-    """An embedded broker that says that it is another one."""
+def broker_identifying_as(product: str, version: str) -> EmbeddedBroker:
+    """Return an embedded broker that reports the given product and version."""
     embedded = EmbeddedBroker()
     embedded.settings = attrs.evolve(embedded.settings, properties={"product": product, "version": version})
     return embedded
 
 
-async def test_a_rabbitmq_that_is_too_old(autojump_clock: trio.testing.MockClock) -> None:
-    """DESIGN 6: any *modified* would end its session."""
-    embedded = posing("RabbitMQ", "3.13.7")
+async def test_rabbitmq_before_4_is_refused(autojump_clock: trio.testing.MockClock) -> None:
+    """These versions end the session on any *modified* outcome."""
+    embedded = broker_identifying_as("RabbitMQ", "3.13.7")
     async with embedded.running():
-        said = await refused(embedded_client(embedded).queue("orders"))
-    assert "RabbitMQ 3.13.7" in said
-    assert "upgrade to RabbitMQ 4.0" in said
+        text = await refusal_text(embedded_client(embedded).queue("orders"))
+    assert "RabbitMQ 3.13.7" in text
+    assert "upgrade to RabbitMQ 4.0" in text
 
 
-async def test_native_on_a_broker_without_it(autojump_clock: trio.testing.MockClock) -> None:
-    embedded = posing("Artemis", "2.40")
+async def test_native_delays_are_refused_on_an_unsupported_broker(autojump_clock: trio.testing.MockClock) -> None:
+    embedded = broker_identifying_as("Artemis", "2.40")
     async with embedded.running():
-        said = await refused(embedded_client(embedded).queue("orders", delays=Native()))
-    assert "requires a quorum queue on RabbitMQ 4.3" in said
-    assert "not Artemis 2.40" in said
-    assert "Hold(" in said
+        text = await refusal_text(embedded_client(embedded).queue("orders", delays=Native()))
+    assert "requires a quorum queue on RabbitMQ 4.3" in text
+    assert "not Artemis 2.40" in text
+    assert "Hold(" in text
 
 
 @pytest.mark.servers
-async def test_native_on_a_queue_without_it(rabbit: Rabbit) -> None:
-    """Of the four shapes one has it."""
+async def test_native_delays_require_a_quorum_queue_on_rabbitmq_4_3(rabbit: Rabbit) -> None:
     name = await rabbit.queue()
     if (rabbit.node.version, rabbit.kind) == ("4.3", "quorum"):
         async with open_runtime(Subscription(AmqpBroker(rabbit.url).queue(name, delays=Native()), handler)):
             return
-    said = await refused(AmqpBroker(rabbit.url).queue(name, delays=Native()))
-    assert name in said
-    assert "requires a quorum queue on RabbitMQ 4.3" in said
-    assert f"not a {rabbit.kind} queue on RabbitMQ {rabbit.node.version}" in said
+    text = await refusal_text(AmqpBroker(rabbit.url).queue(name, delays=Native()))
+    assert name in text
+    assert "requires a quorum queue on RabbitMQ 4.3" in text
+    assert f"not a {rabbit.kind} queue on RabbitMQ {rabbit.node.version}" in text
 
 
 @pytest.mark.servers
-async def test_a_queue_or_topic_that_rabbitmq_does_not_have(rabbit: Rabbit) -> None:
-    one = AmqpBroker(rabbit.url)
-    said = await refused(one.queue("no such queue"))
-    assert "no queue 'no such queue'" in said or "queue 'no such queue'" in said
-    assert "declare it" in said
-    assert "bind a queue" in await refused(one.topic("orders"))
+async def test_missing_rabbitmq_queue_or_topic(rabbit: Rabbit) -> None:
+    client = AmqpBroker(rabbit.url)
+    text = await refusal_text(client.queue("no such queue"))
+    assert "no queue 'no such queue'" in text or "queue 'no such queue'" in text
+    assert "declare it" in text
+    assert "bind a queue" in await refusal_text(client.topic("orders"))
 
 
 @pytest.mark.servers
 @shapes(version="4.3", kind="quorum")
-async def test_a_password_that_rabbitmq_does_not_take(rabbit: Rabbit) -> None:
+async def test_wrong_rabbitmq_password(rabbit: Rabbit) -> None:
     url = f"amqp://{rabbit.user}:{SECRET}@{rabbit.node.host}:{rabbit.node.port}"
-    said = await refused(AmqpBroker(url).queue("orders"))
-    assert "SASL PLAIN authentication failed" in said
+    text = await refusal_text(AmqpBroker(url).queue("orders"))
+    assert "SASL PLAIN authentication failed" in text
 
 
 @pytest.mark.servers
 @any_broker
-async def test_a_virtual_host_that_rabbitmq_does_not_have(rabbit: Rabbit) -> None:
-    """RabbitMQ says so by cutting the connection behind the login."""
-    said = await refused(AmqpBroker(f"{rabbit.url}/nowhere").queue("orders"))
-    assert "virtual host 'nowhere'" in said
+async def test_missing_rabbitmq_virtual_host(rabbit: Rabbit) -> None:
+    """RabbitMQ just disconnects after authentication, without giving a reason."""
+    text = await refusal_text(AmqpBroker(f"{rabbit.url}/nowhere").queue("orders"))
+    assert "virtual host 'nowhere'" in text

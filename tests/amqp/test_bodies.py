@@ -1,4 +1,4 @@
-"""Bodies and sections of every kind, from raw bytes to a handler and on to a dead letter, through each broker."""
+"""Decoding and dead-lettering of every kind of message body and section, on each broker."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 ANNOTATIONS: Final = b"\x00\x53\x72\xc1\x10\x04\xa3\x05x-opt\x52\x07\xa3\x03x-y\x41"
 PROPERTIES: Final = b"\x00\x53\x73\xc0\x09\x03\xa1\x02id\x40\xa1\x01t"
-"""message-id and to."""
-NAMED: Final = b"\x00\x53\x74\xc1\x0a\x04\xa1\x01n\x52\x05\xa1\x01b\x41"
-"""Application properties: a number and a truth."""
-MIXED: Final = ANNOTATIONS + PROPERTIES + NAMED
+"""The `message-id` and `to` properties."""
+APPLICATION_PROPERTIES: Final = b"\x00\x53\x74\xc1\x0a\x04\xa1\x01n\x52\x05\xa1\x01b\x41"
+"""An integer and a boolean."""
+MIXED: Final = ANNOTATIONS + PROPERTIES + APPLICATION_PROPERTIES
 READABLE: Final = {
     "one data section": (b"\x00\x53\x75\xa0\x02ab", b"ab"),
     "several data sections": (b"\x00\x53\x75\xa0\x02ab\x00\x53\x75\xa0\x00\x00\x53\x75\xa0\x02cd", b"abcd"),
@@ -34,58 +34,57 @@ READABLE: Final = {
     "a value: text": (b"\x00\x53\x77\xa1\x04Zo\xc3\xab", b"Zo\xc3\xab"),
     "a value: binary": (b"\x00\x53\x77\xa0\x03\xff\x00\xfe", b"\xff\x00\xfe"),
     "a value: null": (b"\x00\x53\x77\x40", b""),
-    "sections before and behind": (MIXED + b"\x00\x53\x75\xa0\x02ab\x00\x53\x78\xc1\x01\x00", b"ab"),
+    "sections before and after": (MIXED + b"\x00\x53\x75\xa0\x02ab\x00\x53\x78\xc1\x01\x00", b"ab"),
 }
 WITHOUT_BODY: Final = {"nothing at all": b"", "properties alone": b"\x00\x53\x73\xc0\x05\x01\xa1\x02id"}
-"""No message by the standard; the embedded broker passes it on, and it is an empty one."""
+"""Invalid according to the standard. The embedded broker forwards them, and they decode to an empty body."""
 WITHOUT_BYTES: Final = {
     "a sequence": b"\x00\x53\x76\xc0\x03\x01\x52\x05",
     "a value: map": MIXED + b"\x00\x53\x77\xc1\x06\x02\xa1\x01a\x52\x01",
 }
-"""Messages whose body is not for us."""
-BROKEN: Final = {
+"""Valid messages whose body cannot be represented as bytes."""
+MALFORMED: Final = {
     "cut short": b"\x00\x53\x75\xa0\x09ab",
     "out of order": b"\x00\x53\x75\xa0\x02ab\x00\x53\x73\xc0\x05\x01\xa1\x02id",
 }
-"""No messages at all; RabbitMQ 4.0 looks no farther than to the body."""
+"""Malformed messages. RabbitMQ 4.0 accepts them because it stops parsing at the body."""
 
 
 def unreadable(backend: Backend) -> dict[str, bytes]:
-    return WITHOUT_BYTES if backend.can.reads is Reads.ALL else {**WITHOUT_BYTES, **BROKEN}
+    return WITHOUT_BYTES if backend.can.reads is Reads.ALL else {**WITHOUT_BYTES, **MALFORMED}
 
 
-class Watch:
-    """An observer: what was answered to what could not be decoded."""
+class OutcomeRecorder:
+    """An observer that records the outcome chosen for each undecodable message."""
 
     def __init__(self) -> None:
-        self.answers: list[Any] = []
+        self.outcomes: list[Any] = []
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, HandlerRaised):
-            self.answers.append(event.answer)
+            self.outcomes.append(event.answer)
 
 
-# --- what can be read
+# --- decodable messages
 
 
-async def test_bodies_come_as_bytes(backend: Backend, clock: Clock | None) -> None:
-    """A-7.3: data sections end to end, an amqp-value of text, binary or null; no body is an empty one."""
+async def test_bodies_are_delivered_as_bytes(backend: Backend, clock: Clock | None) -> None:
+    """Data sections are concatenated. An amqp-value may be text, binary or null, and a missing body is empty."""
     name, broker, handler = await backend.queue(), backend.broker(), Handler()
     cases = dict(READABLE)
     if backend.can.reads is Reads.NOTHING:
-        cases |= {what: (raw, b"") for what, raw in WITHOUT_BODY.items()}
+        cases |= {label: (raw, b"") for label, raw in WITHOUT_BODY.items()}
     async with open_runtime(Subscription(broker.queue(name), handler)):
         for raw, _ in cases.values():
             assert await put(broker, name, raw) == [State.ACCEPTED]
         await until(lambda: len(handler.deliveries) == len(cases))
     found = dict(zip(cases, handler.bodies, strict=True))
-    assert found == {what: body for what, (_, body) in cases.items()}
-    last = handler.deliveries[list(cases).index("sections before and behind")]
+    assert found == {label: body for label, (_, body) in cases.items()}
+    last = handler.deliveries[list(cases).index("sections before and after")]
     assert (last.headers["n"], last.headers["b"], last.id) == (b"5", b"true", "id")
 
 
-async def test_three_megabytes_come_in_many_frames_and_again(backend: Backend, clock: Clock | None) -> None:
-    """Out, in, back by *modified*, in again, and on to a dead letter."""
+async def test_multi_frame_message_survives_retry_and_dead_lettering(backend: Backend, clock: Clock | None) -> None:
     dead = await backend.queue()
     name, broker, body = await backend.queue(), backend.broker(), bytes(range(256)) * 12 * 1024
     handler = Handler({body: [Retry(), Retry()]})
@@ -99,8 +98,8 @@ async def test_three_megabytes_come_in_many_frames_and_again(backend: Backend, c
     assert len([each for each in backend.trace(TRANSFER, ours=True) if each.more]) > 40
 
 
-async def test_what_has_no_body_is_refused_by_rabbitmq(backend: Backend, clock: Clock | None) -> None:
-    """It ends the link, or in 4.0 the session: the publisher hears of it, and the next message goes all the same."""
+async def test_rabbitmq_refuses_a_message_without_a_body(backend: Backend, clock: Clock | None) -> None:
+    """RabbitMQ ends the link (the session in 4.0). The publish fails, and the next one still succeeds."""
     name, broker = await backend.queue(), backend.broker()
     if backend.can.reads is Reads.NOTHING:
         return
@@ -112,34 +111,34 @@ async def test_what_has_no_body_is_refused_by_rabbitmq(backend: Backend, clock: 
     await backend.until_ready(name, 2)
 
 
-# --- what cannot
+# --- undecodable messages
 
 
-async def test_what_cannot_be_read_is_dropped(
+async def test_undecodable_message_is_dropped(
     backend: Backend, clock: Clock | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A-7.3, A-7.4, C-6.3: without the handler, and the link goes on; the broker's own dead letter has it as it was."""
+    """The handler is skipped, the link stays attached, and the broker dead-letters the message unchanged."""
     dead = await backend.queue()
     name, broker, handler = await backend.queue(dead), backend.broker(), Handler()
-    cases, watch = unreadable(backend), Watch()
-    async with open_runtime(Subscription(broker.queue(name), handler), observers=[watch]) as runtime:
+    cases, recorder = unreadable(backend), OutcomeRecorder()
+    async with open_runtime(Subscription(broker.queue(name), handler), observers=[recorder]) as runtime:
         assert await put(broker, name, *cases.values()) == [State.ACCEPTED] * len(cases)
         await broker.publisher(name).publish(b"behind")
         await handler.has(b"behind")
     assert handler.bodies == [b"behind"]
-    assert watch.answers == [Drop()] * len(cases)
+    assert recorder.outcomes == [Drop()] * len(cases)
     assert caplog.text.count("messages that cannot be decoded will be dropped") == 1
     assert (runtime.ledger(name).dropped, runtime.ledger(name).acked) == (len(cases), 1)
     async with broker.connect():
         found = await take(broker, dead, len(cases))
     kept = [
-        what for what, raw in cases.items() for each in found if raw_of(each).endswith(raw.removeprefix(ANNOTATIONS))
+        label for label, raw in cases.items() for each in found if raw_of(each).endswith(raw.removeprefix(ANNOTATIONS))
     ]
     assert sorted(kept) == sorted(cases)
 
 
-async def test_what_cannot_be_read_is_passed_on_byte_for_byte(backend: Backend, clock: Clock | None) -> None:
-    """DESIGN 6: `DeadLetter()` publishes the raw form; RabbitMQ puts annotations of its own before it."""
+async def test_undecodable_message_is_dead_lettered_byte_for_byte(backend: Backend, clock: Clock | None) -> None:
+    """`DeadLetter()` publishes the raw message, to which RabbitMQ prepends its annotations."""
     dead = await backend.queue()
     name, broker, handler, cases = await backend.queue(), backend.broker(), Handler(), unreadable(backend)
     policy = Policy(dead_letter=dead, on_undecodable=DeadLetter())
@@ -149,50 +148,52 @@ async def test_what_cannot_be_read_is_passed_on_byte_for_byte(backend: Backend, 
     assert (handler.bodies, runtime.ledger(name).dead_lettered) == ([], len(cases))
     async with broker.connect():
         found = [raw_of(delivery) for delivery in await take(broker, dead, len(cases))]
-    for raw, passed in zip(cases.values(), found, strict=True):
-        assert passed.endswith(raw.removeprefix(ANNOTATIONS))
-        assert raw.count(b"x-opt\x52\x07\xa3\x03x-y\x41") == passed.count(b"x-opt\x52\x07\xa3\x03x-y\x41")
-        assert backend.is_rabbitmq or passed.removeprefix(b"\x00\x53\x70\xc0\x02\x01\x41") == raw  # the durable header
+    for raw, forwarded in zip(cases.values(), found, strict=True):
+        assert forwarded.endswith(raw.removeprefix(ANNOTATIONS))
+        assert raw.count(b"x-opt\x52\x07\xa3\x03x-y\x41") == forwarded.count(b"x-opt\x52\x07\xa3\x03x-y\x41")
+        assert (
+            backend.is_rabbitmq or forwarded.removeprefix(b"\x00\x53\x70\xc0\x02\x01\x41") == raw
+        )  # the durable header
 
 
-async def test_what_cannot_be_read_is_modified_by_a_retry(backend: Backend, clock: Clock | None) -> None:
-    """Whatever a broker can count, and without a cap: then it comes again, and may be answered otherwise."""
+async def test_retry_of_an_undecodable_message_sends_modified(backend: Backend, clock: Clock | None) -> None:
+    """Without a retry limit, the message is redelivered whether or not the broker counts deliveries."""
     name, broker, handler, cases = await backend.queue(), backend.broker(), Handler(), unreadable(backend)
-    answers = iter([Retry()] * len(cases) + [Drop()] * len(cases))
-    policy = Policy(on_undecodable=lambda *_: next(answers))
+    outcomes = iter([Retry()] * len(cases) + [Drop()] * len(cases))
+    policy = Policy(on_undecodable=lambda *_: next(outcomes))
     async with open_runtime(Subscription(broker.queue(name, credit=1), handler, policy=policy)) as runtime:
         await put(broker, name, *cases.values())
         await until(lambda: runtime.ledger(name).dropped == len(cases))
-    said = Taking(backend.trace, backend.address(name)).said.values()
-    codes = [state[0] for [(_, state)] in said]
+    dispositions = Taking(backend.trace, backend.address(name)).said.values()
+    codes = [state[0] for [(_, state)] in dispositions]
     assert sorted(codes) == [0x25] * len(cases) + [0x27] * len(cases)
-    assert all(state[1][0] is True for [(_, state)] in said if state[0] == 0x27)
+    assert all(state[1][0] is True for [(_, state)] in dispositions if state[0] == 0x27)
     assert handler.bodies == []
     await backend.until_ready(name, 0)
 
 
 @backends("4.2-quorum", "4.0-quorum")
-async def test_retries_of_what_is_broken_end_at_the_cap_where_the_broker_counts(
+async def test_malformed_message_reaches_the_retry_limit_if_the_broker_counts(
     backend: Backend, clock: Clock | None
 ) -> None:
-    """Its header section is the broker's, and can be read; then the dead letter has it, once."""
+    """The broker writes the header section, so the delivery count is still readable."""
     dead = await backend.queue()
-    name, broker, handler, watch = await backend.queue(), backend.broker(), Handler(), Watch()
+    name, broker, handler, recorder = await backend.queue(), backend.broker(), Handler(), OutcomeRecorder()
     policy = Policy(max_attempts=3, dead_letter=dead, on_undecodable=Retry())
-    async with open_runtime(Subscription(broker.queue(name), handler, policy=policy), observers=[watch]) as runtime:
-        await put(broker, name, *BROKEN.values())
+    async with open_runtime(Subscription(broker.queue(name), handler, policy=policy), observers=[recorder]) as runtime:
+        await put(broker, name, *MALFORMED.values())
         await backend.until_ready(dead, 2)
-    assert watch.answers == [Retry()] * 6
+    assert recorder.outcomes == [Retry()] * 6
     assert (runtime.ledger(name).retried, runtime.ledger(name).dead_lettered) == (4, 2)
     await backend.until_ready(name, 0)
 
 
-# --- what is given up half way
+# --- aborted transfers
 
 
 @backends("embedded", "embedded-tcp")
-async def test_a_delivery_that_is_given_up_half_way_is_no_delivery(backend: Backend, clock: Clock | None) -> None:
-    """Its credit comes back: with a credit of one the next message arrives. (RabbitMQ gives up none.)"""
+async def test_aborted_transfer_is_not_delivered(backend: Backend, clock: Clock | None) -> None:
+    """Its credit is restored, so the next message arrives with `credit=1`. RabbitMQ never aborts a transfer."""
     assert isinstance(backend, Embedded)
     name, broker, handler = await backend.queue(), backend.broker(), Handler()
     async with open_runtime(Subscription(broker.queue(name, credit=1), handler)) as runtime:
@@ -205,7 +206,7 @@ async def test_a_delivery_that_is_given_up_half_way_is_no_delivery(backend: Back
         peer.hurry()
         await until(lambda: any(each.more for each in backend.trace(TRANSFER, ours=False)))
         lib.pn_delivery_abort(delivery)
-        consumer.link.delivery_count += 1  # the engine cannot do this, so it does not know
+        consumer.link.delivery_count += 1  # the aborted transfer bypassed the engine
         peer.hurry()
         await broker.publisher(name).publish(b"whole")
         await handler.has(b"whole")

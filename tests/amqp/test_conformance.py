@@ -35,7 +35,7 @@ class EmbeddedHarness(Harness):
     capabilities: Capabilities
     delays: Delays = Copies()
     durable: bool = True
-    """Our messages carry a header section, so that the first delivery is counted, too."""
+    """Durable messages have a header section, so even the first delivery has a delivery count."""
     topic: bool = False
 
     def broker(self) -> AmqpBroker:
@@ -66,11 +66,11 @@ SHAPES: Mapping[str, tuple[Capabilities, dict[str, Any]]] = {
     "shape", [pytest.param(name, marks=() if name == "copies" else pytest.mark.slow) for name in SHAPES]
 )
 async def test_the_embedded_broker_conforms(shape: str, check: Check, autojump_clock: trio.testing.MockClock) -> None:
-    can, options = SHAPES[shape]
+    capabilities, options = SHAPES[shape]
     embedded = EmbeddedBroker()
     with virtual_wall():
         async with embedded.running():
-            await check(EmbeddedHarness(embedded, can, **options))
+            await check(EmbeddedHarness(embedded, capabilities, **options))
 
 
 # --- RabbitMQ
@@ -78,7 +78,7 @@ async def test_the_embedded_broker_conforms(shape: str, check: Check, autojump_c
 
 @attrs.define
 class RabbitHarness(Harness):
-    """Queues of one kind on one node. RabbitMQ puts a header section on every delivery, so that all are counted."""
+    """Queues of one type on one node. RabbitMQ adds a header section, and so a count, to every delivery."""
 
     rabbit: Rabbit
     capabilities: Capabilities
@@ -113,7 +113,7 @@ DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K
 CASES = [
     pytest.param(
         shape,
-        can,
+        capabilities,
         delays,
         check,
         id=f"{name}-{check}",
@@ -121,12 +121,12 @@ CASES = [
         if shape[0] != LONG_VERSION and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
         else [pytest.mark.long],
     )
-    for name, (shape, can, delays) in RABBITS.items()
+    for name, (shape, capabilities, delays) in RABBITS.items()
     for check in CHECKS
 ]
 
 
 @pytest.mark.servers
-@pytest.mark.parametrize(("rabbit", "can", "delays", "check"), CASES, indirect=["rabbit"])
-async def test_rabbitmq_conforms(rabbit: Rabbit, can: Capabilities, delays: Delays, check: Check) -> None:
-    await check(RabbitHarness(rabbit, can, delays))
+@pytest.mark.parametrize(("rabbit", "capabilities", "delays", "check"), CASES, indirect=["rabbit"])
+async def test_rabbitmq_conforms(rabbit: Rabbit, capabilities: Capabilities, delays: Delays, check: Check) -> None:
+    await check(RabbitHarness(rabbit, capabilities, delays))

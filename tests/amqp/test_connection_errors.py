@@ -1,4 +1,4 @@
-"""links.amqp.dial.explain: what a connection raises where the peer is a stranger, or does not let this client in."""
+"""The errors from `links.amqp.dial.explain` when the peer speaks another protocol or denies access."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from links.amqp.engine.settings import Login, Settings
 from links.amqp.urls import Target, parse
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from tests.support.amqp_peers import (
-    OTHER_BROKER,
+    AMQP_091_HEADER,
     PASSWORD,
     USER,
     Peer,
-    a_tls_server,
     closes_at_once,
-    context_of,
     listening,
+    replies,
     resets,
-    says,
-    says_at_once,
+    sends_smtp_banner,
+    server_context,
+    tls_server,
 )
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
-WRONG = "hush8"
-"""A password that is in no error, either."""
+WRONG_CREDENTIAL = "hush8"
+"""Like the correct password, this must not appear in any error."""
 
 
-async def explained(stream: trio.abc.Stream, target: Target, login: Login, idle_timeout: float = 30.0) -> LinkError:
-    """What ends a connection that does not come to be."""
+async def open_error(stream: trio.abc.Stream, target: Target, login: Login, idle_timeout: float = 30.0) -> LinkError:
+    """Run a connection that fails to open, and return the explained error."""
     connection = ClientConnection(stream, Engine(Settings("client", target.hostname, login, idle_timeout)))
     try:
         with trio.fail_after(30):
@@ -48,177 +48,177 @@ async def explained(stream: trio.abc.Stream, target: Target, login: Login, idle_
         assert connection.remote is None
         try:
             raise explain(error, target, login, opened=False) from error
-        except LinkError as said:
-            return said
-    raise AssertionError("the peer answered")
+        except LinkError as failure:
+            return failure
+    raise AssertionError("the connection unexpectedly succeeded")
 
 
 PLAIN = Login("PLAIN", USER, PASSWORD)
 NO_AMQP = "the peer does not speak AMQP 1.0 with SASL (it sent {}); check the host and port"
-GONE = "the peer closed the connection without sending any data; if the peer requires TLS, use amqps://"
+NO_DATA = "the peer closed the connection without sending any data; if the peer requires TLS, use amqps://"
 
 
 @pytest.mark.parametrize(
-    ("peer", "kind", "why"),
+    ("peer", "kind", "reason"),
     [
-        (says(b"\x15\x03\x03\x00\x02\x02\x0a"), LinkRefused, "the peer speaks TLS: use amqps://"),
-        (says(b"\x15\x03\x01"), LinkRefused, "the peer speaks TLS: use amqps://"),
+        (replies(b"\x15\x03\x03\x00\x02\x02\x0a"), LinkRefused, "the peer speaks TLS: use amqps://"),
+        (replies(b"\x15\x03\x01"), LinkRefused, "the peer speaks TLS: use amqps://"),
         (
-            says(b"HTTP/1.1 400 Bad Request\r\nX-Quote: '[\\x41]'\r\n\r\n" + b"x" * 5000),
+            replies(b"HTTP/1.1 400 Bad Request\r\nX-Quote: '[\\x41]'\r\n\r\n" + b"x" * 5000),
             LinkRefused,
             "the peer speaks HTTP: the URL may have the management port instead of the AMQP port",
         ),
         (
-            says(OTHER_BROKER),
+            replies(AMQP_091_HEADER),
             LinkRefused,
             "the peer speaks only AMQP 0-9-1: enable AMQP 1.0 on the broker, or check the port",
         ),
         (
-            says(b"AMQP\x00\x01\x00\x00"),
+            replies(b"AMQP\x00\x01\x00\x00"),
             LinkRefused,
             NO_AMQP.format("b'AMQP\\x00\\x01\\x00\\x00'"),
         ),
         (
-            says_at_once,
+            sends_smtp_banner,
             LinkRefused,
             NO_AMQP.format("b'220 mail.example'"),
         ),
         (
-            says(bytes(range(7, 250))),
+            replies(bytes(range(7, 250))),
             LinkRefused,
             NO_AMQP.format(r"b'\x07\x08\t\n\x0b\x0c\r\x0e\x0f\x10\x11\x12\x13\x14\x15\x16'"),
         ),
         (
-            says(b"'\xff\x00\\x41\n[]", stays=True),
+            replies(b"'\xff\x00\\x41\n[]", stays=True),
             LinkRefused,
             NO_AMQP.format(r'''b"'\xff\x00\\x41\n[]"'''),
         ),
-        (says(b""), ConnectionBroken, GONE),
+        (replies(b""), ConnectionBroken, NO_DATA),
         (
-            says(b"AMQP\x03\x01\x00\x00"),
+            replies(b"AMQP\x03\x01\x00\x00"),
             ConnectionBroken,
             "the peer disconnected without an AMQP close frame",
         ),
         (
-            says(b"AMQP\x03\x01\x00\x00" + bytes(range(7, 60))),
+            replies(b"AMQP\x03\x01\x00\x00" + bytes(range(7, 60))),
             ConnectionBroken,
             "amqp:connection:framing-error: malformed frame",
         ),
         (resets, ConnectionBroken, "the connection was lost; if the peer requires TLS, use amqps://"),
     ],
 )
-async def test_a_stranger_is_told_by_its_answer(peer: Peer, kind: type[LinkError], why: str) -> None:
-    """A-6.5: something else is a refusal, a sudden end is weather. No error shows a credential."""
+async def test_wrong_protocol_is_identified_from_the_reply(peer: Peer, kind: type[LinkError], reason: str) -> None:
+    """Another protocol is a refusal, while a disconnect is transient. No error contains a credential."""
     async with listening(peer) as port:
         target = parse(f"amqp://{USER}:{PASSWORD}@127.0.0.1:{port}")
-        said = await explained(await dial(target), target, PLAIN)
-    assert (type(said), str(said)) == (kind, f"amqp://127.0.0.1:{port}: {why}")
-    told = "".join(traceback.format_exception(said))
-    assert USER not in told
-    assert PASSWORD not in told
+        failure = await open_error(await dial(target), target, PLAIN)
+    assert (type(failure), str(failure)) == (kind, f"amqp://127.0.0.1:{port}: {reason}")
+    formatted = "".join(traceback.format_exception(failure))
+    assert USER not in formatted
+    assert PASSWORD not in formatted
 
 
-@pytest.mark.parametrize("answer", [b"", b"AMQP", b"AMQP\x03\x01\x00\x00"], ids=["none", "half a one", "an echo"])
-async def test_silence_is_weather(answer: bytes) -> None:
-    """And nobody gets a password who does not ask for it."""
-    heard = bytearray()
+@pytest.mark.parametrize("answer", [b"", b"AMQP", b"AMQP\x03\x01\x00\x00"], ids=["none", "partial header", "header"])
+async def test_silent_peer_is_a_transient_failure(answer: bytes) -> None:
+    """The client does not send its password before the peer offers a SASL mechanism."""
+    received = bytearray()
 
     async def peer(stream: trio.SocketStream) -> None:
         await stream.send_all(answer)
         while data := await stream.receive_some():
-            heard.extend(data)
+            received.extend(data)
 
     async with listening(peer) as port:
         target = Target(False, "127.0.0.1", port)
-        said = await explained(await dial(target), target, PLAIN, idle_timeout=0.3)
-    assert isinstance(said, ConnectionBroken)
-    assert str(said).startswith(f"{target.name}: the peer did not respond (amqp:resource-limit-exceeded: ")
-    assert heard == b"AMQP\x03\x01\x00\x00"
+        failure = await open_error(await dial(target), target, PLAIN, idle_timeout=0.3)
+    assert isinstance(failure, ConnectionBroken)
+    assert str(failure).startswith(f"{target.name}: the peer did not respond (amqp:resource-limit-exceeded: ")
+    assert received == b"AMQP\x03\x01\x00\x00"
 
 
-async def test_a_peer_that_closes_at_once_may_be_one_that_speaks_tls() -> None:
+async def test_immediate_close_suggests_tls() -> None:
     async with listening(closes_at_once) as port:
         target = Target(False, "127.0.0.1", port)
-        said = await explained(await dial(target), target, PLAIN)
-    assert isinstance(said, ConnectionBroken)
-    assert str(said).endswith("; if the peer requires TLS, use amqps://")
+        failure = await open_error(await dial(target), target, PLAIN)
+    assert isinstance(failure, ConnectionBroken)
+    assert str(failure).endswith("; if the peer requires TLS, use amqps://")
 
 
-async def test_openssl_ends_a_stream_that_is_no_tls_without_an_alert() -> None:
-    """So that there is no more than a hint; Erlang, and so RabbitMQ, sends one."""
-    async with listening(a_tls_server(context_of(trustme.CA().issue_cert("127.0.0.1")))) as port:
+async def test_plaintext_connection_to_openssl_suggests_tls() -> None:
+    """OpenSSL closes without an alert, so the error can only hint at TLS. Erlang (RabbitMQ) does send one."""
+    async with listening(tls_server(server_context(trustme.CA().issue_cert("127.0.0.1")))) as port:
         target = Target(False, "127.0.0.1", port)
-        said = await explained(await dial(target), target, PLAIN)
-    assert (type(said), str(said)) == (ConnectionBroken, f"amqp://127.0.0.1:{port}: {GONE}")
+        failure = await open_error(await dial(target), target, PLAIN)
+    assert (type(failure), str(failure)) == (ConnectionBroken, f"amqp://127.0.0.1:{port}: {NO_DATA}")
 
 
 @pytest.mark.parametrize(
-    ("users", "login", "why"),
+    ("users", "login", "reason"),
     [
-        ({USER: PASSWORD}, Login("PLAIN", USER, WRONG), "SASL PLAIN authentication failed ("),
+        ({USER: PASSWORD}, Login("PLAIN", USER, WRONG_CREDENTIAL), "SASL PLAIN authentication failed ("),
         ({USER: PASSWORD}, Login("PLAIN", "robin", PASSWORD), "SASL PLAIN authentication failed ("),
         ({USER: PASSWORD}, Login("ANONYMOUS"), "the peer does not offer SASL ANONYMOUS; "),
         ({USER: PASSWORD}, Login("EXTERNAL"), "the peer does not offer SASL EXTERNAL; "),
         (None, Login("PLAIN", USER, PASSWORD), "the peer does not offer SASL PLAIN; "),
     ],
 )
-async def test_a_login_that_fails_is_a_refusal(users: dict[str, str] | None, login: Login, why: str) -> None:
-    """A-6.2, A-6.5: the mechanism is pinned, and what the error says is which, never who."""
+async def test_failed_login_is_a_refusal(users: dict[str, str] | None, login: Login, reason: str) -> None:
+    """The error names the SASL mechanism, but not the user or the password."""
     async with EmbeddedBroker(users=users, anonymous=users is None).serve() as url:
         target = parse(url)
-        said = await explained(await dial(target), target, login)
-    assert isinstance(said, LinkRefused)
-    assert str(said).startswith(f"{target.name}: {why}")
-    told = "".join(traceback.format_exception(said))
-    for secret in (USER, "robin", PASSWORD, WRONG):
-        assert secret not in told
+        failure = await open_error(await dial(target), target, login)
+    assert isinstance(failure, LinkRefused)
+    assert str(failure).startswith(f"{target.name}: {reason}")
+    formatted = "".join(traceback.format_exception(failure))
+    for secret in (USER, "robin", PASSWORD, WRONG_CREDENTIAL):
+        assert secret not in formatted
 
 
-def test_what_ends_an_open_connection_gets_the_name_and_no_guesses() -> None:
+def test_error_after_open_names_the_target_without_hints() -> None:
     target = Target(False, "broker", 5672, "shop")
     for error in (ConnectionBroken("the connection was lost"), LinkRefused("amqp:not-found")):
-        said = explain(error, target, PLAIN, opened=True)
-        assert (type(said), str(said)) == (type(error), f"amqp://broker:5672/shop: {error}")
+        failure = explain(error, target, PLAIN, opened=True)
+        assert (type(failure), str(failure)) == (type(error), f"amqp://broker:5672/shop: {error}")
 
 
-CUT = "the connection was lost"
+LOST = "the connection was lost"
 ABORTED = "the peer disconnected without an AMQP close frame"
-NO_SHOP = "on RabbitMQ, check that the user can access virtual host 'a/b'"
+VHOST_HINT = "on RabbitMQ, check that the user can access virtual host 'a/b'"
 
 
 @pytest.mark.parametrize(
-    ("target", "said", "hints"),
+    ("target", "text", "hints"),
     [
-        (Target(False, "broker", 5672), CUT, "; if the peer requires TLS, use amqps://"),
-        (Target(True, "broker", 5671), CUT, "; the peer may require a client certificate"),
-        (Target(False, "broker", 5672, "a/b"), CUT, f"; if the peer requires TLS, use amqps://; {NO_SHOP}"),
+        (Target(False, "broker", 5672), LOST, "; if the peer requires TLS, use amqps://"),
+        (Target(True, "broker", 5671), LOST, "; the peer may require a client certificate"),
+        (Target(False, "broker", 5672, "a/b"), LOST, f"; if the peer requires TLS, use amqps://; {VHOST_HINT}"),
         (Target(False, "broker", 5672), ABORTED, ""),
-        (Target(False, "broker", 5672, "a/b"), ABORTED, f"; {NO_SHOP}"),
+        (Target(False, "broker", 5672, "a/b"), ABORTED, f"; {VHOST_HINT}"),
     ],
 )
-def test_a_sudden_end_before_the_connection_is_open_may_mean_this(target: Target, said: str, hints: str) -> None:
-    """RabbitMQ 4.0 and 4.3 cut the connection without a word where there is no such virtual host."""
-    assert str(explain(ConnectionBroken(said), target, PLAIN, opened=False)) == f"{target.name}: {said}{hints}"
+def test_disconnect_before_open_suggests_likely_causes(target: Target, text: str, hints: str) -> None:
+    """RabbitMQ 4.0 and 4.3 disconnect without a reason if the virtual host does not exist."""
+    assert str(explain(ConnectionBroken(text), target, PLAIN, opened=False)) == f"{target.name}: {text}{hints}"
 
 
-def test_what_a_peer_says_for_itself_stands_as_it_is() -> None:
-    said = explain(LinkRefused("amqp:not-allowed: a timeout of yours"), parse("amqp://broker"), PLAIN, opened=False)
-    assert str(said) == "amqp://broker:5672: amqp:not-allowed: a timeout of yours"
+def test_error_condition_from_the_peer_is_reported_verbatim() -> None:
+    failure = explain(LinkRefused("amqp:not-allowed: a timeout of yours"), parse("amqp://broker"), PLAIN, opened=False)
+    assert str(failure) == "amqp://broker:5672: amqp:not-allowed: a timeout of yours"
 
 
-@pytest.mark.parametrize("stranger", [False, True])
-async def test_a_client_certificate_that_is_missing_or_not_trusted(stranger: bool) -> None:
-    """TLS 1.3 says so behind the handshake, so that the connection hears it."""
-    ca, trusting = trustme.CA(), ssl.create_default_context()
-    ca.configure_trust(trusting)
-    context = context_of(ca.issue_cert("127.0.0.1"))
+@pytest.mark.parametrize("untrusted", [False, True])
+async def test_missing_or_untrusted_client_certificate_is_a_refusal(untrusted: bool) -> None:
+    """TLS 1.3 reports this after the handshake, so the error comes from the connection rather than `dial`."""
+    ca, client_context = trustme.CA(), ssl.create_default_context()
+    ca.configure_trust(client_context)
+    context = server_context(ca.issue_cert("127.0.0.1"))
     ca.configure_trust(context)
     context.verify_mode = ssl.CERT_REQUIRED
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    if stranger:
-        trustme.CA().issue_cert("wren@nest.example").configure_cert(trusting)
-    async with listening(a_tls_server(context)) as port:
+    if untrusted:
+        trustme.CA().issue_cert("wren@nest.example").configure_cert(client_context)
+    async with listening(tls_server(context)) as port:
         target = Target(True, "127.0.0.1", port)
-        said = await explained(await dial(target, trusting), target, Login("EXTERNAL"))
-    assert isinstance(said, LinkRefused)
-    assert str(said).startswith(f"amqps://127.0.0.1:{port}: the peer requires a trusted client certificate (tlsv1")
+        failure = await open_error(await dial(target, client_context), target, Login("EXTERNAL"))
+    assert isinstance(failure, LinkRefused)
+    assert str(failure).startswith(f"amqps://127.0.0.1:{port}: the peer requires a trusted client certificate (tlsv1")

@@ -1,4 +1,4 @@
-"""Dead letters on AMQP: they stay where they are, and never are the queue that they come from."""
+"""AMQP dead letters do not expire, and cannot be sent to their source queue."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def expiring(milliseconds: int, priority: int = 7) -> bytes:
 
 @rabbits
 async def test_a_dead_letter_outlives_the_ttl_of_its_original(backend: Backend, clock: Clock | None) -> None:
-    """DESIGN 6: it carries no ttl, its priority stays; else RabbitMQ throws it away before anybody has seen it."""
+    """The ttl is removed, or RabbitMQ could discard the dead letter before it is read. The priority is kept."""
     name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
     handler = Handler({b"x": [Retry()]})
@@ -46,8 +46,7 @@ async def test_a_dead_letter_outlives_the_ttl_of_its_original(backend: Backend, 
 
 
 @backends("embedded")
-async def test_a_dead_letter_is_spliced_without_its_ttl_alone(backend: Backend, clock: Clock | None) -> None:
-    """DESIGN 6: durable and priority as they came, and every byte behind the header section."""
+async def test_dead_letter_differs_from_the_original_only_in_its_ttl(backend: Backend, clock: Clock | None) -> None:
     name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
     async with open_runtime(Subscription(broker.queue(name), Handler({b"x": [Retry()]}), policy=policy)):
@@ -57,7 +56,7 @@ async def test_a_dead_letter_is_spliced_without_its_ttl_alone(backend: Backend, 
     assert raw_of(found) == b"\x00\x53\x70\xc0\x04\x02\x41\x50\x07" + DATA
 
 
-# --- the queue itself
+# --- dead-letter loops
 
 
 def queue(broker: AmqpBroker, address: Address) -> AmqpSource:
@@ -81,17 +80,14 @@ async def handler(delivery: Delivery[bytes]) -> None: ...
     ],
 )
 @pytest.mark.parametrize("url", [URL, "amqp://guest:guest@127.0.0.1:5672/%2F", "amqps://localhost.", "amqp://[::1]"])
-def test_a_dead_letter_that_is_the_queue_itself_is_refused_however_it_is_spelled(
-    source: Address, dead: Address, url: str
-) -> None:
-    """DESIGN 2: it would go round for ever; also by another broker object, with another user or by TLS."""
+def test_dead_lettering_to_the_source_is_rejected_under_any_spelling(source: Address, dead: Address, url: str) -> None:
+    """The loop is detected even through another broker object, with another user or over TLS."""
     policy = Policy(dead_letter=AmqpBroker(url).publisher(dead))
     with pytest.raises(ValueError, match=f"dead_letter must differ from the source {source.name!r},"):
         Subscription(queue(AmqpBroker(URL), source), handler, policy=policy)
 
 
-def test_a_name_that_is_the_raw_address_of_the_source_is_refused() -> None:
-    """A str means a queue by its name."""
+def test_queue_name_matching_a_raw_source_address_is_rejected() -> None:
     with pytest.raises(ValueError, match="dead_letter must differ from the source"):
         Subscription(AmqpBroker(URL).raw("/queues/orders"), handler, policy=Policy(dead_letter="orders"))
 
@@ -107,12 +103,12 @@ def test_a_name_that_is_the_raw_address_of_the_source_is_refused() -> None:
         ("amqp://localhost/other", Queue("orders")),
     ],
 )
-def test_a_queue_of_the_same_name_elsewhere_is_another_one(url: str, dead: Address) -> None:
+def test_similar_but_distinct_destination_is_accepted(url: str, dead: Address) -> None:
     Subscription(AmqpBroker(URL).queue("orders"), handler, policy=Policy(dead_letter=AmqpBroker(url).publisher(dead)))
 
 
-def test_two_embedded_brokers_are_two_although_their_urls_are_one() -> None:
-    """What `connect` leads to is no more known than that it is another function."""
+def test_embedded_brokers_with_the_same_url_are_distinct() -> None:
+    """Brokers with different `connect` functions are assumed to be different."""
     here, there = EmbeddedBroker(), EmbeddedBroker()
     source = AmqpBroker(URL, connect=here.connect).queue("orders")
     Subscription(source, handler, policy=Policy(dead_letter=AmqpBroker(URL, connect=there.connect).publisher("orders")))
@@ -122,11 +118,11 @@ def test_two_embedded_brokers_are_two_although_their_urls_are_one() -> None:
         )
 
 
-# --- what an embedded broker shows
+# --- inspecting the embedded broker
 
 
-async def test_what_is_ready_is_shown_as_letters(autojump_clock: trio.testing.MockClock) -> None:
-    """As `MemoryBroker.ready`: body, headers and key; what cannot be read is its own body; nothing is taken."""
+async def test_ready_returns_decoded_messages_without_consuming_them(autojump_clock: trio.testing.MockClock) -> None:
+    """This matches `MemoryBroker.ready`. An undecodable message has its raw bytes as its body."""
     embedded = EmbeddedBroker()
     broker = AmqpBroker(URL, connect=embedded.connect)
     async with embedded.running(), broker.connect():

@@ -23,18 +23,18 @@ from links.amqp.engine.settings import Login, Settings
 from links.amqp.urls import Target, parse
 from links.errors import ConnectionBroken, LinkRefused
 from tests.support.amqp_peers import (
-    OTHER_BROKER,
+    AMQP_091_HEADER,
     PASSWORD,
     USER,
     Peer,
-    a_tls_server,
     closes_at_once,
-    context_of,
     listening,
+    read_until_eof,
+    replies,
     resets,
-    says,
-    says_at_once,
-    until_the_end,
+    sends_smtp_banner,
+    server_context,
+    tls_server,
 )
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
@@ -50,8 +50,8 @@ def ca() -> trustme.CA:
 
 
 @pytest.fixture
-def trusting(ca: trustme.CA) -> ssl.SSLContext:
-    """A client's context."""
+def client_context(ca: trustme.CA) -> ssl.SSLContext:
+    """Return a client context that trusts `ca`."""
     context = ssl.create_default_context()
     ca.configure_trust(context)
     return context
@@ -59,15 +59,15 @@ def trusting(ca: trustme.CA) -> ssl.SSLContext:
 
 @pytest.fixture
 def opened(monkeypatch: pytest.MonkeyPatch) -> list[trio.SocketStream]:
-    """The streams that were dialled."""
+    """Record the TCP streams that the test opens."""
     streams: list[trio.SocketStream] = []
-    really = trio.open_tcp_stream
+    original = trio.open_tcp_stream
 
-    async def noted(host: str, port: int) -> trio.SocketStream:
-        streams.append(await really(host, port))
+    async def recording_open(host: str, port: int) -> trio.SocketStream:
+        streams.append(await original(host, port))
         return streams[-1]
 
-    monkeypatch.setattr(trio, "open_tcp_stream", noted)
+    monkeypatch.setattr(trio, "open_tcp_stream", recording_open)
     return streams
 
 
@@ -76,7 +76,7 @@ def is_closed(stream: trio.SocketStream) -> bool:
 
 
 class Resolver(trio.abc.HostnameResolver):
-    """A DNS that knows these addresses for every name; without any it says so, or never says anything."""
+    """Resolves every name to `addresses`, or fails if there are none. Hangs if `answers` is false."""
 
     def __init__(self, *addresses: tuple[str, int], answers: bool = True) -> None:
         self.addresses = addresses
@@ -93,7 +93,7 @@ class Resolver(trio.abc.HostnameResolver):
         raise NotImplementedError
 
 
-def behind_tls(context: ssl.SSLContext, broker: EmbeddedBroker) -> Peer:
+def serve_over_tls(context: ssl.SSLContext, broker: EmbeddedBroker) -> Peer:
     async def peer(stream: trio.SocketStream) -> None:
         tls = trio.SSLStream(stream, context, server_side=True, https_compatible=True)
         await tls.do_handshake()
@@ -105,7 +105,7 @@ def behind_tls(context: ssl.SSLContext, broker: EmbeddedBroker) -> Peer:
 # --- connections
 
 
-async def greet(stream: trio.abc.Stream, login: Login) -> None:
+async def open_and_close(stream: trio.abc.Stream, login: Login) -> None:
     """Open an AMQP connection and close it."""
     connection = ClientConnection(stream, Engine(Settings("client", login=login)))
     async with trio.open_nursery() as nursery:
@@ -114,56 +114,56 @@ async def greet(stream: trio.abc.Stream, login: Login) -> None:
         connection.close()
 
 
-async def test_a_plain_stream_leads_to_the_broker_and_delays_nothing(opened: list[trio.SocketStream]) -> None:
-    """A-6.4"""
+async def test_plain_connection_opens_with_tcp_nodelay(opened: list[trio.SocketStream]) -> None:
     async with EmbeddedBroker().serve() as url:
         stream = await dial(parse(url))
         assert stream is opened[0]
         assert opened[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) != 0
-        await greet(stream, Login())
+        await open_and_close(stream, Login())
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
-async def test_a_tls_stream_leads_to_the_broker(
-    host: str, ca: trustme.CA, trusting: ssl.SSLContext, opened: list[trio.SocketStream]
+async def test_tls_connection_verifies_the_certificate_and_logs_in(
+    host: str, ca: trustme.CA, client_context: ssl.SSLContext, opened: list[trio.SocketStream]
 ) -> None:
-    """A-6.1, A-6.4: the handshake is done, by a certificate that was checked; PLAIN goes through it."""
     broker = EmbeddedBroker(users={USER: PASSWORD}, anonymous=False)
-    async with broker.running(), listening(behind_tls(context_of(ca.issue_cert(host)), broker)) as port:
-        stream = await dial(Target(True, host, port), trusting)
+    async with broker.running(), listening(serve_over_tls(server_context(ca.issue_cert(host)), broker)) as port:
+        stream = await dial(Target(True, host, port), client_context)
         assert isinstance(stream, trio.SSLStream)
         assert stream.version() in ("TLSv1.2", "TLSv1.3")
         assert stream.getpeercert() is not None
         assert opened[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) != 0
-        await greet(stream, Login("PLAIN", USER, PASSWORD))
+        await open_and_close(stream, Login("PLAIN", USER, PASSWORD))
 
 
-async def test_a_name_may_end_with_a_dot(ca: trustme.CA, trusting: ssl.SSLContext) -> None:
-    """As DNS has it; no certificate does."""
-    async with listening(a_tls_server(context_of(ca.issue_cert("broker.example")))) as port:
+async def test_hostname_may_end_with_a_dot(ca: trustme.CA, client_context: ssl.SSLContext) -> None:
+    """A trailing dot is valid in DNS, but never appears in a certificate."""
+    async with listening(tls_server(server_context(ca.issue_cert("broker.example")))) as port:
         trio.socket.set_custom_hostname_resolver(Resolver(("127.0.0.1", port)))
-        stream = await dial(Target(True, "broker.example.", port), trusting)
+        stream = await dial(Target(True, "broker.example.", port), client_context)
         assert await stream.receive_some() == b"hello"
         await stream.aclose()
 
 
-async def test_an_end_that_tls_does_not_say_is_an_end(ca: trustme.CA, trusting: ssl.SSLContext) -> None:
-    """AMQP says its own, and many a peer does not say TLS's."""
+async def test_eof_without_tls_close_notify_is_a_clean_eof(ca: trustme.CA, client_context: ssl.SSLContext) -> None:
+    """AMQP has its own close handshake, and many peers omit the TLS one."""
 
     async def peer(stream: trio.SocketStream) -> None:
-        tls = trio.SSLStream(stream, context_of(ca.issue_cert("127.0.0.1")), server_side=True, https_compatible=True)
+        tls = trio.SSLStream(
+            stream, server_context(ca.issue_cert("127.0.0.1")), server_side=True, https_compatible=True
+        )
         await tls.send_all(b"bye")
         await stream.send_eof()
-        await until_the_end(stream)
+        await read_until_eof(stream)
 
     async with listening(peer) as port:
-        stream = await dial(Target(True, "127.0.0.1", port), trusting)
+        stream = await dial(Target(True, "127.0.0.1", port), client_context)
         assert await stream.receive_some() == b"bye"
         assert await stream.receive_some() == b""
         await stream.aclose()
 
 
-async def test_nobody_listens() -> None:
+async def test_connection_refused() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         port = bound.getsockname()[1]
@@ -175,7 +175,7 @@ async def test_nobody_listens() -> None:
             assert PASSWORD not in "".join(traceback.format_exception(broken.value))
 
 
-async def test_nobody_knows_the_host() -> None:
+async def test_unknown_host() -> None:
     trio.socket.set_custom_hostname_resolver(Resolver())
     with pytest.raises(ConnectionBroken) as broken:
         await dial(parse("amqp://broker.example"))
@@ -188,114 +188,114 @@ async def test_one_of_several_addresses_is_enough() -> None:
         with socket.socket() as bound:
             bound.bind(("127.0.0.1", 0))
             trio.socket.set_custom_hostname_resolver(Resolver(bound.getsockname(), ("127.0.0.1", port)))
-            await greet(await dial(parse("amqp://broker.example")), Login())
+            await open_and_close(await dial(parse("amqp://broker.example")), Login())
 
 
 # --- handshakes that fail
 
 
 async def refusal(port: int, context: ssl.SSLContext | None, opened: list[trio.SocketStream]) -> str:
-    """Why a handshake failed, behind the name of the target. Nothing stays open."""
+    """Return the handshake error without its target prefix, and check that the socket is closed."""
     target = parse(f"amqps://{USER}:{PASSWORD}@127.0.0.1:{port}")
     with pytest.raises(LinkRefused) as refused:
         await dial(target, context)
     assert [is_closed(stream) for stream in opened] == [True]
     assert PASSWORD not in "".join(traceback.format_exception(refused.value))
-    name, _, why = str(refused.value).partition(": ")
+    name, _, reason = str(refused.value).partition(": ")
     assert name == f"amqps://127.0.0.1:{port}"
-    return why
+    return reason
 
 
-async def test_a_certificate_that_nobody_vouches_for(ca: trustme.CA, opened: list[trio.SocketStream]) -> None:
-    """Python's default context trusts what the system trusts."""
-    async with listening(a_tls_server(context_of(ca.issue_cert("127.0.0.1")))) as port:
-        why = await refusal(port, None, opened)
-    assert why.startswith("the server certificate is not trusted (")
-    assert "ssl_context=ssl.create_default_context(cafile=" in why
+async def test_untrusted_certificate(ca: trustme.CA, opened: list[trio.SocketStream]) -> None:
+    """The default context uses the system trust store, which lacks the test CA."""
+    async with listening(tls_server(server_context(ca.issue_cert("127.0.0.1")))) as port:
+        reason = await refusal(port, None, opened)
+    assert reason.startswith("the server certificate is not trusted (")
+    assert "ssl_context=ssl.create_default_context(cafile=" in reason
 
 
-async def test_a_certificate_that_has_expired(
-    ca: trustme.CA, trusting: ssl.SSLContext, opened: list[trio.SocketStream]
+async def test_expired_certificate(
+    ca: trustme.CA, client_context: ssl.SSLContext, opened: list[trio.SocketStream]
 ) -> None:
     cert = ca.issue_cert("127.0.0.1", not_before=LONG_AGO, not_after=LONG_AGO.replace(year=2002))
-    async with listening(a_tls_server(context_of(cert))) as port:
-        why = await refusal(port, trusting, opened)
-    assert why.startswith("the server certificate is not trusted (certificate has expired)")
+    async with listening(tls_server(server_context(cert))) as port:
+        reason = await refusal(port, client_context, opened)
+    assert reason.startswith("the server certificate is not trusted (certificate has expired)")
 
 
 @pytest.mark.parametrize("named", ["broker.example", "127.0.0.2"])
-async def test_a_certificate_of_another_host(
-    named: str, ca: trustme.CA, trusting: ssl.SSLContext, opened: list[trio.SocketStream]
+async def test_certificate_for_another_host(
+    named: str, ca: trustme.CA, client_context: ssl.SSLContext, opened: list[trio.SocketStream]
 ) -> None:
-    async with listening(a_tls_server(context_of(ca.issue_cert(named)))) as port:
-        why = await refusal(port, trusting, opened)
-    assert why.startswith("the server certificate is for another host (")
+    async with listening(tls_server(server_context(ca.issue_cert(named)))) as port:
+        reason = await refusal(port, client_context, opened)
+    assert reason.startswith("the server certificate is for another host (")
 
 
 @pytest.mark.parametrize(
-    ("peer", "why"),
+    ("peer", "reason"),
     [
         (
-            says(OTHER_BROKER),
+            replies(AMQP_091_HEADER),
             "the peer does not speak TLS on this port (wrong version number); use its TLS port (usually 5671), or amqp://",
         ),
         (
-            says(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
+            replies(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
             "the peer does not speak TLS on this port (wrong version number); ",
         ),
-        (says_at_once, "the peer does not speak TLS on this port (wrong version number); "),
-        (says(b"AMQP"), "the peer closed the connection during the TLS handshake; "),
-        (says(b""), "the peer closed the connection during the TLS handshake; "),
+        (sends_smtp_banner, "the peer does not speak TLS on this port (wrong version number); "),
+        (replies(b"AMQP"), "the peer closed the connection during the TLS handshake; "),
+        (replies(b""), "the peer closed the connection during the TLS handshake; "),
         (closes_at_once, "the peer closed the connection during the TLS handshake; "),
         (resets, "the peer closed the connection during the TLS handshake; "),
         (
-            says(b"\x15\x03\x03\x00\x02\x02\x46"),
+            replies(b"\x15\x03\x03\x00\x02\x02\x46"),
             "the TLS handshake failed (tlsv1 alert protocol version); check the TLS versions",
         ),
         (
-            says(b"\x15\x03\x03\x00\x02\x02\x28"),
+            replies(b"\x15\x03\x03\x00\x02\x02\x28"),
             "the TLS handshake failed (sslv3 alert handshake failure); check the TLS versions",
         ),
         (
-            says(b"\x15\x03\x03\x00\x02\x02\x74"),
+            replies(b"\x15\x03\x03\x00\x02\x02\x74"),
             "the peer requires a trusted client certificate (tlsv13 alert certific",
         ),
     ],
 )
-async def test_a_handshake_that_fails_says_which_it_was(
-    peer: Peer, why: str, trusting: ssl.SSLContext, opened: list[trio.SocketStream]
+async def test_failed_handshake_reports_its_cause(
+    peer: Peer, reason: str, client_context: ssl.SSLContext, opened: list[trio.SocketStream]
 ) -> None:
     async with listening(peer) as port:
-        assert (await refusal(port, trusting, opened)).startswith(why)
+        assert (await refusal(port, client_context, opened)).startswith(reason)
 
 
 @pytest.mark.parametrize(
-    ("anonymous", "why"),
+    ("anonymous", "reason"),
     [
         (False, "the peer does not speak TLS on this port (wrong version number); "),
         (True, "the peer closed the connection during the TLS handshake; "),
     ],
 )
-async def test_a_plain_amqp_listener_speaks_no_tls(
-    anonymous: bool, why: str, trusting: ssl.SSLContext, opened: list[trio.SocketStream]
+async def test_tls_to_a_plain_amqp_listener_is_refused(
+    anonymous: bool, reason: str, client_context: ssl.SSLContext, opened: list[trio.SocketStream]
 ) -> None:
-    """It answers by its own header, or closes at once."""
+    """The listener either replies with its protocol header or closes immediately."""
     async with EmbeddedBroker(users={USER: PASSWORD}, anonymous=anonymous).serve() as url:
-        assert (await refusal(parse(url).port, trusting, opened)).startswith(why)
+        assert (await refusal(parse(url).port, client_context, opened)).startswith(reason)
 
 
 # --- client certificates
 
 
 @pytest.mark.parametrize(
-    ("version", "said"), [(ssl.TLSVersion.TLSv1_2, "TLSv1.2"), (ssl.TLSVersion.TLSv1_3, "TLSv1.3")]
+    ("version", "version_name"), [(ssl.TLSVersion.TLSv1_2, "TLSv1.2"), (ssl.TLSVersion.TLSv1_3, "TLSv1.3")]
 )
-async def test_a_client_certificate_is_shown(
-    version: ssl.TLSVersion, said: str, ca: trustme.CA, trusting: ssl.SSLContext
+async def test_client_certificate_is_presented(
+    version: ssl.TLSVersion, version_name: str, ca: trustme.CA, client_context: ssl.SSLContext
 ) -> None:
-    """A-6.2: what EXTERNAL stands on."""
+    """SASL EXTERNAL depends on this."""
     seen: list[Any] = []
-    context = context_of(ca.issue_cert("127.0.0.1"))
+    context = server_context(ca.issue_cert("127.0.0.1"))
     ca.configure_trust(context)
     context.verify_mode = ssl.CERT_REQUIRED
     context.maximum_version = version
@@ -306,18 +306,18 @@ async def test_a_client_certificate_is_shown(
         seen.append((tls.version(), tls.getpeercert()["subjectAltName"]))
         await tls.send_all(b"hello")
 
-    ca.issue_cert("wren@nest.example").configure_cert(trusting)
+    ca.issue_cert("wren@nest.example").configure_cert(client_context)
     async with listening(peer) as port:
-        stream = await dial(Target(True, "127.0.0.1", port), trusting)
+        stream = await dial(Target(True, "127.0.0.1", port), client_context)
         assert await stream.receive_some() == b"hello"
         await stream.aclose()
-    assert seen == [(said, (("email", "wren@nest.example"),))]
+    assert seen == [(version_name, (("email", "wren@nest.example"),))]
 
 
-# --- time and cancellation
+# --- timeouts and cancellation
 
 
-async def test_a_connection_that_is_not_made_in_time(autojump_clock: trio.testing.MockClock) -> None:
+async def test_connect_timeout(autojump_clock: trio.testing.MockClock) -> None:
     trio.socket.set_custom_hostname_resolver(Resolver(answers=False))
     with pytest.raises(ConnectionBroken) as broken:
         await dial(parse("amqp://broker.example"), within=7.0)
@@ -328,8 +328,8 @@ async def test_a_connection_that_is_not_made_in_time(autojump_clock: trio.testin
     assert trio.current_time() == 7.0
 
 
-async def test_a_handshake_that_is_not_done_in_time(
-    trusting: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+async def test_handshake_timeout(
+    client_context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
 
@@ -339,7 +339,7 @@ async def test_a_handshake_that_is_not_done_in_time(
 
     monkeypatch.setattr(trio, "open_tcp_stream", connected)
     with pytest.raises(ConnectionBroken) as broken:
-        await dial(parse("amqps://broker.example"), trusting, within=7.0)
+        await dial(parse("amqps://broker.example"), client_context, within=7.0)
     assert (
         str(broken.value)
         == "amqps://broker.example:5671: the TLS handshake did not complete within 7 s; " + CHECK_NETWORK
@@ -347,11 +347,11 @@ async def test_a_handshake_that_is_not_done_in_time(
     assert trio.current_time() == 7.0
     with trio.fail_after(1), pytest.raises(trio.ClosedResourceError):
         await ours.receive_some()
-    assert (await theirs.receive_some()).startswith(b"\x16\x03")  # and what was written before the end
+    assert (await theirs.receive_some()).startswith(b"\x16\x03")  # the ClientHello was sent before the close
 
 
-class After(trio.abc.Instrument):
-    """Cancels a scope after so many steps of the task that makes it."""
+class CancelAfter(trio.abc.Instrument):
+    """Cancels `scope` after the creating task has run `steps` steps."""
 
     def __init__(self, steps: int) -> None:
         self.left = steps
@@ -366,24 +366,24 @@ class After(trio.abc.Instrument):
 
 
 @pytest.mark.parametrize("tls", [False, True])
-async def test_cancelled_anywhere_nothing_stays_open(
-    tls: bool, ca: trustme.CA, trusting: ssl.SSLContext, opened: list[trio.SocketStream]
+async def test_cancellation_at_any_step_closes_the_socket(
+    tls: bool, ca: trustme.CA, client_context: ssl.SSLContext, opened: list[trio.SocketStream]
 ) -> None:
-    async with listening(a_tls_server(context_of(ca.issue_cert("127.0.0.1"))) if tls else until_the_end) as port:
+    async with listening(tls_server(server_context(ca.issue_cert("127.0.0.1"))) if tls else read_until_eof) as port:
         for steps in range(1, 100):
             opened.clear()
-            instrument = After(steps)
+            instrument = CancelAfter(steps)
             trio.lowlevel.add_instrument(instrument)
             stream: trio.abc.Stream | None = None
             with instrument.scope:
-                stream = await dial(Target(tls, "127.0.0.1", port), trusting if tls else None)
+                stream = await dial(Target(tls, "127.0.0.1", port), client_context if tls else None)
             trio.lowlevel.remove_instrument(instrument)
             if stream is not None:
                 break
             assert instrument.scope.cancelled_caught
             assert all(is_closed(each) for each in opened)
         else:
-            pytest.fail("it never came through")
+            pytest.fail("dial never completed")
         assert steps > (4 if tls else 2)
         await trio.aclose_forcefully(stream)
 
@@ -391,12 +391,12 @@ async def test_cancelled_anywhere_nothing_stays_open(
 # --- contexts
 
 
-def test_a_context_is_looked_at_before_there_is_a_connection(trusting: ssl.SSLContext) -> None:
+def test_ssl_context_is_validated_before_connecting(client_context: ssl.SSLContext) -> None:
     check_context(parse("amqp://broker"), None)
     check_context(parse("amqps://broker"), None)
-    check_context(parse("amqps://broker"), trusting)
-    check_context(parse("amqps://[::1]"), trusting)
+    check_context(parse("amqps://broker"), client_context)
+    check_context(parse("amqps://[::1]"), client_context)
     with pytest.raises(ValueError, match="ssl_context requires an amqps:// URL, not amqp://broker:5672"):
-        check_context(parse("amqp://broker"), trusting)
+        check_context(parse("amqp://broker"), client_context)
     with pytest.raises(ValueError, match="ssl_context must be a client-side context"):
         check_context(parse("amqps://broker"), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))

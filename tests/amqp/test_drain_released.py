@@ -1,4 +1,4 @@
-"""What no handler began goes back at once, as *released*, which is no try; what one began says what it answers."""
+"""On shutdown, deliveries that no handler has started are *released* immediately, without using up an attempt."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ pytestmark = pytest.mark.amqp
 
 RELEASED, ACCEPTED = int(State.RELEASED), int(State.ACCEPTED)
 BODIES = (b"a", b"b", b"c", b"d")
-LONG = 2 * WAIT_TIMEOUT
-"""Half of a goodbye may be spent on a drain."""
+CLOSE_TIMEOUT = 2 * WAIT_TIMEOUT
+"""A link spends at most half of its close timeout on draining credit."""
 
 
-def said(trace: Trace) -> list[int]:
-    """What we said of deliveries, one each, in order."""
+def sent_states(trace: Trace) -> list[int]:
+    """Return the state that the client sent for each delivery, in order."""
     found: list[int] = []
     for each in trace(DISPOSITION, ours=True):
         if each.is_receiver:
@@ -45,7 +45,7 @@ def said(trace: Trace) -> list[int]:
     return found
 
 
-async def filled(backend: Backend) -> str:
+async def filled_queue(backend: Backend) -> str:
     name = await backend.queue()
     broker = backend.broker()
     async with broker.connect():
@@ -55,26 +55,25 @@ async def filled(backend: Backend) -> str:
     return name
 
 
-async def test_a_drain_releases_what_waits_before_the_handler_ends(backend: Backend, clock: Clock) -> None:
-    """The others are ready for somebody else while the handler that runs still runs; none of them has lost a try."""
-    name = await filled(backend)
+async def test_drain_releases_queued_deliveries_while_a_handler_is_running(backend: Backend, clock: Clock) -> None:
+    name = await filled_queue(backend)
     broker = backend.broker()
-    began, go_on = trio.Event(), trio.Event()
+    started, resume = trio.Event(), trio.Event()
 
     async def handler(_: Delivery[bytes]) -> Outcome:
-        began.set()
-        await go_on.wait()
+        started.set()
+        await resume.wait()
         return Ack()
 
     with trio.fail_after(40):
         async with open_runtime(Subscription(broker.queue(name, credit=4), handler)) as runtime:
-            await began.wait()
+            await started.wait()
             await until(lambda: runtime.ledger(name).received == 4)
             runtime.drain()
             await backend.until_ready(name, 3)
-            go_on.set()
+            resume.set()
             await runtime.finished()
-    assert said(backend.trace) == [RELEASED] * 3 + [ACCEPTED]
+    assert sent_states(backend.trace) == [RELEASED] * 3 + [ACCEPTED]
     assert (runtime.ledger(name).acked, runtime.ledger(name).unsettled) == (1, 3)
     async with broker.connect():
         assert sorted((each.body, each.attempt) for each in await take(broker, name, 3)) == [
@@ -82,30 +81,31 @@ async def test_a_drain_releases_what_waits_before_the_handler_ends(backend: Back
         ]
 
 
-async def test_a_drop_releases_what_no_handler_began(backend: Backend, clock: Clock) -> None:
-    """An exception of the block drops: what a handler began goes by the detach, the others are released before it."""
-    name = await filled(backend)
+async def test_abort_releases_unstarted_deliveries(backend: Backend, clock: Clock) -> None:
+    """If the block raises, unstarted deliveries are released first. The detach then returns the one being handled."""
+    name = await filled_queue(backend)
     handler = Hanging()
     with trio.fail_after(40):
         async with dropped(Subscription(backend.broker().queue(name, credit=4), handler)) as runtime:
             await until(lambda: runtime.ledger(name).received == 4)
             await handler.has(b"a")
         await backend.until_ready(name, 4)
-    assert said(backend.trace) == [RELEASED] * 3
+    assert sent_states(backend.trace) == [RELEASED] * 3
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A goodbye of `LONG` waits as long as it takes for a drain's answer: one that came too late would be a try."""
+def long_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait longer for the reply to a drain, because a late reply would cost the messages an attempt."""
     monkeypatch.setattr(link_module, "DRAIN_TIMEOUT", WAIT_TIMEOUT)
 
 
-async def test_a_polite_drain_uses_up_no_try(backend: Backend, clock: Clock, patient: None) -> None:
-    """As often as somebody drains, the message that waited is still at its first attempt."""
-    name = await filled(backend)
+async def test_repeated_graceful_drains_use_no_attempts(
+    backend: Backend, clock: Clock, long_drain_timeout: None
+) -> None:
+    name = await filled_queue(backend)
     for _ in range(3):
         broker = backend.broker()
-        async with broker.connect(), broker.queue(name).attach("s", never_lost, LONG) as link:
+        async with broker.connect(), broker.queue(name).attach("s", never_lost, CLOSE_TIMEOUT) as link:
             while len(await link.receive(4)) < 1:
                 pass
             link.stop()
@@ -115,9 +115,8 @@ async def test_a_polite_drain_uses_up_no_try(backend: Backend, clock: Clock, pat
 
 
 @backends("embedded", "4.3-classic")
-async def test_what_comes_behind_the_drain_is_released(backend: Backend, clock: Clock) -> None:
-    """Deliveries that were never taken, also those that come while the link stops, are not left to the detach."""
-    name = await filled(backend)
+async def test_deliveries_arriving_after_stop_are_released(backend: Backend, clock: Clock) -> None:
+    name = await filled_queue(backend)
     broker = backend.broker()
     async with broker.connect(), broker.queue(name).attach("s", never_lost, 5.0) as link:
         receiver = link._receiver  # type: ignore[attr-defined]
@@ -125,13 +124,13 @@ async def test_what_comes_behind_the_drain_is_released(backend: Backend, clock: 
         link.stop()
         await until(lambda: not receiver.outstanding)
         await backend.until_ready(name, 4)
-    assert set(said(backend.trace)) <= {RELEASED}
+    assert set(sent_states(backend.trace)) <= {RELEASED}
     async with broker.connect():
         assert [each.attempt for each in await take(broker, name, 4)] == [1] * 4
 
 
-async def on_the_way(backend: Backend, name: str, link: Link[bytes]) -> Wire:
-    """Let the broker send all of the queue, and keep that on the wire."""
+async def hold_in_transit(backend: Backend, name: str, link: Link[bytes]) -> Wire:
+    """Make the broker send the whole queue, and hold the transfers before they reach the client."""
     wire = backend.wires[-1]
     wire.deafen()
     receiver = link._receiver  # type: ignore[attr-defined]
@@ -140,30 +139,29 @@ async def on_the_way(backend: Backend, name: str, link: Link[bytes]) -> Wire:
     return wire
 
 
-async def test_a_goodbye_waits_for_what_is_on_its_way(backend: Backend, clock: Clock, patient: None) -> None:
-    """A detach that overtook it would be a try to 4.3 classic; the drain's answer tells that nothing more comes."""
-    name = await filled(backend)
+async def test_close_waits_for_deliveries_in_transit(backend: Backend, clock: Clock, long_drain_timeout: None) -> None:
+    """A 4.3 classic queue would count an early detach as an attempt. The drain reply follows the last transfer."""
+    name = await filled_queue(backend)
     broker = backend.broker()
     async with broker.connect(), trio.open_nursery() as nursery:
 
-        async def hear_the_drain(wire: Wire) -> None:
+        async def resume_after_drain(wire: Wire) -> None:
             await until(lambda: any(flow.drain for flow in backend.trace(FLOW, ours=True)))
             wire.hear()
 
-        async with broker.queue(name).attach("s", never_lost, LONG) as link:
-            wire = await on_the_way(backend, name, link)
-            nursery.start_soon(hear_the_drain, wire)
+        async with broker.queue(name).attach("s", never_lost, CLOSE_TIMEOUT) as link:
+            wire = await hold_in_transit(backend, name, link)
+            nursery.start_soon(resume_after_drain, wire)
         await backend.until_ready(name, 4)
-    assert said(backend.trace) == [RELEASED] * 4
+    assert sent_states(backend.trace) == [RELEASED] * 4
     broker = backend.broker()
     async with broker.connect():
         assert [each.attempt for each in await take(broker, name, 4)] == [1] * 4
 
 
 @backends("embedded", "4.3-classic")
-async def test_a_goodbye_waits_no_longer_than_it_may(backend: Backend, clock: Clock) -> None:
-    """A peer that does not answer a drain is left all the same, within the goodbye: the messages are ready again."""
-    name = await filled(backend)
+async def test_close_detaches_if_the_drain_is_not_answered(backend: Backend, clock: Clock) -> None:
+    name = await filled_queue(backend)
     broker = backend.broker()
     async with broker.connect(), trio.open_nursery() as nursery:
         leave = trio.Event()
@@ -171,22 +169,21 @@ async def test_a_goodbye_waits_no_longer_than_it_may(backend: Backend, clock: Cl
 
         async def attached() -> None:
             async with broker.queue(name).attach("s", never_lost, 60.0) as link:
-                wires.append(await on_the_way(backend, name, link))
+                wires.append(await hold_in_transit(backend, name, link))
                 await leave.wait()
 
         nursery.start_soon(attached)
         await until(lambda: bool(wires))
         leave.set()
-        with trio.fail_after(WAIT_TIMEOUT):  # a third of the goodbye
+        with trio.fail_after(WAIT_TIMEOUT):  # a third of the close timeout
             await backend.until_ready(name, 4)
         wires[0].hear()
-    assert set(said(backend.trace)) <= {RELEASED}
+    assert set(sent_states(backend.trace)) <= {RELEASED}
 
 
 @backends("embedded", "4.3-quorum")
-async def test_a_batch_that_never_began_is_released(backend: Backend, clock: Clock) -> None:
-    """A drain that comes while a batch still fills up gives its deliveries back before the link's end."""
-    name = await filled(backend)
+async def test_drain_releases_an_incomplete_batch(backend: Backend, clock: Clock) -> None:
+    name = await filled_queue(backend)
 
     async def handler(_: list[Delivery[bytes]]) -> Outcome:
         raise LeftError
@@ -198,16 +195,15 @@ async def test_a_batch_that_never_began_is_released(backend: Backend, clock: Clo
             runtime.drain()
             await runtime.finished()
         await backend.until_ready(name, 4)
-    assert said(backend.trace) == [RELEASED] * 4
+    assert sent_states(backend.trace) == [RELEASED] * 4
 
 
 @backends("embedded", "4.3-quorum")
-async def test_at_most_once_nothing_is_released_that_was_accepted(backend: Backend, clock: Clock) -> None:
-    """What was accepted on arrival is gone; nothing is said of it a second time."""
-    name = await filled(backend)
+async def test_at_most_once_does_not_release_accepted_deliveries(backend: Backend, clock: Clock) -> None:
+    name = await filled_queue(backend)
     handler = Hanging()
     async with dropped(Subscription(backend.broker().queue(name, settle=AT_MOST_ONCE, credit=2), handler)) as runtime:
         await until(lambda: runtime.ledger(name).received >= 2)
         await handler.has(b"a")
-    assert set(said(backend.trace)[:2]) == {ACCEPTED}
-    assert RELEASED not in said(backend.trace)[:2]
+    assert set(sent_states(backend.trace)[:2]) == {ACCEPTED}
+    assert RELEASED not in sent_states(backend.trace)[:2]

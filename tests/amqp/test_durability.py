@@ -85,7 +85,7 @@ async def test_dead_letter(backend: Backend, tmp_path: Path, origin: str, durabl
 
 
 @backends("embedded", "4.3-classic")
-async def test_dead_letter_made_durable_keeps_priority_and_drops_ttl(backend: Backend, clock: Clock | None) -> None:
+async def test_dead_letter_made_durable_keeps_priority_and_loses_ttl(backend: Backend, clock: Clock | None) -> None:
     name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
     async with open_runtime(Subscription(broker.queue(name), Handler({b"x": [Retry()]}), policy=policy)):
@@ -122,7 +122,7 @@ def pretending(product: str, **options: bool | None) -> tuple[EmbeddedBroker, Am
 
 
 @rabbits
-async def test_plain_publishes_warn_once_where_a_restart_loses_them(
+async def test_plain_publishes_warn_once_if_a_restart_would_lose_them(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     names, broker = [await backend.queue(), await backend.queue()], backend.broker()

@@ -1,4 +1,4 @@
-"""links.amqp.embedded: the same matrix of dispositions as on RabbitMQ, over the real wire, in virtual time."""
+"""The embedded broker handles dispositions as RabbitMQ does. Tested at the protocol level, in virtual time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from links.amqp.engine.events import (
 )
 from links.amqp.wire.sections import split
 from links.amqp.wire.values import Timestamp
-from tests.support.amqp_client import client, message, seen, told
+from tests.support.amqp_client import accept_next, body_and_count, client, message
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -42,12 +42,12 @@ MATRIX = {
     "close": ("close", 0, False),
     "connection drop": ("drop", 1, False),
 }
-"""What is said of the first of three messages; with which delivery-count it is back at the head; or dead-lettered."""
+"""The action on the first of three messages, its delivery-count if requeued, and whether it is dead-lettered."""
 
 
 @pytest.mark.parametrize("how", MATRIX)
-async def test_the_matrix(how: str, autojump_clock: trio.testing.MockClock) -> None:
-    said, count, buried = MATRIX[how]
+async def test_disposition_matrix(how: str, autojump_clock: trio.testing.MockClock) -> None:
+    action, count, dead_lettered = MATRIX[how]
     broker = EmbeddedBroker(policies={"q": QueuePolicy(dead_letter="dead")})
     async with broker.running():
         for body in (b"m1", b"m2", b"m3"):
@@ -55,54 +55,54 @@ async def test_the_matrix(how: str, autojump_clock: trio.testing.MockClock) -> N
         async with client(broker) as first:
             receiver = await first.receiver("q", 1)
             [arrival] = await receiver.receive(1)
-            assert told(arrival) == (b"m1", None)
-            if isinstance(said, Disposition):
-                receiver.settle(arrival, said)
+            assert body_and_count(arrival) == (b"m1", None)
+            if isinstance(action, Disposition):
+                receiver.settle(arrival, action)
                 await receiver.proved()
-            elif said == "detach":
+            elif action == "detach":
                 receiver.detach()
                 await receiver.detached()
-            elif said == "end":
+            elif action == "end":
                 first.session.end()
                 await first.session.ended()
-            elif said == "drop":
+            elif action == "drop":
                 broker.peers[0].sever()
         async with client(broker) as second:
             receiver = await second.receiver("q", 10)
-            assert await seen(receiver, 2 if count is None else 3) == [
+            assert await accept_next(receiver, 2 if count is None else 3) == [
                 *([] if count is None else [(b"m1", count)]),
                 (b"m2", None),
                 (b"m3", None),
             ]
             await receiver.proved()
             assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-            if buried:
-                assert await seen(await second.receiver("dead", 1), 1) == [(b"m1", 1)]
+            if dead_lettered:
+                assert await accept_next(await second.receiver("dead", 1), 1) == [(b"m1", 1)]
             else:
                 assert broker.ready("dead") == []
 
 
 async def test_a_hundred_retries_are_counted(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
+    async with broker.running(), client(broker) as conn:
         broker.publish("q", message(b"x"))
-        receiver = await at.receiver("q", 1)
+        receiver = await conn.receiver("q", 1)
         counts = []
         for _ in range(100):
             [arrival] = await receiver.receive(1)
-            counts.append(told(arrival)[1])
+            counts.append(body_and_count(arrival)[1])
             receiver.settle(arrival, FAILED)
             receiver.grant(1)
         assert counts == [None, *range(1, 100)]
 
 
-async def test_the_delivery_limit_sends_to_the_dead_letter(autojump_clock: trio.testing.MockClock) -> None:
-    """Limit 2: three deliveries, then the dead letter, as on RabbitMQ; without a dead letter it is gone."""
+async def test_delivery_limit_dead_letters_the_message(autojump_clock: trio.testing.MockClock) -> None:
+    """As on RabbitMQ, a limit of 2 allows three deliveries. Without a dead-letter queue the message is discarded."""
     for target in ("dead", None):
         broker = EmbeddedBroker(default=QueuePolicy(dead_letter=target, delivery_limit=2))
-        async with broker.running(), client(broker) as at:
+        async with broker.running(), client(broker) as conn:
             broker.publish("q", message(b"x"))
-            receiver = await at.receiver("q", 10)
+            receiver = await conn.receiver("q", 10)
             for _ in range(3):
                 [arrival] = await receiver.receive(1)
                 receiver.settle(arrival, FAILED)
@@ -111,13 +111,13 @@ async def test_the_delivery_limit_sends_to_the_dead_letter(autojump_clock: trio.
             assert len(broker.ready("dead")) == (1 if target else 0)
 
 
-async def test_a_delivery_time_holds_a_message_back(autojump_clock: trio.testing.MockClock) -> None:
-    """An hour in milliseconds of real time, with the true frames; others overtake it, and it is counted."""
+async def test_delivery_time_delays_redelivery(autojump_clock: trio.testing.MockClock) -> None:
+    """A message that is due sooner is redelivered first, and each redelivery is counted."""
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
+    async with broker.running(), client(broker) as conn:
         for body in (b"late", b"soon"):
             broker.publish("q", message(body))
-        receiver = await at.receiver("q", 10)
+        receiver = await conn.receiver("q", 10)
         late, soon = await receiver.receive(2)
         start = trio.current_time()
         for arrival, delay in ((late, 3600), (soon, 60)):
@@ -128,14 +128,14 @@ async def test_a_delivery_time_holds_a_message_back(autojump_clock: trio.testing
         times = []
         for expected in ((b"soon", 1), (b"late", 1)):
             [arrival] = await receiver.receive(1)
-            assert told(arrival) == expected
+            assert body_and_count(arrival) == expected
             receiver.settle(arrival)
             times.append(trio.current_time() - start)
-        assert times == pytest.approx([60, 3600], abs=20)  # less what real time has passed since `due` was computed
+        assert times == pytest.approx([60, 3600], abs=20)  # real time has passed since `due` was computed
         await receiver.proved()
 
 
-async def test_consumers_compete_in_turn_by_credit(autojump_clock: trio.testing.MockClock) -> None:
+async def test_consumers_are_served_round_robin_within_their_credit(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker()
     async with broker.running(), client(broker) as one, client(broker) as other:
         receivers = [await one.receiver("q", 100), await other.receiver("q", 100), await other.receiver("q", 2)]
@@ -148,10 +148,9 @@ async def test_consumers_compete_in_turn_by_credit(autojump_clock: trio.testing.
 
 
 async def test_unsettled_never_exceeds_credit(autojump_clock: trio.testing.MockClock) -> None:
-    """A-5.4."""
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
-        receiver = await at.receiver("q", 2)
+    async with broker.running(), client(broker) as conn:
+        receiver = await conn.receiver("q", 2)
         for number in range(3):
             broker.publish("q", message(b"%d" % number))
         await trio.sleep(1)
@@ -159,11 +158,13 @@ async def test_unsettled_never_exceeds_credit(autojump_clock: trio.testing.MockC
         receiver.settle(receiver.arrived[0], RELEASED)
         receiver.grant(1)
         await trio.sleep(1)
-        assert [told(each)[0] for each in receiver.arrived] == [b"0", b"1", b"0"]
+        assert [body_and_count(each)[0] for each in receiver.arrived] == [b"0", b"1", b"0"]
 
 
 @pytest.mark.parametrize(("address", "topic"), [("news", True), ("topic://news", False)])
-async def test_a_topic_goes_to_everybody(address: str, topic: bool, autojump_clock: trio.testing.MockClock) -> None:
+async def test_topic_delivers_to_every_subscriber(
+    address: str, topic: bool, autojump_clock: trio.testing.MockClock
+) -> None:
     broker = EmbeddedBroker()
     async with broker.running(), client(broker) as one, client(broker) as other:
         receivers = [await each.receiver(address, 10, topic=topic) for each in (one, other)]
@@ -171,31 +172,30 @@ async def test_a_topic_goes_to_everybody(address: str, topic: bool, autojump_clo
         for body in (b"a", b"b"):
             assert await (await sender.send(message(body))).answered() == ACCEPTED
         for receiver in receivers:
-            assert await seen(receiver, 2) == [(b"a", None), (b"b", None)]
+            assert await accept_next(receiver, 2) == [(b"a", None), (b"b", None)]
         receivers[0].detach()
         await receivers[0].detached()
         await (await sender.send(message(b"c"))).answered()
-        assert await seen(receivers[1], 1) == [(b"c", None)]
+        assert await accept_next(receivers[1], 1) == [(b"c", None)]
         assert not broker.store.queues
 
 
-async def test_a_subscription_has_retries_of_its_own(autojump_clock: trio.testing.MockClock) -> None:
+async def test_topic_retry_affects_only_its_subscriber(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
-        one, other = [await at.receiver("news", 10, topic=True) for _ in range(2)]
+    async with broker.running(), client(broker) as conn:
+        one, other = [await conn.receiver("news", 10, topic=True) for _ in range(2)]
         broker.publish("news", message(b"x"))
         [arrival] = await one.receive(1)
         one.settle(arrival, FAILED)
-        assert await seen(one, 1) == [(b"x", 1)]
-        assert await seen(other, 1) == [(b"x", None)]
+        assert await accept_next(one, 1) == [(b"x", 1)]
+        assert await accept_next(other, 1) == [(b"x", None)]
 
 
-async def test_our_own_message_has_no_header_until_it_comes_again(autojump_clock: trio.testing.MockClock) -> None:
-    """K-77: a first delivery goes out as it came."""
+async def test_header_section_is_added_only_on_redelivery(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
+    async with broker.running(), client(broker) as conn:
         raw = message(b"x")
-        receiver, sender = await at.receiver("q", 10), await at.sender("q")
+        receiver, sender = await conn.receiver("q", 10), await conn.sender("q")
         await (await sender.send(raw)).answered()
         [arrival] = await receiver.receive(1)
         assert arrival.raw == raw
@@ -216,13 +216,13 @@ async def test_our_own_message_has_no_header_until_it_comes_again(autojump_clock
         ),
     ],
 )
-def test_a_count_is_spliced_in(header: bytes, kept: bytes) -> None:
+def test_delivery_count_is_spliced_into_the_header(header: bytes, kept: bytes) -> None:
     for count in (0, 3, 300):
-        again = with_delivery_count(message(b"x", header), count)
-        assert kept in again[:20]
-        assert (split(again).body, split(again).delivery_count) == (b"x", count)
-        assert again.endswith(message(b"x"))
+        updated = with_delivery_count(message(b"x", header), count)
+        assert kept in updated[:20]
+        assert (split(updated).body, split(updated).delivery_count) == (b"x", count)
+        assert updated.endswith(message(b"x"))
 
 
-def test_a_count_of_what_cannot_be_read_is_left_out() -> None:
+def test_undecodable_message_gets_no_delivery_count() -> None:
     assert with_delivery_count(b"\xff\x00garbage", 3) == b"\xff\x00garbage"

@@ -1,4 +1,4 @@
-"""links.amqp.embedded: refusals, bounds, weather, and what a test may look at."""
+"""The embedded broker's refusals, limits, fault injection and inspection API."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ from links.amqp.engine.events import (
     State,
 )
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from tests.support.amqp_client import client, message, seen, told
+from tests.support.amqp_client import accept_next, body_and_count, client, message
 
 pytestmark = pytest.mark.amqp
 
 
 async def test_an_attach_is_refused_on_request(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
+    async with broker.running(), client(broker) as conn:
         broker.refuse("q", Condition("amqp:unauthorized-access", "not yours"))
-        for attach in (at.receiver, at.sender):
+        for attach in (conn.receiver, conn.sender):
             with pytest.raises(LinkRefused, match="not yours"):
                 await attach("q")
         broker.refuse("q", None)
-        await at.receiver("q")
+        await conn.receiver("q")
 
 
-async def test_a_message_that_is_too_long_is_refused(autojump_clock: trio.testing.MockClock) -> None:
-    """Our own sender does not send it; to a client that does not look at the limit the broker says no."""
+async def test_oversized_message_is_refused(autojump_clock: trio.testing.MockClock) -> None:
+    """The sender checks the limit first. If a client ignores the limit, the broker rejects the message."""
     broker = EmbeddedBroker(max_message=100_000)
-    async with broker.running(), client(broker) as at:
-        sender = await at.sender("q")
+    async with broker.running(), client(broker) as conn:
+        sender = await conn.sender("q")
         with pytest.raises(LinkRefused, match="the message is 200000 bytes, over the broker's limit of 100000 bytes"):
             await sender.send(b"x" * 200_000)
         sender.max_message = None
@@ -59,18 +59,18 @@ async def test_a_message_that_is_too_long_is_refused(autojump_clock: trio.testin
         assert broker.ready("q") == []
 
 
-async def test_big_messages_go_both_ways_within_the_bound(autojump_clock: trio.testing.MockClock) -> None:
-    """What is sent ahead of the last write is bounded, whatever credit a client gives."""
+async def test_write_buffer_is_bounded_with_large_messages(autojump_clock: trio.testing.MockClock) -> None:
+    """The bound holds however much credit the client grants."""
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
-        sender, receiver = await at.sender("q"), await at.receiver("q", 1000)
-        most = 0
+    async with broker.running(), client(broker) as conn:
+        sender, receiver = await conn.sender("q"), await conn.receiver("q", 1000)
+        peak = 0
         deliver = broker.peers[0].deliver
 
         def watched(consumer: Consumer, message: Message) -> None:
-            nonlocal most
+            nonlocal peak
             deliver(consumer, message)
-            most = max(most, broker.peers[0].buffered)
+            peak = max(peak, broker.peers[0].buffered)
 
         broker.peers[0].deliver = watched  # type: ignore[method-assign]
         bodies = [bytes([number]) * 400_000 for number in range(30)]
@@ -82,16 +82,16 @@ async def test_big_messages_go_both_ways_within_the_bound(autojump_clock: trio.t
             while len(got) < 30:
                 got += [each.raw for each in await receiver.receive(30)]
         assert sorted(got) == bodies
-        assert most < 1_500_000
+        assert peak < 1_500_000
 
 
 @pytest.mark.slow
-async def test_a_client_that_only_reads_slowly_costs_no_more_than_the_bound(
+async def test_write_buffer_is_bounded_with_a_slow_reader(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     broker = EmbeddedBroker()
-    async with broker.running(), client(broker) as at:
-        await at.receiver("q", 100_000)
+    async with broker.running(), client(broker) as conn:
+        await conn.receiver("q", 100_000)
         await trio.sleep(1)
         broker.peers[0].freeze()
         for _ in range(10_000):
@@ -106,28 +106,28 @@ async def test_a_client_that_only_reads_slowly_costs_no_more_than_the_bound(
         assert broker.unsettled("q") == 20_000
 
 
-async def test_a_drop_gives_back_in_the_order_of_the_queue(autojump_clock: trio.testing.MockClock) -> None:
+async def test_lost_connection_requeues_messages_in_order(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker()
     async with broker.running():
         for number in range(6):
             broker.publish("q", message(b"%d" % number))
         async with client(broker) as one:
             receiver = await one.receiver("q", 4)
-            taken = await receiver.receive(4)
-            receiver.settle(taken[1])
+            arrivals = await receiver.receive(4)
+            receiver.settle(arrivals[1])
             await receiver.proved()
             broker.peers[0].sever()
             with pytest.raises(ConnectionBroken):
                 await receiver.until_broken()
         async with client(broker) as other:
-            found = await seen(await other.receiver("q", 10), 5)
+            found = await accept_next(await other.receiver("q", 10), 5)
         assert found == [(b"0", 1), (b"2", 1), (b"3", 1), (b"4", None), (b"5", None)]
 
 
-async def test_dispositions_are_kept_for_a_look(autojump_clock: trio.testing.MockClock) -> None:
+async def test_latest_dispositions_are_kept_for_inspection(autojump_clock: trio.testing.MockClock) -> None:
     broker = EmbeddedBroker(keep=3)
-    async with broker.running(), client(broker) as at:
-        receiver = await at.receiver("q", 10)
+    async with broker.running(), client(broker) as conn:
+        receiver = await conn.receiver("q", 10)
         for number in range(5):
             broker.publish("q", message(b"%d" % number))
         await trio.sleep(1)
@@ -135,25 +135,25 @@ async def test_dispositions_are_kept_for_a_look(autojump_clock: trio.testing.Moc
         for arrival in await receiver.receive(5):
             receiver.settle(arrival, REJECTED)
         await receiver.proved()
-        assert [(said.address, said.disposition) for said in broker.dispositions] == [("q", REJECTED)] * 3
+        assert [(record.address, record.disposition) for record in broker.dispositions] == [("q", REJECTED)] * 3
     assert broker.peers == []
 
 
-async def test_many_connections_at_once_lose_nothing(autojump_clock: trio.testing.MockClock) -> None:
-    """Weather: clients that come, take, fail and are cut; every message is accepted at last."""
+async def test_concurrent_connections_lose_no_messages(autojump_clock: trio.testing.MockClock) -> None:
+    """Every message is eventually accepted, although clients fail deliveries and disconnect."""
     broker = EmbeddedBroker()
     done: set[bytes] = set()
 
     async def worker(seed: int) -> None:
-        dice = random.Random(seed)  # noqa: S311
+        rng = random.Random(seed)  # noqa: S311
         while broker.ready("q") or broker.unsettled("q"):
-            async with client(broker) as at:
+            async with client(broker) as conn:
                 with trio.move_on_after(0.5 + seed / 10):
-                    receiver = await at.receiver("q", 7)
+                    receiver = await conn.receiver("q", 7)
                     while True:
                         for arrival in await receiver.receive(7):
-                            body = told(arrival)[0]
-                            if dice.random() < 0.7:
+                            body = body_and_count(arrival)[0]
+                            if rng.random() < 0.7:
                                 receiver.settle(arrival)
                                 await receiver.proved()
                                 done.add(body)
@@ -161,7 +161,7 @@ async def test_many_connections_at_once_lose_nothing(autojump_clock: trio.testin
                                 receiver.settle(arrival, (FAILED, RELEASED)[seed % 2])
                             receiver.grant(1)
                 if seed % 2:
-                    at.connection.abort("cut by the test")
+                    conn.connection.abort("cut by the test")
 
     async with broker.running():
         for number in range(200):
@@ -172,11 +172,11 @@ async def test_many_connections_at_once_lose_nothing(autojump_clock: trio.testin
                     nursery.start_soon(partial(worker, seed))
         await trio.sleep(100)
         assert (broker.ready("q"), broker.unsettled("q"), broker.peers) == ([], 0, [])
-        assert sum(said.disposition == ACCEPTED for said in broker.dispositions) == 200
-        assert len(done) > 150  # the rest was accepted, and the proof was cut off
+        assert sum(record.disposition == ACCEPTED for record in broker.dispositions) == 200
+        assert len(done) > 150  # the others were accepted, but their confirmation was interrupted
 
 
-async def test_it_listens_on_loopback_alone() -> None:
+async def test_broker_listens_only_on_loopback() -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         assert url.startswith("amqp://127.0.0.1:")
@@ -184,7 +184,7 @@ async def test_it_listens_on_loopback_alone() -> None:
             EmbeddedBroker().connect_in_memory()
 
 
-async def test_an_exception_of_the_block_leaves_bare() -> None:
+async def test_exception_from_the_block_is_not_wrapped_in_a_group() -> None:
     for enter in (EmbeddedBroker().running, EmbeddedBroker().serve):
         with pytest.raises(ZeroDivisionError):
             async with enter():

@@ -1,4 +1,4 @@
-"""Clients that nobody here wrote, in processes of their own, against links.amqp.embedded over loopback TCP."""
+"""Third-party clients in subprocesses, against the embedded broker over loopback TCP."""
 
 from __future__ import annotations
 
@@ -94,16 +94,16 @@ async def run_client(program: str, *arguments: str) -> None:
     assert (done.returncode, done.stdout.decode().splitlines()[-1:]) == (0, ["done"]), done.stdout.decode()
 
 
-async def test_protons_blocking_client() -> None:
+async def test_proton_blocking_client() -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await run_client(BLOCKING, url, "200", "ANONYMOUS")
     assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
-    assert [said.disposition for said in broker.dispositions] == [ACCEPTED] * 200
+    assert [record.disposition for record in broker.dispositions] == [ACCEPTED] * 200
 
 
-async def test_protons_blocking_client_logs_in_by_plain() -> None:
-    """Proton has no PLAIN on its listening side: these frames are ours."""
+async def test_proton_blocking_client_with_sasl_plain() -> None:
+    """Proton has no server-side PLAIN, so the embedded broker implements these frames itself."""
     broker = EmbeddedBroker(users={"guest": "secret"}, anonymous=False)
     async with broker.serve() as url:
         await run_client(BLOCKING, url, "3", "PLAIN", "user=guest", "password=secret")
@@ -113,14 +113,14 @@ async def test_protons_blocking_client_logs_in_by_plain() -> None:
             await run_client(BLOCKING, url, "3", "ANONYMOUS")
 
 
-async def test_protons_container() -> None:
+async def test_proton_container() -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
         await run_client(CONTAINER, url, "300", "q")
     assert (broker.ready("q"), broker.unsettled("q")) == ([], 0)
 
 
-async def test_two_containers_and_our_own_connection_at_once() -> None:
+async def test_proton_containers_and_client_connection_run_concurrently() -> None:
     broker = EmbeddedBroker(policies={"ours": QueuePolicy(dead_letter="dead")})
     async with broker.serve() as url, trio.open_nursery() as nursery:
         for queue in ("one", "other"):
@@ -143,16 +143,16 @@ async def test_two_containers_and_our_own_connection_at_once() -> None:
         failed = rejected = 0
         while rejected < 100:
             for arrival in await receiver.receive(20):
-                again = split(arrival.raw).delivery_count is not None
-                receiver.settle(arrival, REJECTED if again else FAILED)
+                redelivered = split(arrival.raw).delivery_count is not None
+                receiver.settle(arrival, REJECTED if redelivered else FAILED)
                 receiver.grant(1)
-                failed, rejected = failed + (not again), rejected + again
+                failed, rejected = failed + (not redelivered), rejected + redelivered
         assert await receiver.proved(30.0)
         assert (failed, broker.unsettled("ours"), len(broker.ready("dead"))) == (100, 0, 100)
         connection.close()
 
 
-async def test_a_process_that_is_killed_gives_its_messages_back_counted() -> None:
+async def test_messages_of_a_killed_client_are_requeued_and_counted() -> None:
     broker = EmbeddedBroker()
     program = BLOCKING.replace("    receiver.accept()\n", "").replace(
         'connection.close()\nprint("done")', "import os; os.kill(os.getpid(), 9)"

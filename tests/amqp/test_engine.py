@@ -1,4 +1,4 @@
-"""links.amqp.engine.engine: two engines back to back, bytes of one into the other; no trio, no socket."""
+"""The protocol engine, tested by connecting two engines back to back without I/O."""
 
 from __future__ import annotations
 
@@ -51,17 +51,21 @@ def pair() -> Pair:
 # --- the connection
 
 
-def test_both_ends_learn_what_the_other_says_when_it_opens() -> None:
+def test_open_exchanges_settings() -> None:
     pair = make_pair(
         client=Settings("client", hostname="vhost:shop", properties={"product": "us", "n": 3}),
         server=Settings("server", capabilities=("ANONYMOUS-RELAY",), max_frame=4096, properties={"version": "4.3.6"}),
     )
     pair.open()
-    [opened] = [event for event in pair.heard if isinstance(event, Opened)]
+    [opened] = [event for event in pair.client_events if isinstance(event, Opened)]
     assert (opened.container, opened.capabilities, opened.max_frame) == ("server", ("ANONYMOUS-RELAY",), 4096)
     assert opened.properties == {"version": "4.3.6"}
-    [asked] = [event for event in pair.asked if isinstance(event, Opened)]
-    assert (asked.container, asked.hostname, asked.properties) == ("client", "vhost:shop", {"product": "us", "n": 3})
+    [client_open] = [event for event in pair.server_events if isinstance(event, Opened)]
+    assert (client_open.container, client_open.hostname, client_open.properties) == (
+        "client",
+        "vhost:shop",
+        {"product": "us", "n": 3},
+    )
 
 
 def test_a_close_is_answered(pair: Pair) -> None:
@@ -72,7 +76,7 @@ def test_a_close_is_answered(pair: Pair) -> None:
     assert pair.client.data_to_send() == b""
 
 
-def test_a_close_brings_its_reason_and_everything_is_dead(pair: Pair) -> None:
+def test_remote_close_reports_its_reason_and_invalidates_handles(pair: Pair) -> None:
     delivered = pair.delivered(2)
     pair.server.close(Condition("amqp:connection:forced", "by the operator"))
     assert pair.take() == [Closed(Condition("amqp:connection:forced", "by the operator"))]
@@ -84,8 +88,8 @@ def test_a_close_brings_its_reason_and_everything_is_dead(pair: Pair) -> None:
     assert pair.client.data_to_send() == b""
 
 
-def test_a_session_too_many_is_refused() -> None:
-    """Proton says nothing but a line on stderr, and never opens it; RabbitMQ allows 64."""
+def test_session_beyond_channel_max_is_refused() -> None:
+    """Proton would only print to stderr and never open the session. RabbitMQ allows 64."""
     pair = make_pair()
     lib.pn_transport_set_channel_max(pair.server._transport, 3)
     first = pair.open()
@@ -108,7 +112,7 @@ def test_the_end_of_the_stream_is_a_failure(pair: Pair) -> None:
 @pytest.mark.parametrize(
     "garbage", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x00\x09\x01", b"\x15\x03\x01\x00\x02"]
 )
-def test_a_peer_that_speaks_something_else_is_a_refusal(garbage: bytes) -> None:
+def test_wrong_protocol_is_a_refusal(garbage: bytes) -> None:
     for login in (None, Login()):
         client = Engine(Settings("client", login=login))
         client.open()
@@ -136,7 +140,7 @@ def test_there_is_no_credit_before_the_remote_attach(pair: Pair) -> None:
     assert pair.took() == [CreditGranted(theirs, 10, False)]
 
 
-def test_a_refused_attach_has_no_source_and_then_a_reason(pair: Pair) -> None:
+def test_refused_attach_has_no_source_and_the_detach_has_the_reason(pair: Pair) -> None:
     session = pair.open()
     link = pair.client.attach_receiver(session, Terminus("missing"))
     assert link is not None
@@ -150,7 +154,7 @@ def test_a_refused_attach_has_no_source_and_then_a_reason(pair: Pair) -> None:
 
 
 def test_an_attach_may_be_refused_by_the_end_of_its_session(pair: Pair) -> None:
-    """RabbitMQ 4.0 and 3.10 do so."""
+    """RabbitMQ 4.0 and 3.10 refuse links this way."""
     session = pair.open()
     pair.client.attach_receiver(session, Terminus("missing"))
     pair.took()
@@ -160,30 +164,30 @@ def test_an_attach_may_be_refused_by_the_end_of_its_session(pair: Pair) -> None:
     assert pair.client.attach_receiver(session, Terminus("missing")) is None
 
 
-def test_both_ends_may_have_the_same_name_in_both_directions(pair: Pair) -> None:
-    """RabbitMQ's /management wants a pair of links with one name."""
+def test_sender_and_receiver_can_share_a_name(pair: Pair) -> None:
+    """RabbitMQ's /management node requires such a link pair."""
     session = pair.open()
-    out = pair.client.attach_sender(
+    sender = pair.client.attach_sender(
         session, Terminus("/management"), source="me", name="pair", properties={"paired": True}, presettled=True
     )
     pair.accept()
-    back = pair.client.attach_receiver(session, Terminus("/management"), target="me", name="pair")
+    receiver = pair.client.attach_receiver(session, Terminus("/management"), target="me", name="pair")
     [request] = [event for event in pair.took() if isinstance(event, LinkRequested)]
     assert (request.source, request.target) == (Terminus("/management"), Terminus("me"))
-    assert out is not None
-    assert back is not None
-    assert (out.name, back.name) == ("pair", "pair")
+    assert sender is not None
+    assert receiver is not None
+    assert (sender.name, receiver.name) == ("pair", "pair")
 
 
 # --- deliveries
 
 
 def test_each_outcome_is_one_settled_disposition_on_the_wire(pair: Pair) -> None:
-    """Retry is *modified* with delivery-failed (A-1.10); *rejected* has no condition (A-1.6)."""
+    """A retry is *modified* with delivery-failed, and *rejected* has no error condition."""
     delivered = pair.delivered(5)
-    said = [ACCEPTED, FAILED, REJECTED, RELEASED, Disposition(State.MODIFIED, undeliverable=True)]
+    dispositions = [ACCEPTED, FAILED, REJECTED, RELEASED, Disposition(State.MODIFIED, undeliverable=True)]
     states = []
-    for arrival, disposition in zip(delivered.arrivals, said, strict=True):
+    for arrival, disposition in zip(delivered.arrivals, dispositions, strict=True):
         assert pair.client.settle(arrival, disposition)
         pair.shuttle()
         [frame] = pair.written
@@ -196,10 +200,10 @@ def test_each_outcome_is_one_settled_disposition_on_the_wire(pair: Pair) -> None
     assert states[2] == b"\x00\x53\x25\x45"
     assert states[3] == b"\x00\x53\x26\x45"
     assert states[4] == b"\x00\x53\x27\xc0\x03\x02\x42\x41"
-    assert [event.disposition for event in pair.took() if isinstance(event, DispositionOf)] == said
+    assert [event.disposition for event in pair.took() if isinstance(event, DispositionOf)] == dispositions
 
 
-def test_a_modified_may_carry_annotations(pair: Pair) -> None:
+def test_modified_outcome_can_carry_annotations(pair: Pair) -> None:
     delivered = pair.delivered(1)
     later = Disposition(State.MODIFIED, failed=True, annotations={"x-opt-delivery-time": Timestamp(1_800_000_000_000)})
     pair.client.settle(delivered.arrivals[0], later)
@@ -228,8 +232,8 @@ def test_a_delivery_is_settled_once(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("how", ["detach", "end", "close", "detach, end, close", "server detaches", "server ends"])
-def test_nothing_is_said_of_an_unsettled_delivery(pair: Pair, how: str) -> None:
-    """Proton settles what it frees: that must never reach the wire."""
+def test_teardown_sends_no_disposition_for_unsettled_deliveries(pair: Pair, how: str) -> None:
+    """Proton settles deliveries when it frees them. Those dispositions must not be sent."""
     delivered = pair.delivered(3)
     pair.client.settle(delivered.arrivals[1])
     for step in how.split(", "):
@@ -249,13 +253,13 @@ def test_nothing_is_said_of_an_unsettled_delivery(pair: Pair, how: str) -> None:
     pair.client.close()
     pair.shuttle()
     assert pair.codes().count(DISPOSITION) == 1
-    if how != "server ends":  # there it crosses the end
+    if how != "server ends":  # otherwise the disposition arrives after the session has ended
         outcomes = [event.number for event in pair.took() if isinstance(event, DispositionOf)]
         assert outcomes == [delivered.numbers[1]]
 
 
-def test_what_arrived_is_a_copy(pair: Pair) -> None:
-    """Proton's binaries are views of memory that it uses again."""
+def test_received_payload_is_copied(pair: Pair) -> None:
+    """Proton returns views of buffers that it reuses."""
     delivered = pair.delivered(20, lambda number: bytes([number]) * 1000)
     raws = [arrival.raw for arrival in delivered.arrivals]
     for number in range(20):
@@ -267,14 +271,14 @@ def test_what_arrived_is_a_copy(pair: Pair) -> None:
     assert raws == [bytes([number]) * 1000 for number in range(20)]
 
 
-def test_what_is_no_message_arrives_as_it_is(pair: Pair) -> None:
-    """Proton decodes garbage without an error, and an empty message; whoever reads the sections says what they are."""
+def test_malformed_message_is_delivered_unchanged(pair: Pair) -> None:
+    """Proton silently decodes garbage as an empty message, so validation is left to the section parser."""
     raws = [b"", b"\xff\x00garbage", b"\x00Su\xa0\x01a\x00Su\xa0\x01b"]
     assert [each.raw for each in pair.delivered(3, lambda number: raws[number]).arrivals] == raws
 
 
 def test_tags_need_not_be_text(pair: Pair) -> None:
-    """RabbitMQ's are binary, and no UTF-8 from the 128th delivery on."""
+    """RabbitMQ's delivery tags are binary, and are invalid UTF-8 from the 128th delivery on."""
     delivered = pair.delivered(300)
     assert len(delivered.arrivals) == 300
 
@@ -285,8 +289,8 @@ def test_three_megabytes_in_many_frames(pair: Pair) -> None:
     assert [arrival.raw for arrival in delivered.arrivals] == [big, b"small"]
 
 
-def part_of_a_message(pair: Pair, theirs: LinkHandle, raw: bytes) -> object:
-    """The server sends the beginning of a message."""
+def send_partial(pair: Pair, theirs: LinkHandle, raw: bytes) -> object:
+    """Send the start of a message from the server."""
     tag = b"part"
     delivery = lib.pn_delivery(theirs.pointer, (len(tag), ffi.from_buffer(tag)))
     lib.pn_link_send(theirs.pointer, ffi.from_buffer(raw), len(raw))
@@ -294,17 +298,17 @@ def part_of_a_message(pair: Pair, theirs: LinkHandle, raw: bytes) -> object:
     return delivery
 
 
-def test_an_aborted_delivery_is_told_and_spends_a_credit(pair: Pair) -> None:
+def test_aborted_delivery_is_reported_and_consumes_credit(pair: Pair) -> None:
     session = pair.open()
     link, theirs = pair.receiver(session)
     pair.client.grant(link, 3)
     pair.shuttle()
     pair.server.send(theirs, b"before")
-    delivery = part_of_a_message(pair, theirs, b"x" * 200_000)
-    pair.heard = [event for event in pair.heard if isinstance(event, Arrived)]
-    [arrived] = pair.heard
+    delivery = send_partial(pair, theirs, b"x" * 200_000)
+    pair.client_events = [event for event in pair.client_events if isinstance(event, Arrived)]
+    [arrived] = pair.client_events
     assert isinstance(arrived, Arrived)
-    pair.heard = []
+    pair.client_events = []
     assert link.partial is not None
     lib.pn_delivery_abort(delivery)
     assert pair.take() == [Aborted(link)]
@@ -315,7 +319,7 @@ def test_an_aborted_delivery_is_told_and_spends_a_credit(pair: Pair) -> None:
     assert [each.raw for each in arrived.arrivals] == [b"after"]
 
 
-def test_a_message_that_is_too_long_ends_its_link() -> None:
+def test_oversized_message_detaches_its_link() -> None:
     pair = make_pair(client=Settings("client", max_message=100_000))
     session = pair.open()
     link, theirs = pair.receiver(session)
@@ -328,7 +332,7 @@ def test_a_message_that_is_too_long_ends_its_link() -> None:
     assert detached.condition.name == "amqp:link:message-size-exceeded"
 
 
-def test_presettled_deliveries_say_so(pair: Pair) -> None:
+def test_presettled_deliveries_are_marked_settled(pair: Pair) -> None:
     session = pair.open()
     link = pair.client.attach_sender(session, Terminus("orders"), presettled=True)
     assert link is not None
@@ -352,7 +356,7 @@ def test_credit_is_spent_by_deliveries_and_not_by_settling(pair: Pair) -> None:
     assert [event.credit for event in pair.took() if isinstance(event, CreditGranted)] == [1]
 
 
-def test_a_drain_takes_the_rest_of_the_credit_back(pair: Pair) -> None:
+def test_drain_revokes_the_remaining_credit(pair: Pair) -> None:
     session = pair.open()
     link, theirs = pair.receiver(session)
     pair.client.grant(link, 5)
@@ -375,15 +379,15 @@ def test_outcomes_come_back_to_the_sender(pair: Pair) -> None:
     pair.take()
     numbers = [pair.client.send(link, b"m%d" % number) for number in range(3)]
     [arrived] = [event for event in pair.took() if isinstance(event, Arrived)]
-    why = Disposition(State.REJECTED, condition=Condition("amqp:not-allowed", "no"))
-    for arrival, disposition in zip(arrived.arrivals, (ACCEPTED, RELEASED, why), strict=True):
+    rejection = Disposition(State.REJECTED, condition=Condition("amqp:not-allowed", "no"))
+    for arrival, disposition in zip(arrived.arrivals, (ACCEPTED, RELEASED, rejection), strict=True):
         pair.server.settle(arrival, disposition)
     outcomes = {event.number: event.disposition for event in pair.take() if isinstance(event, DispositionOf)}
-    assert outcomes == dict(zip(numbers, (ACCEPTED, RELEASED, why), strict=True))
+    assert outcomes == dict(zip(numbers, (ACCEPTED, RELEASED, rejection), strict=True))
 
 
 def test_dispositions_are_written_before_the_credit_that_they_free(pair: Pair) -> None:
-    """Proton would write the flow first: unsettled above the limit, and a retry not at the head of its queue."""
+    """Proton would write the flow first. That would exceed the unsettled limit and let messages overtake a retry."""
     delivered = pair.delivered(2)
     for arrival in delivered.arrivals:
         pair.client.settle(arrival, FAILED)

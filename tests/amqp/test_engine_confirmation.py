@@ -1,4 +1,4 @@
-"""links.amqp.engine.engine: what ends a drain and proves a settlement, time, garbage, and memory."""
+"""The protocol engine's drains, echo confirmations, idle timeouts, malformed input and memory use."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def pair() -> Pair:
 # --- drain
 
 
-def test_a_drain_is_over_when_the_credit_is_used_up(pair: Pair) -> None:
-    """The sender of proton says nothing then, and need not."""
+def test_drain_completes_when_the_credit_is_used_up(pair: Pair) -> None:
+    """In this case a sender need not reply, and Proton does not."""
     session = pair.open()
     link, theirs = pair.receiver(session)
     pair.client.grant(link, 2)
@@ -68,7 +68,7 @@ def test_a_drain_is_over_when_the_credit_is_used_up(pair: Pair) -> None:
 # --- echo
 
 
-def test_an_echo_goes_behind_the_dispositions_and_changes_no_credit(pair: Pair) -> None:
+def test_echo_follows_the_dispositions_and_leaves_credit_unchanged(pair: Pair) -> None:
     delivered = pair.delivered(3)
     for arrival in delivered.arrivals:
         pair.client.settle(arrival)
@@ -85,7 +85,7 @@ def test_an_echo_goes_behind_the_dispositions_and_changes_no_credit(pair: Pair) 
     assert pair.server.credit(delivered.theirs) == 7
 
 
-def test_an_echo_is_answered_and_proves_what_went_before() -> None:
+def test_echo_reply_confirms_earlier_dispositions() -> None:
     pair = answering()
     delivered = pair.delivered(4)
     for round_ in range(1, 4):
@@ -94,7 +94,7 @@ def test_an_echo_is_answered_and_proves_what_went_before() -> None:
         assert pair.take() == [EchoConfirmed(delivered.link, number)]
         outcomes = [event for event in pair.took() if isinstance(event, DispositionOf)]
         assert [event.number for event in outcomes] == [delivered.numbers[round_]]
-        pair.client.grant(delivered.link, 1)  # the session's numbers are right after the answer, too
+        pair.client.grant(delivered.link, 1)  # the session counters are still correct after the reply
         pair.shuttle()
         assert pair.server.credit(delivered.theirs) == round_
     assert pair.client.credit(delivered.link) == 3
@@ -102,8 +102,8 @@ def test_an_echo_is_answered_and_proves_what_went_before() -> None:
     assert kinds(pair.take()) == [Arrived]
 
 
-def test_one_echo_of_a_link_is_on_its_way_at_a_time(pair: Pair) -> None:
-    """Its answer would be taken for that of the one before. A server that answers none: the second is never written."""
+def test_link_has_at_most_one_outstanding_echo(pair: Pair) -> None:
+    """Two replies could be confused. This server never replies, so the second echo is never written."""
     delivered = pair.delivered(1)
     first = pair.client.echo(delivered.link)
     pair.shuttle()
@@ -113,7 +113,7 @@ def test_one_echo_of_a_link_is_on_its_way_at_a_time(pair: Pair) -> None:
     assert sum(wants_echo(frame) for frame in pair.written if frame.code == FLOW) == 1
 
 
-def test_an_echo_of_each_link_and_of_several_sessions() -> None:
+def test_echoes_on_several_links_and_sessions() -> None:
     pair = answering()
     sessions = [pair.open(), *(pair.client.begin() for _ in range(3))]
     pairs = [pair.receiver(session) for session in sessions for _ in range(2)]
@@ -128,7 +128,7 @@ def test_an_echo_of_each_link_and_of_several_sessions() -> None:
     assert [pair.client.credit(ours) for ours, _ in pairs] == list(range(8))
 
 
-def test_an_echo_of_a_link_that_is_gone_is_nothing(pair: Pair) -> None:
+def test_echo_on_a_detached_link_sends_nothing(pair: Pair) -> None:
     delivered = pair.delivered(1)
     pair.client.detach(delivered.link)
     pair.shuttle()
@@ -137,8 +137,8 @@ def test_an_echo_of_a_link_that_is_gone_is_nothing(pair: Pair) -> None:
     assert FLOW not in pair.codes()
 
 
-def says(pair: Pair, delivery_count: int, credit: int, *, drain: bool = False) -> list[object]:
-    """What the client makes of such a flow of the peer, for its first link."""
+def feed_flow(pair: Pair, delivery_count: int, credit: int, *, drain: bool = False) -> list[object]:
+    """Feed the client a flow for its first link, and return the resulting confirmations."""
     flow = flow_frame(
         0, b"\x43", incoming=0, outgoing=9, window=100, delivery_count=delivery_count, credit=credit, drain=drain
     )
@@ -147,8 +147,10 @@ def says(pair: Pair, delivery_count: int, credit: int, *, drain: bool = False) -
 
 
 @pytest.mark.parametrize("asked_for", [True, False])
-def test_a_flow_that_was_said_before_the_echo_proves_nothing(pair: Pair, asked_for: bool) -> None:
-    """It has a lower limit: delivery-count + link-credit. A higher one was said behind it, asked for or not."""
+def test_flow_sent_before_the_echo_confirms_nothing(pair: Pair, asked_for: bool) -> None:
+    """An earlier flow has a lower limit (delivery-count + link-credit). Any flow that reaches the new limit
+    confirms.
+    """
     delivered = pair.delivered(3)
     pair.client.settle(delivered.arrivals[0])
     pair.client.grant(delivered.link, 2)
@@ -156,14 +158,14 @@ def test_a_flow_that_was_said_before_the_echo_proves_nothing(pair: Pair, asked_f
         pair.shuttle()
     number = pair.client.echo(delivered.link)
     pair.shuttle()
-    assert says(pair, 3, 1) == []
-    assert says(pair, 2, 2) == []
-    assert says(pair, 4, 1) == [EchoConfirmed(delivered.link, number)]
-    assert says(pair, 5, 0) == []
+    assert feed_flow(pair, 3, 1) == []
+    assert feed_flow(pair, 2, 2) == []
+    assert feed_flow(pair, 4, 1) == [EchoConfirmed(delivered.link, number)]
+    assert feed_flow(pair, 5, 0) == []
 
 
-def test_each_flow_asks_while_an_echo_is_on_its_way(pair: Pair) -> None:
-    """RabbitMQ puts a later flow in the place of one that waits, and forgets that an echo was asked for."""
+def test_every_flow_requests_an_echo_while_one_is_outstanding(pair: Pair) -> None:
+    """RabbitMQ replaces a queued flow with a later one, which would lose the echo request."""
     delivered = pair.delivered(3)
     pair.client.settle(delivered.arrivals[0])
     pair.client.grant(delivered.link, 1)
@@ -175,14 +177,13 @@ def test_each_flow_asks_while_an_echo_is_on_its_way(pair: Pair) -> None:
     pair.shuttle()
     assert [wants_echo(frame) for frame in pair.written if frame.code == FLOW] == [True]
     pair.codes()
-    assert says(pair, 3, 2) == [EchoConfirmed(delivered.link, number)]
+    assert feed_flow(pair, 3, 2) == [EchoConfirmed(delivered.link, number)]
     pair.client.grant(delivered.link, 1)
     pair.shuttle()
     assert [wants_echo(frame) for frame in pair.written if frame.code == FLOW] == [False]
 
 
-def test_credit_that_is_due_carries_the_echo(pair: Pair) -> None:
-    """One flow, not two."""
+def test_pending_credit_and_echo_share_one_flow(pair: Pair) -> None:
     delivered = pair.delivered(2)
     pair.client.settle(delivered.arrivals[0])
     pair.client.grant(delivered.link, 1)
@@ -192,7 +193,7 @@ def test_credit_that_is_due_carries_the_echo(pair: Pair) -> None:
 
 
 def test_no_echo_is_written_before_a_drain_is_answered(pair: Pair) -> None:
-    """A drain moves no limit, so its answer could be taken for that of the echo."""
+    """A drain does not change the limit, so its reply could be mistaken for the echo reply."""
     delivered = pair.delivered(1)
     pair.client.grant(delivered.link, 2)
     pair.client.drain(delivered.link)
@@ -201,29 +202,28 @@ def test_no_echo_is_written_before_a_drain_is_answered(pair: Pair) -> None:
     number = pair.client.echo(delivered.link)
     pair.shuttle()
     assert not any(wants_echo(frame) for frame in pair.written if frame.code == FLOW)
-    assert says(pair, 3, 0, drain=True) == []
+    assert feed_flow(pair, 3, 0, drain=True) == []
     pair.shuttle()
     assert [wants_echo(frame) for frame in pair.written if frame.code == FLOW][-1:] == [True]
-    assert says(pair, 3, 0) == [EchoConfirmed(delivered.link, number)]
+    assert feed_flow(pair, 3, 0) == [EchoConfirmed(delivered.link, number)]
 
 
 def test_limits_are_serial_numbers() -> None:
-    """RabbitMQ 4.0.5 begins to count just below the end of 32 bits."""
+    """RabbitMQ 4.0.5 starts counting just below 2**32."""
     assert reaches(2, 0xFFFFFFFE)
     assert not reaches(0xFFFFFFFE, 2)
     assert reaches(7, 7)
 
 
 @pytest.mark.parametrize("size", [1, 3, 7, 1000])
-def test_attaches_and_flows_are_picked_out_of_pieces(size: int) -> None:
-    """Whatever the pieces are cut into, and whatever passes between."""
+def test_frame_picker_finds_attaches_and_flows_at_any_chunk_size(size: int) -> None:
     flow = flow_frame(3, b"\x52\x01", incoming=0, outgoing=0, window=1, delivery_count=7, credit=5)
     attach = packed(ATTACH, [b"\xa1\x01x", b"\x43", b"\x42"], 2)
     transfer = packed(TRANSFER, [b"\x43"], 1)
     heartbeat = b"\x00\x00\x00\x08\x02\x00\x00\x00"
     stream = b"".join((b"AMQP\x00\x01\x00\x00", heartbeat, attach, transfer * 3, heartbeat, flow, heartbeat, flow))
-    watch = FramePicker()
-    found = [frame for at in range(0, len(stream), size) for frame in watch.feed(stream[at : at + size])]
+    picker = FramePicker()
+    found = [frame for offset in range(0, len(stream), size) for frame in picker.feed(stream[offset : offset + size])]
     assert [(frame.channel, frame.code, frame.raw) for frame in found] == [
         (2, ATTACH, attach),
         (3, FLOW, flow),
@@ -232,11 +232,11 @@ def test_attaches_and_flows_are_picked_out_of_pieces(size: int) -> None:
     assert link_state(found[1]) == (1, 12, False)
 
 
-# --- time
+# --- idle timeout
 
 
-def test_a_peer_that_never_says_a_word_is_noticed() -> None:
-    """Proton's own tick does nothing before the first byte."""
+def test_peer_that_never_sends_times_out() -> None:
+    """Proton's idle timer does not start until the first byte arrives."""
     client = Engine(Settings("client", idle_timeout=10.0))
     client.open()
     client.data_to_send()
@@ -250,13 +250,13 @@ def test_a_peer_that_never_says_a_word_is_noticed() -> None:
     assert (failed.condition.name, failed.refused) == ("amqp:resource-limit-exceeded", False)
 
 
-def test_a_peer_that_falls_silent_is_noticed_within_twice_the_idle_timeout(pair: Pair) -> None:
+def test_silent_peer_is_detected_within_twice_the_idle_timeout(pair: Pair) -> None:
     pair = make_pair(client=Settings("client", idle_timeout=10.0), server=Settings("server", idle_timeout=10.0))
     now = 0.0
     pair.client.tick(now)
     pair.server.tick(now)
     pair.open()
-    while now < 100.0:  # both live: heartbeats keep the connection
+    while now < 100.0:  # heartbeats keep the connection open
         now = min(filter(None, (pair.client.tick(now), pair.server.tick(now))))
         pair.shuttle()
     assert pair.client.ended is None
@@ -269,35 +269,35 @@ def test_a_peer_that_falls_silent_is_noticed_within_twice_the_idle_timeout(pair:
 # --- robustness
 
 
-def test_bytes_may_come_in_any_pieces() -> None:
-    dice = random.Random(7)  # noqa: S311
+def test_input_can_be_split_anywhere() -> None:
+    rng = random.Random(7)  # noqa: S311
     for _ in range(20):
         pair = answering()
-        whole = pair.server.receive_bytes
+        receive = pair.server.receive_bytes
 
-        def in_pieces(data: bytes | bytearray, whole: Callable[[bytes], None] = whole) -> None:
-            at = 0
-            while at < len(data):
-                size = dice.randrange(1, 40)
-                whole(bytes(data[at : at + size]))
-                at += size
+        def in_pieces(data: bytes | bytearray, receive: Callable[[bytes], None] = receive) -> None:
+            offset = 0
+            while offset < len(data):
+                size = rng.randrange(1, 40)
+                receive(bytes(data[offset : offset + size]))
+                offset += size
 
         pair.server.receive_bytes = in_pieces  # type: ignore[method-assign]
         delivered = pair.delivered(5)
         for arrival in delivered.arrivals:
-            pair.client.settle(arrival, dice.choice([ACCEPTED, FAILED, REJECTED]))
+            pair.client.settle(arrival, rng.choice([ACCEPTED, FAILED, REJECTED]))
         pair.client.echo(delivered.link)
         assert kinds(pair.take()) == [EchoConfirmed]
         assert len([event for event in pair.took() if isinstance(event, DispositionOf)]) == 5
 
 
-def test_any_garbage_after_the_open_is_a_failure_and_never_a_crash() -> None:
-    dice = random.Random(11)  # noqa: S311
+def test_garbage_after_open_fails_the_connection_without_raising() -> None:
+    rng = random.Random(11)  # noqa: S311
     for _ in range(sized(fast=30, full=100, long=300)):
         pair = make_pair()
         pair.delivered(2)
-        good = b"\x00\x00\x00\x1a\x02\x00\x00\x00" if dice.random() < 0.5 else b""
-        pair.client.receive_bytes(good + dice.randbytes(dice.randrange(8, 200)))
+        good = b"\x00\x00\x00\x1a\x02\x00\x00\x00" if rng.random() < 0.5 else b""
+        pair.client.receive_bytes(good + rng.randbytes(rng.randrange(8, 200)))
         pair.client.receive_eof()
         pair.client.data_to_send()
         assert any(isinstance(event, Failed | Closed) for event in pair.client.events())
@@ -313,7 +313,7 @@ def test_memory_is_flat_over_messages_links_and_connections(pair: Pair) -> None:
     try:
         resident()
     except OSError:
-        pytest.skip("no /proc here")
+        pytest.skip("requires /proc")
     session = pair.open()
 
     def work() -> None:

@@ -1,4 +1,4 @@
-"""Bad weather that one scene shows: the embedded broker over a cable that fails, in virtual time."""
+"""Network faults between a client and the embedded broker, in virtual time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.amqp
 
 
 @attrs.define
-class Scene:
+class Environment:
     server: EmbeddedBroker
     nursery: trio.Nursery
     cables: list[Cable] = attrs.field(factory=list[Cable])
@@ -40,50 +40,50 @@ class Scene:
     def broker(self) -> AmqpBroker:
         return AmqpBroker("amqp://localhost", connect=self.connect)
 
-    def there(self, queue: str) -> list[bytes]:
-        return [letter.body for letter in self.server.ready(queue)]
+    def ready_bodies(self, queue: str) -> list[bytes]:
+        return [message.body for message in self.server.ready(queue)]
 
 
 @asynccontextmanager
-async def scene() -> AsyncGenerator[Scene, None]:
+async def environment() -> AsyncGenerator[Environment, None]:
     server = EmbeddedBroker()
     async with server.running(), trio.open_nursery() as nursery:
-        yield Scene(server, nursery)
+        yield Environment(server, nursery)
         nursery.cancel_scope.cancel()
 
 
-async def test_publishes_that_wait_keep_their_order(autojump_clock: trio.testing.MockClock) -> None:
-    """A-8.2, K-75: the credit of 256 is on the wire and breaks; what waits was not sent, and goes in order."""
+async def test_queued_publishes_keep_their_order_across_a_reconnect(autojump_clock: trio.testing.MockClock) -> None:
+    """The 256 publishes that had credit fail. The others were not sent yet, so they use the next connection."""
     broken: list[int] = []
-    async with scene() as at:
-        broker = at.broker()
+    async with environment() as env:
+        broker = env.broker()
 
         async def publish(number: int, *, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114
             task_status.started()
             try:
-                await broker.publisher("orders").publish(b"%d" % number)  # each has a publisher of its own
+                await broker.publisher("orders").publish(b"%d" % number)  # a separate publisher each time
             except LinkBroken:
                 broken.append(number)
 
         async with connected(broker):
             await broker.publisher("orders").publish(b"first")
-            at.cables[0].out.freeze()
+            env.cables[0].out.freeze()
             async with trio.open_nursery() as nursery:
                 for number in range(300):
                     await nursery.start(publish, number)
                 await trio.sleep(1.0)
                 assert not broken
-                at.cables[0].cut()
+                env.cables[0].cut()
         assert sorted(broken) == [*range(256)]
-        assert at.there("orders") == [b"first", *[b"%d" % number for number in range(256, 300)]]
+        assert env.ready_bodies("orders") == [b"first", *[b"%d" % number for number in range(256, 300)]]
 
 
 @pytest.mark.parametrize("credit", [1, 2])
-async def test_a_drain_proves_what_it_has_said(credit: int, autojump_clock: trio.testing.MockClock) -> None:
-    """DESIGN 4: also where the credit is used up, so that a peer has nothing to drain and need not answer."""
-    async with scene() as at:
-        broker = at.broker()
-        subscription = Subscription(broker.queue("orders", credit=credit), slowly)
+async def test_drain_confirms_its_settlements(credit: int, autojump_clock: trio.testing.MockClock) -> None:
+    """This includes a link with no credit left, whose peer need not reply to the drain."""
+    async with environment() as env:
+        broker = env.broker()
+        subscription = Subscription(broker.queue("orders", credit=credit), slow_handler)
         async with open_runtime(subscription) as runtime:
             await broker.publisher("orders").publish(b"1")
             await trio.sleep(0.5)
@@ -93,14 +93,14 @@ async def test_a_drain_proves_what_it_has_said(credit: int, autojump_clock: trio
     assert (runtime.ledger("orders").acked, runtime.ledger("orders").received) == (1, 1)
 
 
-async def slowly(delivery: Delivery[bytes]) -> None:
+async def slow_handler(delivery: Delivery[bytes]) -> None:
     await trio.sleep(1.0)
 
 
-async def test_a_session_that_is_ended_at_once_ends_nothing_else(autojump_clock: trio.testing.MockClock) -> None:
-    """A peer on proton that hears begin and end together answers with a begin that is nobody's."""
-    async with scene() as at, trio.open_nursery() as nursery:
-        connection = ClientConnection(await at.connect(), Engine(Settings("client", login=Login(), idle_timeout=10.0)))
+async def test_ending_a_session_immediately_keeps_the_connection_open(autojump_clock: trio.testing.MockClock) -> None:
+    """If a Proton peer reads begin and end together, it replies with a begin that matches no session."""
+    async with environment() as env, trio.open_nursery() as nursery:
+        connection = ClientConnection(await env.connect(), Engine(Settings("client", login=Login(), idle_timeout=10.0)))
         nursery.start_soon(connection.run)
         await connection.opened()
         (await connection.begin()).end()

@@ -1,4 +1,4 @@
-"""A real RabbitMQ that is down for two minutes: a private node is stopped and started."""
+"""A two-minute outage of a dedicated RabbitMQ node."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.support.rabbitmq_fixtures import Node, Rabbit
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers, pytest.mark.long]
 
-DOWN: Final = 120.0
+OUTAGE_SECONDS: Final = 120.0
 
 
-async def test_a_broker_that_is_down_for_two_minutes_is_waited_for() -> None:
-    """DESIGN 4, Weather: the service waits, is *degraded*, and goes on with what was in the queue and in hand."""
-    with skip_if_unavailable("RabbitMQ 4.2"), running_server("4.2") as own:
-        rabbit, log = Rabbit(Node("4.2", own.url, own.management_url), "quorum"), Log()
+async def test_subscription_survives_a_two_minute_outage() -> None:
+    """The subscription is *degraded* during the outage, then handles both the queued and the in-flight messages."""
+    with skip_if_unavailable("RabbitMQ 4.2"), running_server("4.2") as server:
+        rabbit, log = Rabbit(Node("4.2", server.url, server.management_url), "quorum"), Log()
         rabbit.arrive()
         name = await rabbit.queue({"x-delivery-limit": -1})
         gate = trio.Event()
@@ -37,18 +37,18 @@ async def test_a_broker_that_is_down_for_two_minutes_is_waited_for() -> None:
         broker = AmqpBroker(rabbit.url, durable=True)
         subscription = Subscription(broker.queue(name, credit=2), handle, name="orders", concurrency=2)
         async with open_runtime(subscription, observers=[log]) as runtime, trio.open_nursery() as nursery:
-            for body in (b"in hand", b"too", b"in the queue"):
+            for body in (b"in flight", b"too", b"in the queue"):
                 await broker.publisher(name).publish(body)
             await until(lambda: log.running == 2)
-            await trio.to_thread.run_sync(own.stop)
+            await trio.to_thread.run_sync(server.stop)
             await until(lambda: bool(runtime.statistics()["orders"].degraded))
             gate.set()
             nursery.start_soon(broker.publisher(name).publish, b"published meanwhile")
-            await trio.sleep(DOWN)  # that is the outage, and no wait for something
+            await trio.sleep(OUTAGE_SECONDS)  # the length of the outage
             assert runtime.statistics()["orders"].degraded
             assert log.running == 0
-            own.start()  # not in a worker thread: the node would end with it
+            server.start()  # not in a worker thread: the node would end with it
             await until(lambda: runtime.ledger("orders").acked == 4, within=120.0)
             assert not runtime.statistics()["orders"].degraded
         await rabbit.until_depth(name, 0)
-        log.judge([b"in hand", b"too", b"in the queue", b"published meanwhile"], runtime, "orders")
+        log.check([b"in flight", b"too", b"in the queue", b"published meanwhile"], runtime, "orders")

@@ -1,4 +1,4 @@
-"""Peers that are mute, stopped or away, hosts in turn, links that end alone, and publishers meanwhile."""
+"""Unresponsive and unreachable brokers, host failover, single-link failures, and publishing during an outage."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from links.errors import LinkBroken, LinkRefused
 from settlement import Ack, Delivery, Outcome
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
-from tests.support.amqp_faults import Log, numbered, often, until, until_more
+from tests.support.amqp_faults import Log, allow_frequent_restarts, numbered, until, until_more
 from tests.support.amqp_fixtures import Handler, take
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
@@ -33,15 +33,14 @@ HEARTBEAT: Final = 2.0
 """The shortest that RabbitMQ accepts. How soon silence is noticed is tested in virtual time, not here."""
 
 
-# --- silence
+# --- unresponsive peers
 
 
-async def test_a_mute_server_is_noticed() -> None:
-    """A server that accepts and says nothing: the connection times out and another is tried."""
-    log, came = Log(), list[float]()
+async def test_silent_server_times_out_and_the_client_reconnects() -> None:
+    log, accept_times = Log(), list[float]()
 
     async def serve(stream: trio.SocketStream) -> None:
-        came.append(trio.current_time())
+        accept_times.append(trio.current_time())
         async for _ in stream:
             pass
 
@@ -51,15 +50,17 @@ async def test_a_mute_server_is_noticed() -> None:
         broker = AmqpBroker(f"amqp://127.0.0.1:{port}", heartbeat=0.2)
         runtime = Runtime(Subscription(broker.queue("orders"), Handler()), observers=[log])
         nursery.start_soon(runtime.run)
-        await until(lambda: bool(log.breaks(broker.name)))
-        _, event = log.breaks(broker.name)[0]
+        await until(lambda: bool(log.disconnects(broker.name)))
+        _, event = log.disconnects(broker.name)[0]
         assert "did not respond" in str(event.error)
-        await until(lambda: len(came) >= 2)
+        await until(lambda: len(accept_times) >= 2)
         nursery.cancel_scope.cancel()
 
 
-async def silent(broker: AmqpBroker, name: str, freeze: Callable[[], None], thaw: Callable[[], None]) -> None:
-    """A peer falls silent under an attached link, is noticed, and the service goes on when it speaks again."""
+async def check_freeze_and_recovery(
+    broker: AmqpBroker, name: str, freeze: Callable[[], None], thaw: Callable[[], None]
+) -> None:
+    """Freeze the peer of an attached link. Check that the client detects this and recovers after the thaw."""
     log, handler = Log(), Handler()
     subscription = Subscription(broker.queue(name), handler, name="orders")
     async with open_runtime(subscription, observers=[log]) as runtime:
@@ -67,7 +68,7 @@ async def silent(broker: AmqpBroker, name: str, freeze: Callable[[], None], thaw
         await handler.has(b"before")
         await until(lambda: runtime.ledger("orders").acked == 1)
         freeze()
-        await until_more(lambda: len(log.breaks(broker.name)), len(log.breaks(broker.name)))
+        await until_more(lambda: len(log.disconnects(broker.name)), len(log.disconnects(broker.name)))
         await until(lambda: bool(runtime.statistics()["orders"].degraded))
         thaw()
         await broker.publisher(name).publish(b"after")
@@ -79,15 +80,15 @@ async def silent(broker: AmqpBroker, name: str, freeze: Callable[[], None], thaw
 
 
 @shapes(version="4.3", kind="quorum")
-async def test_a_half_open_connection_is_noticed(rabbit: Rabbit) -> None:
-    """Neither bytes nor ends pass any more: a cable that is out, a firewall that has forgotten."""
+async def test_half_open_connection_is_detected(rabbit: Rabbit) -> None:
+    """Neither data nor a close gets through, as with an unplugged cable or an expired firewall entry."""
     name = await rabbit.queue()
     async with faulty_network(rabbit.node.host, rabbit.node.port) as network:
         broker = AmqpBroker(network.url(rabbit.url), heartbeat=HEARTBEAT)
-        await silent(broker, name, network.freeze, network.thaw)
+        await check_freeze_and_recovery(broker, name, network.freeze, network.thaw)
 
 
-STOPPED: Final = """
+BROKER_SCRIPT: Final = """
 import trio
 from links.amqp.embedded.broker import EmbeddedBroker
 
@@ -101,9 +102,9 @@ trio.run(main)
 
 
 @contextmanager
-def another_process() -> Generator[tuple[str, Callable[[int], None]], None, None]:
-    """An embedded broker in a process of its own: its URL, and how to send it a signal."""
-    process = subprocess.Popen([sys.executable, "-c", STOPPED], stdout=subprocess.PIPE, text=True)
+def broker_process() -> Generator[tuple[str, Callable[[int], None]], None, None]:
+    """Run an embedded broker in a subprocess. Yield its URL and a function that sends it a signal."""
+    process = subprocess.Popen([sys.executable, "-c", BROKER_SCRIPT], stdout=subprocess.PIPE, text=True)
     with process:
         try:
             assert process.stdout is not None
@@ -112,20 +113,20 @@ def another_process() -> Generator[tuple[str, Callable[[int], None]], None, None
             process.kill()
 
 
-async def test_a_stopped_broker_is_noticed() -> None:
-    """A process that is stopped answers nothing, though its kernel takes connections and bytes for it."""
-    with another_process() as (url, send):
+async def test_stopped_broker_is_detected() -> None:
+    """A stopped process does not reply, although the kernel still accepts connections and data for it."""
+    with broker_process() as (url, send):
         broker = AmqpBroker(url, heartbeat=HEARTBEAT)
-        await silent(broker, "orders", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
+        await check_freeze_and_recovery(broker, "orders", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
 
 
-# --- away
+# --- outages
 
 
 @pytest.mark.parametrize("seconds", [0.0, pytest.param(120.0, marks=pytest.mark.long)])
 @shapes(version="4.3", kind="quorum")
-async def test_a_broker_that_is_away_is_waited_for(rabbit: Rabbit, seconds: float) -> None:
-    """Connections are cut and refused, three times and for `seconds` at least: the service waits, then resumes."""
+async def test_subscription_resumes_after_an_outage(rabbit: Rabbit, seconds: float) -> None:
+    """Connections are refused at least three times, and for at least `seconds`."""
     name, log, handler = await rabbit.queue(), Log(), Handler()
     async with faulty_network(rabbit.node.host, rabbit.node.port) as network:
         broker = AmqpBroker(network.url(rabbit.url))
@@ -137,15 +138,15 @@ async def test_a_broker_that_is_away_is_waited_for(rabbit: Rabbit, seconds: floa
             network.refuse()
             network.cut()
             await until(lambda: bool(runtime.statistics()["orders"].degraded))
-            nursery.start_soon(broker.publisher(name).publish, b"while")  # it waits, too
-            await trio.sleep(seconds)  # that is the outage, and no wait for something
+            nursery.start_soon(broker.publisher(name).publish, b"while")  # waits for the reconnect
+            await trio.sleep(seconds)  # the length of the outage
             await until(lambda: network.refused > 2)
             assert runtime.statistics()["orders"].degraded
             assert not runtime.statistics()["orders"].attached
             assert handler.bodies == [b"before"]
             network.admit()
             await until(lambda: len(handler.bodies) == 2, within=40.0)
-            _, last = log.breaks(broker.name)[-1]
+            _, last = log.disconnects(broker.name)[-1]
             assert last.delay is not None
             await until(lambda: runtime.ledger("orders").acked == 2)
             assert not runtime.statistics()["orders"].degraded
@@ -153,32 +154,32 @@ async def test_a_broker_that_is_away_is_waited_for(rabbit: Rabbit, seconds: floa
     assert runtime.ledger("orders").balanced
 
 
-# --- hosts in turn
+# --- host failover
 
 
 @asynccontextmanager
 async def three_hosts(rabbit: Rabbit) -> AsyncGenerator[tuple[list[str], FaultyNetwork, FaultyNetwork], None]:
-    """URLs of a port where nobody listens, of a host that refuses, and of one that is well; and the last two."""
+    """Yield the URLs of a closed port, a refusing proxy and a working proxy, followed by the two proxies."""
     async with AsyncExitStack() as stack:
         refusing = await stack.enter_async_context(faulty_network(rabbit.node.host, rabbit.node.port))
         live = await stack.enter_async_context(faulty_network(rabbit.node.host, rabbit.node.port))
         refusing.refuse()
-        nobody = stack.enter_context(trio.socket.socket())
-        await nobody.bind(("127.0.0.1", 0))  # bound, and not listening
-        port = nobody.getsockname()[1]
+        unused = stack.enter_context(trio.socket.socket())
+        await unused.bind(("127.0.0.1", 0))  # bound, and not listening
+        port = unused.getsockname()[1]
         dead = live.url(rabbit.url).replace(f":{live.port}", f":{port}")
         yield [dead, refusing.url(rabbit.url), live.url(rabbit.url)], refusing, live
 
 
 @shapes(version="4.3", kind="quorum")
-async def test_hosts_are_tried_in_turn_and_credit_is_given_to_each(
+async def test_reconnect_rotates_through_hosts_and_restores_credit(
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 4: each life goes on with the next host; what a handler answers after its life says nothing to the next.
+    """An outcome from an earlier connection is not sent on the new one.
 
-    The first handler shields itself over the cut, and answers `Ack`: its message comes again all the same.
+    The first handler is shielded across the disconnect and returns `Ack`, but its message is still redelivered.
     """
-    often(monkeypatch)
+    allow_frequent_restarts(monkeypatch)
     name, log = await rabbit.queue({"x-delivery-limit": -1}), Log()
     attempts: list[int] = []
     late, cut = trio.Event(), trio.Event()
@@ -199,28 +200,34 @@ async def test_hosts_are_tried_in_turn_and_credit_is_given_to_each(
         async with open_runtime(subscription, observers=[log]) as runtime:
             await broker.publisher(name).publish(b"late")
             await late.wait()
-            for life in range(1, 4):
-                assert (live.connections, refusing.connections) == (life, 0)
+            for generation in range(1, 4):
+                assert (live.connections, refusing.connections) == (generation, 0)
                 for number in range(5):  # more than there is credit
-                    await broker.publisher(name).publish(b"%d.%d" % (life, number))
-                await until_more(lambda: len(log.handled), life * 5)
-                if life > 1:  # it may have come behind the others, and comes a third time unless its answer was seen
-                    await until(lambda: b"late" in log.booked(FinalStatus.ACKED))
+                    await broker.publisher(name).publish(b"%d.%d" % (generation, number))
+                await until_more(lambda: len(log.handled), generation * 5)
+                if generation > 1:  # it may be handled last, and an unconfirmed ack would cause a third delivery
+                    await until(lambda: b"late" in log.recorded(FinalStatus.ACKED))
                 live.cut()
-                await until_more(lambda: broker.lives, life)
+                await until_more(lambda: broker.connection_count, generation)
                 cut.set()
             await until(lambda: runtime.ledger("orders").acked >= 1 and len(attempts) == 2)
             await rabbit.until_depth(name, 0)
             await until(lambda: not runtime.statistics()["orders"].in_flight)
-        said = [str(event.error) for _, event in log.breaks(broker.name)]
+        errors = [str(event.error) for _, event in log.disconnects(broker.name)]
     assert attempts == [1, 2]
     assert refusing.refused == 4
-    assert len([each for each in said if each.startswith(f"amqp://{urls[0].rpartition('@')[2]}: cannot connect")]) == 4
-    log.judge([b"late", *(b"%d.%d" % (life, number) for life in range(1, 4) for number in range(5))], runtime, "orders")
+    assert (
+        len([each for each in errors if each.startswith(f"amqp://{urls[0].rpartition('@')[2]}: cannot connect")]) == 4
+    )
+    log.check(
+        [b"late", *(b"%d.%d" % (generation, number) for generation in range(1, 4) for number in range(5))],
+        runtime,
+        "orders",
+    )
     assert runtime.ledger("orders").unsettled >= 1
 
 
-# --- links that end alone
+# --- single-link failures
 
 
 @pytest.mark.parametrize(
@@ -228,11 +235,11 @@ async def test_hosts_are_tried_in_turn_and_credit_is_given_to_each(
     [(("4.3", "classic"), 60), (("4.2", "classic"), 6), pytest.param(("4.0", "classic"), 6, marks=pytest.mark.long)],
     indirect=["rabbit"],
 )
-async def test_many_links_on_one_connection_and_one_that_ends_alone(rabbit: Rabbit, subscriptions: int) -> None:
-    """DESIGN 6: a session for each subscription, one for all publishers; RabbitMQ allows 64.
+async def test_failed_link_restarts_without_affecting_the_others(rabbit: Rabbit, subscriptions: int) -> None:
+    """Only the link to a deleted queue is degraded, and it recovers when the queue is declared again.
 
-    The link to a queue that is deleted starts again alone, is degraded, and is back when the queue is declared again;
-    one session too many is refused by name.
+    Each subscription uses a session, and all publishers share one. Beyond RabbitMQ's limit of 64 sessions, a
+    subscription is refused with an error that names it.
     """
     log, handler = Log(), Handler()
     names: list[str] = []
@@ -254,16 +261,16 @@ async def test_many_links_on_one_connection_and_one_that_ends_alone(rabbit: Rabb
             await handler.has(*[b"%s %d" % (name.encode(), number) for name in to if name in names[:subscriptions]])
 
         await round_(1, names)
-        assert broker.lives == 1
+        assert broker.connection_count == 1
         if subscriptions == 60:
-            await one_too_many(broker, names[subscriptions:])
+            await check_session_limit(broker, names[subscriptions:])
             await round_(2, names)
 
         await until(lambda: not any(each.in_flight for each in runtime.statistics().values()))
         victim, others = names[3], [*names[:3], *names[4:]]
         await rabbit.delete(victim)
         await until(lambda: bool(runtime.statistics()[victim].degraded))
-        await until(lambda: len(log.breaks(victim)) > 1)  # it is tried again, and refused
+        await until(lambda: len(log.disconnects(victim)) > 1)  # a reattach has been refused
         await round_(3, others)
         assert [name for name, each in runtime.statistics().items() if each.degraded] == [victim]
         await rabbit.declare(victim)
@@ -271,15 +278,15 @@ async def test_many_links_on_one_connection_and_one_that_ends_alone(rabbit: Rabb
         await round_(4, names)
         await until(lambda: not any(each.in_flight for each in runtime.statistics().values()))
         assert {name for name, each in runtime.statistics().items() if each.restarts} == {victim}
-        assert broker.lives == 1
+        assert broker.connection_count == 1
     for name in names[:subscriptions]:
         ledger = runtime.ledger(name)
         assert ledger.balanced
         assert ledger.acked == ledger.received == (3 if subscriptions == 6 else 4) - (name == victim)
 
 
-async def one_too_many(broker: AmqpBroker, names: list[str]) -> None:
-    """More subscriptions on the same connection than there are sessions."""
+async def check_session_limit(broker: AmqpBroker, names: list[str]) -> None:
+    """Check that subscriptions beyond the connection's session limit are refused."""
     with pytest.raises((LinkRefused, ExceptionGroup)) as refused:
         await Runtime(*[Subscription(broker.queue(name), Handler()) for name in names]).run()
     for error in leaves(refused.value):
@@ -288,12 +295,12 @@ async def one_too_many(broker: AmqpBroker, names: list[str]) -> None:
         assert any(name in str(error) for name in names)
 
 
-# --- publishers meanwhile
+# --- publishing during an outage
 
 
 @shapes(version="4.3", kind="quorum")
-async def test_a_publish_on_the_wire_breaks_and_one_after_it_waits(rabbit: Rabbit) -> None:
-    """K-75: the one on the wire may be there and is never sent again; the next one waits for the next life."""
+async def test_in_flight_publish_fails_and_the_next_waits_for_the_reconnect(rabbit: Rabbit) -> None:
+    """The in-flight message may have arrived, so it is never resent."""
     name = await rabbit.queue()
     async with faulty_network(rabbit.node.host, rabbit.node.port) as network:
         broker = AmqpBroker(network.url(rabbit.url))
@@ -302,31 +309,30 @@ async def test_a_publish_on_the_wire_breaks_and_one_after_it_waits(rabbit: Rabbi
             await publisher.publish(b"first")
             network.freeze_to_client()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(breaks, publisher.publish, b"on the wire")
+                nursery.start_soon(assert_publish_fails, publisher.publish, b"on the wire")
                 await rabbit.until_depth(name, 2)
                 network.refuse()
                 network.cut()
                 network.thaw()
-            with trio.move_on_after(0.05) as impatient:
+            with trio.move_on_after(0.05) as scope:
                 await publisher.publish(b"given up")
-            assert impatient.cancelled_caught
+            assert scope.cancelled_caught
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(publisher.publish, b"waits")
                 await until(lambda: network.refused > 1)
                 network.admit()
             await rabbit.until_depth(name, 3)
-    async with (again := AmqpBroker(rabbit.url)).connect():
-        assert [each.body for each in await take(again, name, 3)] == [b"first", b"on the wire", b"waits"]
+    async with (reader := AmqpBroker(rabbit.url)).connect():
+        assert [each.body for each in await take(reader, name, 3)] == [b"first", b"on the wire", b"waits"]
 
 
-async def breaks(publish: Callable[[bytes], Awaitable[object]], body: bytes) -> None:
+async def assert_publish_fails(publish: Callable[[bytes], Awaitable[object]], body: bytes) -> None:
     with pytest.raises(LinkBroken, match="may or may not have been published"):
         await publish(body)
 
 
 @shapes(kind="quorum")
-async def test_what_had_no_credit_was_not_sent_and_goes_in_order_in_the_next_life(rabbit: Rabbit) -> None:
-    """A-8.2: the peer's credit is what may be on the wire; the rest is nowhere, and keeps its order."""
+async def test_publishes_waiting_for_credit_are_sent_in_order_after_a_reconnect(rabbit: Rabbit) -> None:
     name, results = await rabbit.queue(), dict[int, str]()
     async with faulty_network(rabbit.node.host, rabbit.node.port) as network:
         broker = AmqpBroker(network.url(rabbit.url))
@@ -353,6 +359,6 @@ async def test_what_had_no_credit_was_not_sent_and_goes_in_order_in_the_next_lif
     assert 100 < len(sent) < 300
     assert sent == [*range(len(sent))]
     await rabbit.until_depth(name, 1 + 300 - len(sent))
-    async with (again := AmqpBroker(rabbit.url)).connect():
-        there = [each.body for each in await take(again, name, 1 + 300 - len(sent))]
-    assert there == [b"first", *numbered(300)[len(sent) :]]
+    async with (reader := AmqpBroker(rabbit.url)).connect():
+        bodies = [each.body for each in await take(reader, name, 1 + 300 - len(sent))]
+    assert bodies == [b"first", *numbered(300)[len(sent) :]]

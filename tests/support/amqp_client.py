@@ -61,17 +61,17 @@ async def client(broker: EmbeddedBroker) -> AsyncGenerator[Client, None]:
         connection.close()
 
 
-async def seen(receiver: Receiver, count: int) -> list[tuple[bytes, int | None]]:
-    """The next deliveries, each accepted: body and delivery-count."""
+async def accept_next(receiver: Receiver, count: int) -> list[tuple[bytes, int | None]]:
+    """Accept the next `count` deliveries, and return the body and delivery-count of each."""
     found: list[tuple[bytes, int | None]] = []
     with trio.fail_after(5):
         while len(found) < count:
             for arrival in await receiver.receive(count - len(found)):
                 receiver.settle(arrival)
-                found.append(told(arrival))
+                found.append(body_and_count(arrival))
     return found
 
 
-def told(arrival: Arrival) -> tuple[bytes, int | None]:
+def body_and_count(arrival: Arrival) -> tuple[bytes, int | None]:
     sections = split(arrival.raw)
     return sections.body, sections.delivery_count

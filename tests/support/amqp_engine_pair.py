@@ -27,12 +27,12 @@ DISPOSITION = 0x15
 
 @attrs.define
 class Pair:
-    """A client and a server; what each has heard, and the frames that the client has written."""
+    """A client and a server engine, with the events of each and the frames that the client has written."""
 
     client: Engine
     server: Engine
-    heard: list[Event] = attrs.field(factory=list[Event])
-    asked: list[Event] = attrs.field(factory=list[Event])
+    client_events: list[Event] = attrs.field(factory=list[Event])
+    server_events: list[Event] = attrs.field(factory=list[Event])
     written: list[Frame] = attrs.field(factory=list[Frame])
     frames: Frames = attrs.field(factory=Frames)
 
@@ -45,21 +45,21 @@ class Pair:
                 self.written += self.frames.feed(out)
             self.server.receive_bytes(out)
             self.client.receive_bytes(back)
-        self.heard += self.client.events()
-        self.asked += self.server.events()
+        self.client_events += self.client.events()
+        self.server_events += self.server.events()
 
     def take(self) -> list[Event]:
         self.shuttle()
-        heard, self.heard = self.heard, []
-        return heard
+        client_events, self.client_events = self.client_events, []
+        return client_events
 
     def took(self) -> list[Event]:
         self.shuttle()
-        asked, self.asked = self.asked, []
-        return asked
+        server_events, self.server_events = self.server_events, []
+        return server_events
 
     def codes(self) -> list[int]:
-        """The performatives that the client has written since the last call."""
+        """Return the performatives that the client has written since the last call."""
         written, self.written = self.written, []
         return [frame.code for frame in written if frame.code]
 
@@ -71,7 +71,7 @@ class Pair:
         return session
 
     def receiver(self, session: SessionHandle) -> tuple[LinkHandle, LinkHandle]:
-        """A receiver of the client's, and the server's end of it."""
+        """Attach a client receiver, and return the client's and the server's end of the link."""
         link = self.client.attach_receiver(session, Terminus("orders"))
         assert link is not None
         return link, self.accept()
@@ -117,6 +117,6 @@ def kinds(events: list[Event]) -> list[type[Event]]:
 
 
 def answering() -> Pair:
-    """A server that answers an echo, which proton does not."""
+    """Return a pair whose server replies to echo requests, which Proton does not do."""
     sasl = SaslServer({"guest": "secret"}, anonymous=True)
     return Pair(Engine(Settings("client")), ServerEngine(Settings("server"), sasl))

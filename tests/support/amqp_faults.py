@@ -1,4 +1,4 @@
-"""What the tests of bad weather on real brokers share: a log of what happened, and ways to fill queues and to wait."""
+"""Helpers for fault injection tests on real AMQP brokers."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from settlement import Delivery
 from settlement.ledger import Ended, FinalStatus, Took
 from tests.support.rabbitmq_fixtures import Rabbit
 
-__all__ = ["WAIT_TIMEOUT", "Log", "fill", "numbered", "often", "until", "until_more"]
+__all__ = ["WAIT_TIMEOUT", "Log", "allow_frequent_restarts", "fill", "numbered", "until", "until_more"]
 
 WAIT_TIMEOUT: Final = 30.0
-"""Seconds for anything that must happen."""
+"""Seconds to wait for an expected condition."""
 
 
 class Log:
-    """An observer that remembers when what happened, and a handler that counts."""
+    """An observer that records timestamped events. Handlers count their calls with `handling`."""
 
     def __init__(self) -> None:
         self.handled: Counter[bytes] = Counter()
         self.running = 0
         self.events: list[tuple[float, Event]] = []
-        self.takes: Counter[bytes] = Counter()
-        self.ends: dict[bytes, list[FinalStatus]] = defaultdict(list)
-        self.wrong: list[str] = []
+        self.received: Counter[bytes] = Counter()
+        self.final_statuses: dict[bytes, list[FinalStatus]] = defaultdict(list)
+        self.violations: list[str] = []
 
     def __call__(self, event: Event) -> None:
         self.events.append((trio.current_time(), event))
@@ -43,11 +43,11 @@ class Log:
             return
         for delivery in event.deliveries:
             if isinstance(event.entry, Ended):
-                self.ends[delivery.body].append(event.entry.line)
+                self.final_statuses[delivery.body].append(event.entry.line)
             elif isinstance(event.entry, Took):
-                self.takes[delivery.body] += 1
-                if FinalStatus.ACKED in self.ends[delivery.body]:
-                    self.wrong.append(f"{delivery.body!r} was booked as acked, and is here again")
+                self.received[delivery.body] += 1
+                if FinalStatus.ACKED in self.final_statuses[delivery.body]:
+                    self.violations.append(f"{delivery.body!r} was redelivered after being recorded as acked")
 
     @contextmanager
     def handling(self, delivery: Delivery[Any]) -> Generator[None, None, None]:
@@ -58,50 +58,52 @@ class Log:
         finally:
             self.running -= 1
 
-    def booked(self, line: FinalStatus) -> set[bytes]:
-        """Which have ended so."""
-        return {body for body, lines in self.ends.items() if line in lines}
+    def recorded(self, status: FinalStatus) -> set[bytes]:
+        """Return the bodies that were recorded with `status`."""
+        return {body for body, statuses in self.final_statuses.items() if status in statuses}
 
-    def breaks(self, name: str) -> list[tuple[float, Disconnected]]:
-        """When a life of this one broke."""
+    def disconnects(self, name: str) -> list[tuple[float, Disconnected]]:
+        """Return the time and event of each disconnect of `name`."""
         return [(at, event) for at, event in self.events if isinstance(event, Disconnected) and event.name == name]
 
     def attached(self, name: str) -> list[float]:
-        """When a life of this one had attached."""
+        """Return the times at which `name` attached."""
         return [at for at, event in self.events if isinstance(event, Attached) and event.name == name]
 
-    def judge(self, bodies: Sequence[bytes], runtime: Runtime, name: str) -> None:
-        """Each was handled, acked once or unknown; each repeat has its reason; the books balance."""
-        assert not self.wrong, self.wrong[:5]
+    def check(self, bodies: Sequence[bytes], runtime: Runtime, name: str) -> None:
+        """Check that each body was handled and is acked once or unknown, and that the ledger explains all repeats."""
+        assert not self.violations, self.violations[:5]
         ledger = runtime.ledger(name)
         assert ledger.balanced, ledger.deliveries
-        assert ledger.received == ledger.acked + ledger.unsettled + ledger.unknown == self.takes.total()
+        assert ledger.received == ledger.acked + ledger.unsettled + ledger.unknown == self.received.total()
         assert ledger.in_flight == 0
-        assert set(self.handled) == set(self.takes) == set(bodies)
-        for body, lines in self.ends.items():
-            assert lines.count(FinalStatus.ACKED) <= 1, f"{body!r}: {lines}"
-            assert lines.count(FinalStatus.ACKED) or FinalStatus.UNKNOWN in lines, (
-                f"{body!r} never got to its end: {lines}"
+        assert set(self.handled) == set(self.received) == set(bodies)
+        for body, statuses in self.final_statuses.items():
+            assert statuses.count(FinalStatus.ACKED) <= 1, f"{body!r}: {statuses}"
+            assert statuses.count(FinalStatus.ACKED) or FinalStatus.UNKNOWN in statuses, (
+                f"{body!r} is neither acked nor unknown: {statuses}"
             )
-            again = lines.count(FinalStatus.UNSETTLED) + lines.count(FinalStatus.UNKNOWN)
-            assert self.takes[body] - 1 <= again, f"{body!r} was taken {self.takes[body]} times: {lines}"
+            allowed_repeats = statuses.count(FinalStatus.UNSETTLED) + statuses.count(FinalStatus.UNKNOWN)
+            assert self.received[body] - 1 <= allowed_repeats, (
+                f"{body!r} was received {self.received[body]} times: {statuses}"
+            )
 
 
 async def until(condition: Callable[[], bool], within: float = WAIT_TIMEOUT) -> None:
-    """Wait for something that nobody tells of."""
+    """Poll until `condition()` is true."""
     deadline = trio.current_time() + within
     while not condition():
-        assert trio.current_time() < deadline, "it did not happen"
+        assert trio.current_time() < deadline, "timed out waiting for the condition"
         await trio.sleep(0.01)
 
 
 async def until_more(count: Callable[[], int], than: int) -> None:
-    """Wait until it counts more than so many."""
+    """Wait until `count()` exceeds `than`."""
     await until(lambda: count() > than)
 
 
 async def fill(rabbit: Rabbit, name: str, bodies: Sequence[bytes]) -> None:
-    """Publish them, over a connection of its own."""
+    """Publish `bodies` over a separate connection."""
     broker = AmqpBroker(rabbit.url)
     async with broker.connect():
         publisher = broker.publisher(name)
@@ -115,6 +117,6 @@ def numbered(count: int) -> list[bytes]:
     return [b"%d" % number for number in range(count)]
 
 
-def often(patch: pytest.MonkeyPatch) -> None:
-    """Let lives break often: so many are flapping, which a supervisor gives up."""
+def allow_frequent_restarts(patch: pytest.MonkeyPatch) -> None:
+    """Raise the restart limit, so that the supervisor tolerates frequent disconnects."""
     patch.setattr(actors.supervisor, "RestartPolicy", partial(RestartPolicy, intensity=1000, period=1.0))

@@ -1,14 +1,13 @@
-"""What the tests of links.amqp as a whole stand on: a broker under test, a handler with a script, a trace of the wire.
+"""Fixtures for end-to-end AMQP tests: a broker under test, a scripted handler and a frame trace.
 
-    async def test_this(place: Place, clock: Clock) -> None:        # once for each of `SHAPES`
-        name = await place.queue()
-        broker = place.broker()
+    async def test_this(backend: Backend, clock: Clock) -> None:    # once for each of `SHAPES`
+        name = await backend.queue()
+        broker = backend.broker()
 
-    @places("embedded", "4.3-quorum")                               # of these
-    async def test_that(place: Place, clock: Clock) -> None: ...
+    @backends("embedded", "4.3-quorum")                             # only these
+    async def test_that(backend: Backend, clock: Clock) -> None: ...
 
-`clock` is virtual where nothing but memory is between us and the broker; a test that does not ask for it hangs no
-less, but waits in real time.
+`clock` is virtual if the broker is connected through memory streams. A test that omits it runs in real time.
 """
 
 from __future__ import annotations
@@ -37,14 +36,14 @@ from tests.support.amqp_trace import Trace, Wire
 from tests.support.rabbitmq_fixtures import GIVEN, LONG_VERSION, Rabbit, count_ready, node
 
 WAIT_TIMEOUT: Final = 20.0
-"""Seconds for anything that must happen."""
+"""Seconds to wait for an expected condition."""
 
 
-# --- what is known of each broker
+# --- broker capabilities
 
 
 class Reads(Enum):
-    """How far a broker looks into what is published; what it finds wrong ends the publisher's link or session."""
+    """How much of a published message a broker parses. A parse error ends the publisher's link or session."""
 
     NOTHING = "nothing"
     TO_THE_BODY = "all sections before the body"
@@ -53,16 +52,16 @@ class Reads(Enum):
 
 @attrs.frozen(kw_only=True)
 class Can:
-    """How brokers differ; each is asserted somewhere, and stands in docs/rabbitmq.md."""
+    """The differences between brokers. Each is tested, and documented in docs/rabbitmq.md."""
 
     counts: bool = True
-    """The delivery-count grows with *modified*, delivery-failed, and when the connection broke."""
+    """The delivery-count increases after *modified* with delivery-failed, and after a lost connection."""
     counts_detach: bool = False
-    """It grows with a detach, too."""
+    """The delivery-count also increases after a detach."""
     header_at_first: bool = True
-    """The first delivery has a header section, whatever was published."""
+    """The first delivery has a header section even if the published message had none."""
     native: bool = False
-    """*modified* with a time delays."""
+    """*modified* with a delivery time delays the redelivery."""
     topics: bool = False
     reads: Reads = Reads.ALL
 
@@ -78,7 +77,7 @@ SHAPES: Final[Mapping[str, Can]] = {
     "4.0-quorum": Can(reads=Reads.TO_THE_BODY),
     "4.0-classic": Can(counts=False, reads=Reads.TO_THE_BODY),
 }
-"""`embedded`: over memory streams, in virtual time. The numbers are RabbitMQ's."""
+"""`embedded` uses memory streams and virtual time. The numbers are RabbitMQ versions."""
 _RABBITS: Final = tuple(name for name in SHAPES if not name.startswith("embedded"))
 
 
@@ -87,11 +86,11 @@ _RABBITS: Final = tuple(name for name in SHAPES if not name.startswith("embedded
 
 @attrs.define
 class Backend:
-    """One broker, and one kind of queue there."""
+    """A broker and a queue type to test against."""
 
     shape: str
     trace: Trace = attrs.field(factory=Trace)
-    """What passed on the connections that `broker()` made, in order."""
+    """The frames on all connections opened through `broker()`, in order."""
     wires: list[Wire] = attrs.field(factory=list[Wire])
     """Those connections."""
 
@@ -104,7 +103,7 @@ class Backend:
         return isinstance(self, OnRabbitMQ)
 
     def broker(self, **options: Any) -> AmqpBroker:
-        """A broker that nobody has opened; its wire is traced."""
+        """Return an unopened broker whose frames are traced."""
         return AmqpBroker(self.url, connect=self._connect, **options)
 
     async def _connect(self) -> Wire:
@@ -113,15 +112,15 @@ class Backend:
         return wire
 
     async def cut(self) -> None:
-        """Close each connection of ours without a word."""
+        """Close every client connection without an AMQP close frame."""
         for wire in self.wires:
             await trio.aclose_forcefully(wire)
 
     def address(self, name: str) -> str:
-        """A queue's address as it stands in an attach."""
+        """Return a queue's address as it appears in an attach frame."""
         return name
 
-    # --- what the two kinds of brokers do differently
+    # --- implemented by subclasses
 
     @property
     def url(self) -> str:
@@ -131,28 +130,30 @@ class Backend:
         raise NotImplementedError
 
     async def queue(self, dead_letter: str | None = None, *, limited: bool = False) -> str:
-        """A new queue; `dead_letter`: where the broker puts what it is told to get rid of. Without a delivery limit,
-        unless `limited`: then with the one that it has where nothing is said.
+        """Create a queue and return its name.
+
+        The broker moves rejected messages to `dead_letter`. The queue has the broker's default delivery limit if
+        `limited` is true, and otherwise none.
         """
         raise NotImplementedError
 
     async def ready(self, name: str) -> int:
-        """How many messages a queue has ready for whoever takes them."""
+        """Return the number of ready messages in a queue."""
         raise NotImplementedError
 
     async def until_ready(self, name: str, count: int) -> None:
-        """Wait until a queue has so many."""
+        """Wait until a queue has exactly `count` ready messages."""
         deadline = trio.current_time() + WAIT_TIMEOUT
         while (ready := await self.ready(name)) != count:
             assert trio.current_time() < deadline, f"{name} has {ready} messages ready, not {count}"
-            await trio.sleep(0.05 if self.is_rabbitmq else 0.005)  # each question to RabbitMQ opens a connection
+            await trio.sleep(0.05 if self.is_rabbitmq else 0.005)  # each poll of RabbitMQ opens a connection
 
 
 @attrs.define
 class Embedded(Backend):
     server: EmbeddedBroker = attrs.field(factory=EmbeddedBroker)
     port: int = 0
-    """0: memory streams."""
+    """The TCP port, or 0 for memory streams."""
     _count: int = 0
 
     @property
@@ -165,7 +166,7 @@ class Embedded(Backend):
         return await self.server.connect()
 
     async def queue(self, dead_letter: str | None = None, *, limited: bool = False) -> str:
-        assert limited in (False, True)  # there is no limit, anyway
+        assert limited in (False, True)  # unused: there is no default limit
         self._count += 1
         name = f"queue {self._count}"
         self.server.store.policies[name] = QueuePolicy(dead_letter)
@@ -202,11 +203,11 @@ class OnRabbitMQ(Backend):
         return await trio.to_thread.run_sync(count_ready, self.rabbit.node, name)
 
 
-# --- what goes in and what is there
+# --- publishing and inspecting messages
 
 
 async def put(broker: AmqpBroker, name: str, *raws: bytes) -> list[State]:
-    """Publish encoded messages as they stand; what the broker said of each."""
+    """Publish encoded messages unchanged, and return the broker's outcome for each."""
     outcomes: list[State] = []
     for raw in raws:
         outcome = await (await (await broker.connection.sender(Queue(name))).send(raw)).answered()
@@ -215,12 +216,12 @@ async def put(broker: AmqpBroker, name: str, *raws: bytes) -> list[State]:
     return outcomes
 
 
-def never_lost(received: Received[Any], line: FinalStatus) -> None:
-    raise AssertionError(f"{received} was lost: {line}")
+def never_lost(received: Received[Any], status: FinalStatus) -> None:
+    raise AssertionError(f"{received} was lost: {status}")
 
 
 async def take(broker: AmqpBroker, name: str, count: int) -> list[Delivery[bytes]]:
-    """The next messages of a queue; they go back when they were looked at."""
+    """Return the next `count` messages of a queue. They are not settled, so the broker requeues them."""
     found: list[Delivery[bytes]] = []
     with trio.fail_after(WAIT_TIMEOUT):
         async with broker.queue(name).attach("take", never_lost, 5.0) as link:
@@ -230,7 +231,7 @@ async def take(broker: AmqpBroker, name: str, count: int) -> list[Delivery[bytes
 
 
 def raw_of(delivery: Delivery[Any]) -> bytes:
-    """The message as it was on the wire."""
+    """Return the encoded message as it was received."""
     raw: bytes = delivery._handle.raw
     return raw
 
@@ -239,7 +240,7 @@ def raw_of(delivery: Delivery[Any]) -> bytes:
 
 
 class Handler:
-    """Remembers what it gets, and answers by the script: outcomes by body, one per call, and `Ack` when they end."""
+    """Records deliveries and returns the next scripted outcome for each body, or `Ack` if there is none."""
 
     def __init__(self, script: Mapping[bytes, Iterable[Outcome | None]] | None = None) -> None:
         self._script = {body: iter(outcomes) for body, outcomes in (script or {}).items()}
@@ -266,16 +267,16 @@ class Handler:
         return [delivery for delivery in self.deliveries if delivery.body == body]
 
     async def has(self, *bodies: bytes) -> None:
-        """Wait until each was handled, as often as it stands here."""
+        """Wait until each body has been handled at least as many times as it is listed."""
         with trio.move_on_after(WAIT_TIMEOUT):
             while Counter(bodies) - Counter(self.bodies):
                 await self._changed.wait()
             return
-        raise AssertionError(f"handled was no more than {self.bodies}, not {bodies}")
+        raise AssertionError(f"timed out waiting for {bodies}; handled only {self.bodies}")
 
 
 class Hanging(Handler):
-    """Never answers."""
+    """A handler that never returns."""
 
     async def __call__(self, delivery: Delivery[Any]) -> None:
         self.note(delivery)
@@ -283,23 +284,23 @@ class Hanging(Handler):
 
 
 class LeftError(Exception):
-    """How a block is left."""
+    """Raised to exit a block."""
 
 
 @asynccontextmanager
 async def dropped(*subscriptions: Subscription[Any]) -> AsyncGenerator[Runtime, None]:
-    """Run subscriptions beside the block; at its end what is in hand is dropped."""
-    with pytest.raises(LeftError):  # noqa: PT012 -- a scenario raises where it ends
+    """Run subscriptions during the block, then abort the runtime without draining it."""
+    with pytest.raises(LeftError):  # noqa: PT012 -- the exception must pass through the runtime
         async with open_runtime(*subscriptions) as runtime:
             yield runtime
             raise LeftError
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for something that nobody tells of."""
+    """Poll until `condition()` is true."""
     deadline = trio.current_time() + WAIT_TIMEOUT
     while not condition():
-        assert trio.current_time() < deadline, "it did not happen"
+        assert trio.current_time() < deadline, "timed out waiting for the condition"
         await trio.sleep(0.005)
 
 
@@ -307,7 +308,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 def backends(*shapes: str) -> pytest.MarkDecorator:
-    """The shapes that a test is for."""
+    """Run a test only on the given keys of `SHAPES`."""
     return pytest.mark.parametrize("shape", [_param(shape) for shape in shapes], indirect=True)
 
 
@@ -317,17 +318,17 @@ def _param(shape: str) -> Any:
 
 
 rabbits = backends(*_RABBITS)
-"""RabbitMQ alone."""
+"""Run a test only on RabbitMQ."""
 
 
 @pytest.fixture(params=[_param(shape) for shape in SHAPES])
 def shape(request: pytest.FixtureRequest) -> str:
     """A key of `SHAPES`."""
     if GIVEN and request.param in _RABBITS:
-        pytest.skip("needs the management of a RabbitMQ of ours, and TEST_AMQP_URL names another broker")
+        pytest.skip("needs a RabbitMQ node managed by the test suite, but TEST_AMQP_URL is set")
     name: str = request.param
     if name in _RABBITS:
-        node(name.partition("-")[0])  # or a skip that says why
+        node(name.partition("-")[0])  # skips the test if this version is unavailable
     return name
 
 
@@ -339,7 +340,7 @@ def clock(shape: str) -> Clock | None:
 
 @pytest.fixture
 async def backend(shape: str) -> AsyncGenerator[Backend, None]:
-    """The broker under test; what it made is deleted at the end."""
+    """Yield the broker under test, and delete the test's resources afterwards."""
     async with _opened(shape) as backend:
         yield backend
 

@@ -1,4 +1,4 @@
-"""What the tests of links.amqp.dial stand on: peers on loopback that are not what a client hopes for."""
+"""Misbehaving loopback peers for the tests of `links.amqp.dial`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import trio
 import trustme
 
 USER, PASSWORD = "wren", "hush7"
-"""In no error."""
-OTHER_BROKER: Final = b"AMQP\x00\x00\x09\x01"
+"""These must not appear in any error."""
+AMQP_091_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 
 Peer: TypeAlias = Callable[[trio.SocketStream], Awaitable[None]]
 
 
-def context_of(cert: trustme.LeafCert) -> ssl.SSLContext:
-    """A server's context."""
+def server_context(cert: trustme.LeafCert) -> ssl.SSLContext:
+    """Return a server context that presents `cert`."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     cert.configure_cert(context)
     return context
@@ -27,7 +27,7 @@ def context_of(cert: trustme.LeafCert) -> ssl.SSLContext:
 
 @asynccontextmanager
 async def listening(peer: Peer) -> AsyncGenerator[int, None]:
-    """A port on loopback, for the block."""
+    """Serve `peer` on loopback, and yield the port."""
 
     async def tolerant(stream: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
@@ -40,10 +40,10 @@ async def listening(peer: Peer) -> AsyncGenerator[int, None]:
         nursery.cancel_scope.cancel()
 
 
-def a_tls_server(context: ssl.SSLContext) -> Peer:
-    """As OpenSSL does it, with its alerts, which trio does not send; it says "hello" and stays to the client's end.
+def tls_server(context: ssl.SSLContext) -> Peer:
+    """Return a TLS peer that sends "hello" and waits for the client to close.
 
-    A client that speaks no TLS it leaves without a word.
+    Unlike `trio.SSLStream`, it sends OpenSSL's alerts. It disconnects a non-TLS client without a reply.
     """
 
     async def peer(stream: trio.SocketStream) -> None:
@@ -64,35 +64,35 @@ def a_tls_server(context: ssl.SSLContext) -> Peer:
             if wants_more and not incoming.write(await stream.receive_some()):
                 return
         if server.version() is not None:
-            await until_the_end(stream)
+            await read_until_eof(stream)
 
     return peer
 
 
-async def until_the_end(stream: trio.abc.ReceiveStream) -> None:
+async def read_until_eof(stream: trio.abc.ReceiveStream) -> None:
     while await stream.receive_some():
         pass
 
 
-def says(answer: bytes, *, stays: bool = False) -> Peer:
-    """It hears something, says this, and goes, or stays and is mute."""
+def replies(answer: bytes, *, stays: bool = False) -> Peer:
+    """Return a peer that reads once, sends `answer` and closes. With `stays`, it waits for the client to close."""
 
     async def peer(stream: trio.SocketStream) -> None:
         await stream.receive_some()
         await stream.send_all(answer)
         if stays:
-            await until_the_end(stream)
+            await read_until_eof(stream)
 
     return peer
 
 
-async def says_at_once(stream: trio.SocketStream) -> None:
+async def sends_smtp_banner(stream: trio.SocketStream) -> None:
     await stream.send_all(b"220 mail.example ESMTP\r\n")
-    await until_the_end(stream)
+    await read_until_eof(stream)
 
 
 async def closes_at_once(stream: trio.SocketStream) -> None:
-    """The other end sees an end or a reset, which is a race."""
+    """Close immediately. The client sees either EOF or a reset, depending on timing."""
 
 
 async def resets(stream: trio.SocketStream) -> None:

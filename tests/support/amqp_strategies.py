@@ -30,7 +30,7 @@ letters = st.builds(
 
 
 def sized(code: int, payload: bytes, count: int | None = None, *, long: bool = False) -> bytes:
-    """A value of variable length in one of its two forms, made here and nowhere else."""
+    """Encode a variable-width value in its short or long form, independently of the library's encoder."""
     width = 0 if count is None else 4 if long else 1
     size, counted = len(payload) + width, b"" if count is None else count.to_bytes(width)
     head = bytes((code + 0x10,)) + size.to_bytes(4) if long else bytes((code, size))

@@ -1,7 +1,4 @@
-"""What passes on a connection, frame by frame: a stream that passes bytes on and notes them.
-
-Parsed is what links.amqp itself wrote or got, so that a test sees what a peer sees.
-"""
+"""A stream wrapper that records the AMQP frames in both directions, so that tests see what the peer sees."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ _NAMES: Final[dict[int, tuple[str, ...]]] = {
     TRANSFER: ("handle", "delivery_id", "delivery_tag", "format", "settled", "more"),
     DISPOSITION: ("is_receiver", "first", "last", "settled", "state"),
 }  # fmt: skip
-"""The fields of each performative (part 2.7) that a test may ask for."""
+"""The fields of each performative (AMQP 1.0, section 2.7) that tests can read."""
 
 
 @attrs.frozen(eq=False)
@@ -39,26 +36,26 @@ class Seen:
     """One frame."""
 
     ours: bool
-    """We wrote it."""
+    """Whether the client sent the frame."""
     connection: int
-    """Which connection it passed on, 0 is the first."""
+    """The index of the connection, starting at 0."""
     channel: int
     code: int
     _fields: dict[str, Any]
     payload: bytes
-    """Of a transfer."""
+    """The message bytes of a transfer."""
     at: float
-    """On trio's clock."""
+    """The time on trio's clock."""
 
     def __getattr__(self, name: str) -> Any:
-        """A field, None where it is missing; a described value is a pair of its code and a list or a value."""
+        """Return a field, or None if it was omitted. A described value is a (descriptor code, value) pair."""
         if name not in _NAMES[self.code]:
             raise AttributeError(name)
         return self._fields.get(name)
 
     @property
     def address(self) -> str | None:
-        """Of an attach: the queue's end of the link."""
+        """The address at the broker's end of the link, for an attach frame."""
         terminus = self.source if self.is_receiver == self.ours else self.target
         address: str | None = terminus[1][0] if terminus else None
         return address
@@ -68,13 +65,13 @@ class Seen:
 
 
 class Trace:
-    """What was seen on connections, oldest first."""
+    """The recorded frames, oldest first."""
 
     def __init__(self) -> None:
         self.frames: list[Seen] = []
 
     def __call__(self, *codes: int, ours: bool | None = None) -> list[Seen]:
-        """The frames of these performatives that we wrote (`ours`), or got."""
+        """Return the frames with these performatives, optionally only those sent (`ours`) or received."""
         return [each for each in self.frames if each.code in codes and ours in (None, each.ours)]
 
     def __iter__(self) -> Iterator[Seen]:
@@ -82,7 +79,7 @@ class Trace:
 
 
 class Taking:
-    """One of our receivers, as a peer sees it: of the first link to this address."""
+    """The frames of the client's first receiving link to `address`."""
 
     def __init__(self, trace: Trace, address: str) -> None:
         self._trace = trace
@@ -109,7 +106,7 @@ class Taking:
 
     @property
     def said(self) -> dict[int, list[tuple[bool, Any]]]:
-        """By delivery: what we said of it, each with whether it settled it."""
+        """The (settled, state) pairs that the client sent, by delivery id."""
         found: dict[int, list[tuple[bool, Any]]] = {}
         for each in self:
             if each.code == DISPOSITION:
@@ -118,52 +115,52 @@ class Taking:
         return found
 
     def __iter__(self) -> Iterator[Seen]:
-        """Flows of both sides, deliveries, and what we said, in order."""
+        """Yield both sides' flows, the deliveries and the client's dispositions, in order."""
         numbers: set[int] = set()
         for each in self._trace:
-            where = each.connection, each.channel
-            if each.code == FLOW and (*where, each.handle) == (self._ours if each.ours else self._theirs):
+            session = each.connection, each.channel
+            if each.code == FLOW and (*session, each.handle) == (self._ours if each.ours else self._theirs):
                 yield each
-            elif each.code == TRANSFER and not each.ours and (*where, each.handle) == self._theirs:
+            elif each.code == TRANSFER and not each.ours and (*session, each.handle) == self._theirs:
                 if each.delivery_id is not None and each.delivery_id not in numbers:
                     numbers.add(each.delivery_id)
                     yield each
-            elif each.code == DISPOSITION and each.ours and each.is_receiver and where == self._ours[:2]:
+            elif each.code == DISPOSITION and each.ours and each.is_receiver and session == self._ours[:2]:
                 yield each
 
 
 def ids(disposition: Seen) -> range:
-    """The deliveries that it speaks of."""
+    """Return the delivery ids that a disposition covers."""
     last = disposition.first if disposition.last is None else disposition.last
     return range(disposition.first, last + 1)
 
 
 class Wire(trio.abc.Stream):
-    """A stream that notes what passes. What we write is noted before it is passed on."""
+    """A stream that records its frames. Outgoing frames are recorded before they are sent."""
 
     def __init__(self, stream: trio.abc.Stream, trace: Trace, number: int) -> None:
         self.stream = stream
         self._trace = trace
         self._number = number
         self._out, self._in = Frames(), Frames()
-        self._hears = trio.Event()
-        self._hears.set()
+        self._reading = trio.Event()
+        self._reading.set()
 
     def deafen(self) -> None:
-        """What comes waits here."""
-        self._hears = trio.Event()
+        """Hold back incoming data."""
+        self._reading = trio.Event()
 
     def hear(self) -> None:
-        """Go on."""
-        self._hears.set()
+        """Resume delivering incoming data."""
+        self._reading.set()
 
-    def _note(self, ours: bool, frames: Iterator[Frame]) -> None:
+    def _record(self, ours: bool, frames: Iterator[Frame]) -> None:
         for frame in frames:
             if frame.code in _NAMES:
-                self._trace.frames.append(_seen(ours, self._number, frame))
+                self._trace.frames.append(_parse_frame(ours, self._number, frame))
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        self._note(True, self._out.feed(bytes(data)))
+        self._record(True, self._out.feed(bytes(data)))
         await self.stream.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
@@ -171,15 +168,15 @@ class Wire(trio.abc.Stream):
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         data = await self.stream.receive_some(max_bytes)
-        await self._hears.wait()
-        self._note(False, self._in.feed(bytes(data)))
+        await self._reading.wait()
+        self._record(False, self._in.feed(bytes(data)))
         return data
 
     async def aclose(self) -> None:
         await self.stream.aclose()
 
 
-def _seen(ours: bool, connection: int, frame: Frame) -> Seen:
+def _parse_frame(ours: bool, connection: int, frame: Frame) -> Seen:
     data = bytes(frame.raw)
     start = frame.begin - frame.start
     end = skip(data, start, len(data))
@@ -192,8 +189,8 @@ def _seen(ours: bool, connection: int, frame: Frame) -> Seen:
 def _value(data: bytes, at: int) -> Any:
     kind = data[at]
     if kind == 0:
-        behind = skip(data, at + 1, len(data))
-        return scalar(data, at + 1), _value(data, behind)
+        value_start = skip(data, at + 1, len(data))
+        return scalar(data, at + 1), _value(data, value_start)
     if kind in (LIST, LIST + 0x10, 0x45):
         return [_value(data, each) for each in elements(data, at)]
     if kind in (0xC1, 0xD1):

@@ -1,17 +1,17 @@
-"""What the tests on RabbitMQ share: running nodes, and what one test has of one.
+"""Shared RabbitMQ nodes, with a separate user and queues for each test.
 
     pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
-    async def test_this(rabbit: Rabbit) -> None:            # every shape
+    async def test_this(rabbit: Rabbit) -> None:            # every version and queue type
         name = await rabbit.queue()
 
-    @shapes(version="4.3", kind="quorum")                   # of these
+    @shapes(version="4.3", kind="quorum")                   # only these
     async def test_that(rabbit: Rabbit) -> None: ...
 
-    @any_broker                                             # quorum queues; or the one broker that TEST_AMQP_URL names
+    @any_broker                                             # quorum queues, or the broker at TEST_AMQP_URL
     async def test_whatever(rabbit: Rabbit) -> None: ...
 
-Each test logs in as a user of its own, by `rabbit.url`. What it made is deleted when it has ended.
+`rabbit.url` logs in as the test's user. Resources created through `rabbit` are deleted after the test.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from tests.servers.rabbitmq import FROM_DEBIAN, VERSIONS
 from tests.support.availability import skip_if_unavailable
 
 SHAPES: Final = tuple((version, kind) for version in VERSIONS for kind in ("quorum", "classic"))
-"""Every version and kind of queue."""
+"""Every combination of version and queue type."""
 LONG_VERSION: Final = "4.0"
 """The version that is tested only under `--long`."""
 GIVEN: Final = os.environ.get("TEST_AMQP_URL", "")
-"""A broker of which no more is known than its URL."""
+"""The URL of an external broker, if one is configured."""
 
-_MUTE: Final = 0.25
-"""Seconds for which RabbitMQ waits for a quorum queue to say how many are ready; after them it says 0 itself."""
+_COUNT_TIMEOUT: Final = 0.25
+"""Seconds that RabbitMQ waits for a quorum queue's ready count before it reports 0."""
 
 
 # --- nodes
@@ -54,11 +54,11 @@ _MUTE: Final = 0.25
 @attrs.frozen
 class Node:
     version: str
-    """One of `VERSIONS`; empty: the broker that was given."""
+    """One of `VERSIONS`, or empty for an external broker."""
     url: str = attrs.field(repr=False)
-    """As guest, where it is ours."""
+    """Logs in as guest, unless the broker is external."""
     management_url: str | None = attrs.field(repr=False)
-    """None: the broker that was given."""
+    """None for an external broker."""
 
     @property
     def host(self) -> str:
@@ -75,7 +75,7 @@ def node(version: str) -> Node:
         return Node(version, *shared.addresses(f"rabbitmq-{version}"))
 
 
-# --- what a test has of a node
+# --- per-test resources
 
 
 @attrs.frozen
@@ -86,13 +86,13 @@ class Depth:
 
 @attrs.define
 class Rabbit:
-    """A node, a kind of queue, and a user of the test's own, who may do anything but manage."""
+    """A node, a queue type and a per-test user with full permissions but no management access."""
 
     node: Node
     kind: str
     """quorum or classic."""
     user: str = attrs.field(factory=lambda: f"test-{uuid.uuid4().hex[:12]}")
-    _made: list[str] = attrs.field(factory=list[str])
+    _created: list[str] = attrs.field(factory=list[str])
 
     @property
     def url(self) -> str:
@@ -101,72 +101,72 @@ class Rabbit:
         return f"amqp://{self.user}:{self.user}@{self.node.host}:{self.node.port}"
 
     async def queue(self, arguments: Mapping[str, object] | None = None, kind: str | None = None) -> str:
-        """A new queue's name. A broker that was given has to make the queue itself, when it is attached to."""
+        """Create a queue and return its name. An external broker must create the queue on attach."""
         name = f"{self.user}.{uuid.uuid4().hex[:8]}"
         if self.node.management_url is not None or arguments or kind:
             await self.declare(name, arguments, kind)
         return name
 
     async def declare(self, name: str, arguments: Mapping[str, object] | None = None, kind: str | None = None) -> None:
-        """Declare a durable queue, of our kind by default."""
-        given = {"x-queue-type": kind or self.kind, **(arguments or {})}
-        await self.put(_queue(name), {"durable": True, "arguments": given})
+        """Declare a durable queue, of type `self.kind` by default."""
+        merged = {"x-queue-type": kind or self.kind, **(arguments or {})}
+        await self.put(_queue(name), {"durable": True, "arguments": merged})
 
     async def delete(self, name: str) -> None:
-        """Delete a queue, if it is there."""
-        await self._ask("DELETE", _queue(name))
+        """Delete a queue if it exists."""
+        await self._request("DELETE", _queue(name))
 
     async def depth(self, name: str) -> Depth:
-        """How many messages a queue holds: those ready now; those unacknowledged a moment ago (0.2 s, no promise)."""
-        told = await self._ask("GET", f"{_queue(name)}?disable_stats=true&enable_queue_totals=true")
+        """Return a queue's message counts. The unacknowledged count lags, typically by 0.2 s."""
+        info = await self._request("GET", f"{_queue(name)}?disable_stats=true&enable_queue_totals=true")
         ready = await trio.to_thread.run_sync(count_ready, self.node, name)
-        return Depth(ready, told.get("messages_unacknowledged", 0))
+        return Depth(ready, info.get("messages_unacknowledged", 0))
 
     async def until_depth(self, name: str, ready: int, unacknowledged: int = 0) -> None:
-        """Wait until a queue holds so many; for ten seconds."""
+        """Wait up to ten seconds for a queue to have these message counts."""
         deadline = trio.current_time() + 10
         while (depth := await self.depth(name)) != Depth(ready, unacknowledged):
             assert trio.current_time() < deadline, f"{name} still holds {depth}"
             await trio.sleep(0.02)
 
     async def connections(self) -> list[str]:
-        """The names of our user's connections; one is listed a moment after it was opened."""
-        return [each["name"] for each in await self._ask("GET", f"connections/username/{self.user}")]
+        """Return the names of the test user's connections. New connections are listed after a short delay."""
+        return [each["name"] for each in await self._request("GET", f"connections/username/{self.user}")]
 
     async def close_connections(self) -> None:
-        """The broker closes each connection of our user that is listed, as an operator orders: amqp:internal-error."""
-        await self._ask("DELETE", f"connections/username/{self.user}")
+        """Make the broker close the test user's listed connections, which fail with amqp:internal-error."""
+        await self._request("DELETE", f"connections/username/{self.user}")
 
     async def put_user(self, name: str, password: str, permission: str = ".*") -> None:
-        """Make a user, who may configure, write and read what has such a name."""
+        """Create a user who can configure, write and read the resources that match `permission`."""
         await trio.to_thread.run_sync(self._put_user, name, password, permission)
 
     async def put_policy(self, pattern: str, definition: Mapping[str, object]) -> None:
-        """Make a policy for the queues with such names."""
+        """Create a policy for the queues that match `pattern`."""
         path = f"policies/%2F/{self.user}.{uuid.uuid4().hex[:8]}"
         await self.put(path, {"pattern": pattern, "definition": definition, "apply-to": "queues"})
 
     async def put(self, path: str, body: Mapping[str, object]) -> None:
-        """Make something by the HTTP API; it is deleted when the test has ended."""
-        self._made.append(path)
-        await self._ask("PUT", path, body)
+        """Create a resource through the HTTP API, to be deleted after the test."""
+        self._created.append(path)
+        await self._request("PUT", path, body)
 
-    async def _ask(self, method: str, path: str, body: Mapping[str, object] | None = None) -> Any:
+    async def _request(self, method: str, path: str, body: Mapping[str, object] | None = None) -> Any:
         return await trio.to_thread.run_sync(manage, self.node, method, path, body)
 
     def _put_user(self, name: str, password: str, permission: str) -> None:
-        self._made.append(f"users/{name}")
+        self._created.append(f"users/{name}")
         manage(self.node, "PUT", f"users/{name}", {"password": password, "tags": ""})
         rights = {"configure": permission, "write": permission, "read": permission}
         manage(self.node, "PUT", f"permissions/%2F/{name}", rights)
 
     def arrive(self) -> None:
-        """Make the user. Synchronous, as is `leave`: no trio runs."""
+        """Create the test user. This blocks, so that synchronous fixtures can call it."""
         self._put_user(self.user, self.user, ".*")
 
     def leave(self) -> None:
-        """Delete what was made."""
-        for path in reversed(self._made):
+        """Delete the test's resources. This blocks."""
+        for path in reversed(self._created):
             manage(self.node, "DELETE", path)
 
 
@@ -174,25 +174,25 @@ def _queue(name: str) -> str:
     return f"queues/%2F/{quote(name, safe='')}"
 
 
-# --- the two ways to ask a node; blocking, bounded
+# --- blocking requests to a node
 
 
 def manage(node: Node, method: str, path: str, body: Mapping[str, object] | None = None) -> Any:
-    """Ask the HTTP API; what is deleted may be gone."""
-    assert node.management_url is not None, "this test needs a node of ours: it is not for @any_broker"
-    where = urlsplit(node.management_url)
+    """Call the management HTTP API. Deleting a missing resource is not an error."""
+    assert node.management_url is not None, "this test needs the management API, so it cannot use @any_broker"
+    url = urlsplit(node.management_url)
     request = Request(
-        f"http://{where.hostname}:{where.port}/api/{path}",
+        f"http://{url.hostname}:{url.port}/api/{path}",
         None if body is None else json.dumps(body).encode(),
         {
-            "Authorization": "Basic " + b64encode(f"{where.username}:{where.password}".encode()).decode(),
+            "Authorization": "Basic " + b64encode(f"{url.username}:{url.password}".encode()).decode(),
             "Content-Type": "application/json",
         },
         method=method,
     )
     try:
-        with urlopen(request, timeout=10) as answer:  # noqa: S310  (a node of ours)
-            return json.loads(answer.read() or b"null")
+        with urlopen(request, timeout=10) as response:  # noqa: S310  (a local test node)
+            return json.loads(response.read() or b"null")
     except HTTPError as error:
         with error:
             if method == "DELETE" and error.code == 404:
@@ -201,16 +201,16 @@ def manage(node: Node, method: str, path: str, body: Mapping[str, object] | None
 
 
 def count_ready(node: Node, queue: str) -> int:
-    """Ask by AMQP 0-9-1, as guest: the queue itself answers a passive declaration, statistics answer the HTTP API."""
+    """Return the ready count from a passive AMQP 0-9-1 declare, because the HTTP API's statistics lag."""
     with socket.create_connection((node.host, node.port), timeout=10) as connection:
         stream = connection.makefile("rwb")
 
-        def say(channel: int, method: tuple[int, int], arguments: bytes) -> None:
+        def send(channel: int, method: tuple[int, int], arguments: bytes) -> None:
             payload = struct.pack(">HH", *method) + arguments
             stream.write(struct.pack(">BHI", 1, channel, len(payload)) + payload + b"\xce")
             stream.flush()
 
-        def hear(method: tuple[int, int]) -> bytes:
+        def expect(method: tuple[int, int]) -> bytes:
             _, _, size = struct.unpack(">BHI", stream.read(7))
             payload = stream.read(size + 1)
             assert struct.unpack(">HH", payload[:4]) == method, payload
@@ -219,22 +219,24 @@ def count_ready(node: Node, queue: str) -> int:
         with stream:
             stream.write(b"AMQP\0\0\x09\x01")
             stream.flush()
-            hear((10, 10))
-            say(0, (10, 11), struct.pack(">I", 0) + b"\5PLAIN" + struct.pack(">I", 12) + b"\0guest\0guest" + b"\5en_US")
-            say(0, (10, 31), hear((10, 30))[:6] + struct.pack(">H", 0))  # tuned as it likes, without heartbeats
-            say(0, (10, 40), b"\1/\0\0")
-            hear((10, 41))
-            say(1, (20, 10), b"\0")
-            hear((20, 11))
-            ready, deadline, took = 0, time.monotonic() + 10, _MUTE
-            while not ready and took >= _MUTE:  # a 0 that took so long need not be the queue's
-                asked = time.monotonic()
-                assert asked < deadline, f"the leader of {queue} does not say how many messages are ready"
-                say(1, (50, 10), struct.pack(">HB", 0, len(queue)) + queue.encode() + b"\1" + struct.pack(">I", 0))
-                ready = struct.unpack(">II", hear((50, 11))[-8:])[0]
-                took = time.monotonic() - asked
-            say(0, (10, 50), struct.pack(">HBHH", 200, 0, 0, 0))
-            hear((10, 51))
+            expect((10, 10))
+            send(
+                0, (10, 11), struct.pack(">I", 0) + b"\5PLAIN" + struct.pack(">I", 12) + b"\0guest\0guest" + b"\5en_US"
+            )
+            send(0, (10, 31), expect((10, 30))[:6] + struct.pack(">H", 0))  # accept the limits; no heartbeats
+            send(0, (10, 40), b"\1/\0\0")
+            expect((10, 41))
+            send(1, (20, 10), b"\0")
+            expect((20, 11))
+            ready, deadline, elapsed = 0, time.monotonic() + 10, _COUNT_TIMEOUT
+            while not ready and elapsed >= _COUNT_TIMEOUT:  # a slow 0 may be a timeout
+                start = time.monotonic()
+                assert start < deadline, f"the leader of {queue} did not report its ready count"
+                send(1, (50, 10), struct.pack(">HB", 0, len(queue)) + queue.encode() + b"\1" + struct.pack(">I", 0))
+                ready = struct.unpack(">II", expect((50, 11))[-8:])[0]
+                elapsed = time.monotonic() - start
+            send(0, (10, 50), struct.pack(">HBHH", 200, 0, 0, 0))
+            expect((10, 51))
             return ready
 
 
@@ -246,7 +248,7 @@ def _param(shape: tuple[str, str]) -> Any:
 
 
 def shapes(version: str | None = None, kind: str | None = None) -> pytest.MarkDecorator:
-    """The shapes that a test is for."""
+    """Run a test only on the given version or queue type."""
     chosen = [_param(shape) for shape in SHAPES if version in (None, shape[0]) and kind in (None, shape[1])]
     return pytest.mark.parametrize("rabbit", chosen, ids="-".join, indirect=True)
 
@@ -257,20 +259,20 @@ any_broker = pytest.mark.parametrize(
     ids="-".join if not GIVEN else ["given"],
     indirect=True,
 )
-"""A test that needs no more than a queue's name, attached to under the user of the URL."""
+"""Marks a test that needs only a URL and a queue name, so it can run on an external broker."""
 
 
 @pytest.fixture(params=[_param(shape) for shape in SHAPES], ids="-".join)
 def rabbit(request: pytest.FixtureRequest) -> Generator[Rabbit, None, None]:
-    """What a test has of a node; every shape, unless it says `shapes` or `any_broker`."""
+    """Yield a `Rabbit` for every version and queue type, unless `shapes` or `any_broker` restricts them."""
     version, kind = request.param
     markers = {marker.name for marker in request.node.iter_markers()}
-    assert markers >= {"amqp", "servers"}, "a test on RabbitMQ is marked amqp and servers"
+    assert markers >= {"amqp", "servers"}, "RabbitMQ tests need the amqp and servers markers"
     if not version:
         yield Rabbit(Node("", GIVEN, None), "")
         return
     if GIVEN:
-        pytest.skip("needs the management of a RabbitMQ of ours, and TEST_AMQP_URL names another broker")
+        pytest.skip("needs a RabbitMQ node managed by the test suite, but TEST_AMQP_URL is set")
     rabbit = Rabbit(node(version), kind)
     rabbit.arrive()
     try:

@@ -18,18 +18,18 @@ pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
 
 def connect(rabbit: Rabbit) -> Any:
-    """A client that is not ours, and waits without trio: nothing else runs here."""
+    """Connect with Proton's blocking client. Blocking is harmless because no other task is running."""
     return proton.utils.BlockingConnection(rabbit.url, timeout=10.0, allowed_mechs="PLAIN")
 
 
 def closed(connection: Any) -> bool:
-    """Has the broker closed it, as an operator ordered?"""
+    """Wait for the connection to be closed through the management API."""
     with pytest.raises(proton.utils.ConnectionClosed, match="Closed via management plugin"):
         connection.wait(lambda: False, timeout=10.0)
     return True
 
 
-async def test_a_queues_depth_is_told(rabbit: Rabbit) -> None:
+async def test_depth_reports_ready_and_unacknowledged_messages(rabbit: Rabbit) -> None:
     with trio.fail_after(30):
         name = await rabbit.queue()
         connection = connect(rabbit)
@@ -39,7 +39,7 @@ async def test_a_queues_depth_is_told(rabbit: Rabbit) -> None:
         assert (await rabbit.depth(name)).ready == 5
         receiver = connection.create_receiver(f"/queues/{name}")
         for _ in range(2):
-            receiver.receive()  # gives credit for one
+            receiver.receive()  # grants one credit
         assert (await rabbit.depth(name)).ready == 3
         await rabbit.until_depth(name, 3, 2)
         receiver.accept()
@@ -49,7 +49,7 @@ async def test_a_queues_depth_is_told(rabbit: Rabbit) -> None:
         connection.close()
 
 
-async def test_the_broker_closes_the_connections_of_one_test_alone(rabbit: Rabbit) -> None:
+async def test_close_connections_affects_only_the_test_user(rabbit: Rabbit) -> None:
     with trio.fail_after(30):
         other = Rabbit(rabbit.node, rabbit.kind)
         await rabbit.put_user(other.user, other.user)
@@ -62,32 +62,32 @@ async def test_the_broker_closes_the_connections_of_one_test_alone(rabbit: Rabbi
         theirs.close()
 
 
-async def test_what_a_test_made_is_gone_when_it_has_ended(rabbit: Rabbit) -> None:
+async def test_cleanup_deletes_created_resources(rabbit: Rabbit) -> None:
     with trio.fail_after(30):
         other = Rabbit(rabbit.node, rabbit.kind)
         await trio.to_thread.run_sync(other.arrive)
         name = await other.queue({"x-max-length": 7})
         await other.put_policy(f"^{other.user}", {"dead-letter-exchange": "dead"})
-        told = await ask(rabbit, f"queues/%2F/{name}")
-        assert told["arguments"] == {"x-queue-type": rabbit.kind, "x-max-length": 7}
+        info = await api_get(rabbit, f"queues/%2F/{name}")
+        assert info["arguments"] == {"x-queue-type": rabbit.kind, "x-max-length": 7}
         assert [each["definition"] for each in await policies(other)] == [{"dead-letter-exchange": "dead"}]
         await trio.to_thread.run_sync(other.leave)
         assert await policies(other) == []
         for path in (f"queues/%2F/{name}", f"users/{other.user}"):
             with pytest.raises(AssertionError, match="404"):
-                await ask(rabbit, path)
+                await api_get(rabbit, path)
 
 
-async def ask(rabbit: Rabbit, path: str) -> Any:
+async def api_get(rabbit: Rabbit, path: str) -> Any:
     return await trio.to_thread.run_sync(manage, rabbit.node, "GET", path)
 
 
 async def policies(rabbit: Rabbit) -> list[Any]:
-    return [each for each in await ask(rabbit, "policies") if each["pattern"] == f"^{rabbit.user}"]
+    return [each for each in await api_get(rabbit, "policies") if each["pattern"] == f"^{rabbit.user}"]
 
 
 @shapes("4.3", "classic")
-async def test_a_test_may_ask_for_some_shapes(rabbit: Rabbit) -> None:
+async def test_shapes_selects_a_version_and_queue_type(rabbit: Rabbit) -> None:
     assert (rabbit.node.version, rabbit.kind, rabbit.node.host) == ("4.3", "classic", "127.0.0.1")
     assert rabbit.url == f"amqp://{rabbit.user}:{rabbit.user}@127.0.0.1:{rabbit.node.port}"
     assert "guest" not in repr(rabbit)

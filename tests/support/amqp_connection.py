@@ -24,7 +24,7 @@ IDLE = 10.0
 
 
 @attrs.define
-class Scene:
+class Environment:
     broker: EmbeddedBroker
     connection: ClientConnection
     session: Session
@@ -46,12 +46,12 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(
+async def open_connection(
     broker: EmbeddedBroker | None = None,
     login: Login | None = None,
     wrap: Callable[[trio.abc.Stream], trio.abc.Stream] = lambda stream: stream,
-) -> AsyncGenerator[Scene, None]:
-    """A broker and an open connection to it; at the end of the block the connection is closed."""
+) -> AsyncGenerator[Environment, None]:
+    """Run a broker with one open connection, and close the connection on exit."""
     broker = broker or EmbeddedBroker(idle_timeout=IDLE)
     ended: list[LinkError] = []
     async with broker.running(), trio.open_nursery() as nursery:
@@ -68,12 +68,12 @@ async def scene(
         await connection.opened()
         session = await connection.begin()
         await session.opened()
-        yield Scene(broker, connection, session, ended)
+        yield Environment(broker, connection, session, ended)
         connection.close()
 
 
-class Stuck(trio.abc.Stream):
-    """A stream whose other end takes nothing more after a while, as a full socket."""
+class StallingStream(trio.abc.Stream):
+    """A stream whose sends and receives block forever once `is_stuck` is set."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream = stream
