@@ -1,11 +1,11 @@
-"""A MariaDB and a MySQL for the tests: all workers share one server of each (tests/servers/mysql.py).
+"""MariaDB and MySQL fixtures. All workers share one server of each kind (see tests/servers/mysql.py).
 
     pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-    async def test_this(mysql_database: str) -> None:     # twice: the URL of an empty database of each
-    async def test_that(mariadb_database: str) -> None:   # once
+    async def test_this(mysql_database: str) -> None:     # runs on both servers
+    async def test_that(mariadb_database: str) -> None:   # runs on MariaDB only
 
-`TEST_MARIADB_URL`, `TEST_MYSQL_URL` name other servers, whose users may create databases.
+Set `TEST_MARIADB_URL` or `TEST_MYSQL_URL` to use an existing server. The user must be allowed to create databases.
 """
 
 from __future__ import annotations
@@ -28,28 +28,28 @@ from tests.support.availability import skip_if_unavailable
 __all__ = ["a_database", "connect", "mariadb_database", "mysql_database", "mysql_databases", "mysqls", "run"]
 
 GIVEN: Final = {kind: os.environ.get(f"TEST_{kind.upper()}_URL", "") for kind in KINDS}
-_WITHIN: Final = 10.0
-"""Seconds for the connections of a test to end in."""
+_KILL_TIMEOUT: Final = 10.0
+"""Seconds to wait for a test's connections to close."""
 
 
-def connect(url: str, **more: Any) -> pymysql.Connection[Any]:
-    """A connection of somebody else's, in autocommit."""
+def connect(url: str, **overrides: Any) -> pymysql.Connection[Any]:
+    """Open a PyMySQL connection, in autocommit mode by default."""
     parts = urlsplit(url)
     # Otherwise PyMySQL loads the system's certificates for each connection, which takes about 0.1 s of CPU.
-    plain = not any(name.startswith("ssl") for name in more)
-    given: dict[str, Any] = {"autocommit": True, "ssl_disabled": plain, **more}
+    plain = not any(name.startswith("ssl") for name in overrides)
+    options: dict[str, Any] = {"autocommit": True, "ssl_disabled": plain, **overrides}
     return pymysql.connect(
         host=parts.hostname,
         port=parts.port or 3306,
         database=parts.path.lstrip("/") or None,
         user=unquote(parts.username or ""),
         password=unquote(parts.password or ""),
-        **given,
+        **options,
     )
 
 
 def run(url: str, statement: str, *values: Any) -> list[tuple[Any, ...]]:
-    """One statement of somebody else, in autocommit; its rows, where it gives some."""
+    """Execute a statement on a new autocommit connection and return its rows."""
     with connect(url) as connection, connection.cursor() as cursor:
         cursor.execute(statement, values or None)
         return list(cursor.fetchall())
@@ -78,46 +78,46 @@ def mysqls() -> Mysqls:
 
 @contextmanager
 def a_database(server: str) -> Generator[str, None, None]:
-    """The URL of an empty database, dropped behind the block, with whoever is still connected."""
+    """Yield the URL of an empty database. On exit, kill its connections and drop it."""
     name = f"test_{uuid.uuid4().hex[:12]}"
     run(server, f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
     try:
         yield urlunsplit(urlsplit(server)._replace(path=f"/{name}"))
     finally:
-        _end_connections(server, name)
+        _kill_connections(server, name)
         run(server, f"DROP DATABASE IF EXISTS {name}")
 
 
-def _end_connections(server: str, name: str) -> None:
-    """Of this database, and wait until they are gone: they may hold locks."""
-    end = time.monotonic() + _WITHIN
+def _kill_connections(server: str, name: str) -> None:
+    """Kill the database's connections and wait until they are gone, because they may hold locks."""
+    deadline = time.monotonic() + _KILL_TIMEOUT
     query = "SELECT ID FROM information_schema.PROCESSLIST WHERE DB = %s"
     while found := run(server, query, name):
-        assert time.monotonic() < end, f"connections of {name} do not end"
+        assert time.monotonic() < deadline, f"connections to {name} did not close"
         for (number,) in found:
             try:
                 run(server, f"KILL {number}")
-            except pymysql.OperationalError:  # it has ended meanwhile
+            except pymysql.OperationalError:  # already closed
                 continue
         time.sleep(0.002)
 
 
 @pytest.fixture
 def mysql_databases(mysqls: Mysqls) -> Generator[Callable[[Kind], str], None, None]:
-    """The URL of an empty database of the kind that is asked for."""
+    """A function that creates an empty database on the given kind of server and returns its URL."""
     with ExitStack() as stack:
         yield lambda kind: stack.enter_context(a_database(mysqls.url(kind)))
 
 
 @pytest.fixture(params=KINDS)
 def mysql_database(request: pytest.FixtureRequest, mysqls: Mysqls) -> Generator[str, None, None]:
-    """The URL of an empty database, on MariaDB and on MySQL; what a test leaves in it is gone behind the test."""
+    """The URL of an empty temporary database, parametrized over MariaDB and MySQL."""
     with a_database(mysqls.url(request.param)) as url:
         yield url
 
 
 @pytest.fixture
 def mariadb_database(mysqls: Mysqls) -> Generator[str, None, None]:
-    """The same on MariaDB alone."""
+    """The URL of an empty temporary database on MariaDB."""
     with a_database(mysqls.url("mariadb")) as url:
         yield url

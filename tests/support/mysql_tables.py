@@ -1,6 +1,4 @@
-"""Queue tables on MariaDB and MySQL for the tests: the shapes of tests/support/sqlite_fixtures.py, in a database
-each.
-"""
+"""Queue tables for MariaDB and MySQL tests, with the same shapes as in tests/support/sqlite_fixtures.py."""
 
 from __future__ import annotations
 
@@ -17,9 +15,15 @@ __all__ = ["MysqlTables"]
 
 @attrs.define
 class MysqlTables:
-    """`url`: of the database. `counts`: with an attempt column; so `grouped`, `marks` (processed_at), `leased`.
+    """The queue table `jobs` and the dead-letter table `dead` in one database.
 
-    `stamps`: times are TIMESTAMP, not DATETIME.
+    Attributes:
+        url: The database URL.
+        counts: Include an attempt column.
+        grouped: Include a group column.
+        marks: Include a processed_at column.
+        leased: Include a locked_until column.
+        stamps: Use TIMESTAMP instead of DATETIME.
     """
 
     url: str
@@ -48,7 +52,7 @@ class MysqlTables:
         return self
 
     def table(self, name: str = "jobs", **roles: Any) -> Table[bytes]:
-        given: dict[str, Any] = {
+        options: dict[str, Any] = {
             "headers": "headers",
             "partition_key": "lane",
             "retry_after": "retry_after",
@@ -59,25 +63,25 @@ class MysqlTables:
             "generated": ["id"],
             **roles,
         }
-        return Table(name, id="id", payload="payload", **given)
+        return Table(name, id="id", payload="payload", **options)
 
     def broker(self, poll_interval: float = 0.05) -> SqlBroker:
         return SqlBroker(self.url, poll_interval=poll_interval)
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
-        """One statement of somebody else, in autocommit; its rows, where it gives some."""
+        """Execute a statement on a new autocommit connection and return its rows."""
         return run(self.url, statement, *values)
 
     def add(self, *payloads: bytes, group: str | None = None) -> None:
-        columns, places = ("payload", "%s") if group is None else ("payload, grp", "%s, %s")
+        columns, placeholders = ("payload", "%s") if group is None else ("payload, grp", "%s, %s")
         with connect(self.url) as connection, connection.cursor() as cursor:
             for payload in payloads:
                 values = [payload] if group is None else [payload, group]
-                cursor.execute(f"INSERT INTO jobs ({columns}) VALUES ({places})", values)  # noqa: S608
+                cursor.execute(f"INSERT INTO jobs ({columns}) VALUES ({placeholders})", values)  # noqa: S608
 
     def add_to(self, table: str, **values: Any) -> None:
-        columns, places = ", ".join(values), ", ".join(["%s"] * len(values))
-        self.run(f"INSERT INTO {table} ({columns}) VALUES ({places})", *values.values())  # noqa: S608
+        columns, placeholders = ", ".join(values), ", ".join(["%s"] * len(values))
+        self.run(f"INSERT INTO {table} ({columns}) VALUES ({placeholders})", *values.values())  # noqa: S608
 
     def rows(self, table: str = "jobs") -> list[dict[str, Any]]:
         with connect(self.url, cursorclass=DictCursor) as connection, connection.cursor() as cursor:

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB beside others who alter, lock and guard the table while it runs: nothing lost, nothing silent."""
+"""MySQL and MariaDB tables that get triggers, locks, constraints and schema changes while they are consumed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-forms = pytest.mark.parametrize("form", ON_MYSQL)
+each_variant = pytest.mark.parametrize("variant", ON_MYSQL)
 
 
 @pytest.fixture(autouse=True)
@@ -32,60 +32,62 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"links.sql.{module}.PassedOver", partial(PassedOver, first=0.2))
 
 
-def made(form: str, request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(form, 1, request).create()
+def create_backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 class Handler:
-    """Answers each by its body, else `Ack`; remembers the calls."""
+    """A handler that records its calls and returns the outcome configured for the body (`Ack` by default)."""
 
-    def __init__(self, **answers: Outcome) -> None:
+    def __init__(self, **outcomes: Outcome) -> None:
         self.calls: list[tuple[bytes, int]] = []
-        self._answers = answers
+        self._outcomes = outcomes
 
     async def __call__(self, delivery: Delivery[Any]) -> Outcome:
         self.calls.append((delivery.body, delivery.attempt))
-        return self._answers.get(delivery.body.decode(), Ack())
+        return self._outcomes.get(delivery.body.decode(), Ack())
 
 
-def changing(backend: Backend, what: str) -> None:
-    """A trigger that changes each row that is updated."""
-    backend.run(f"CREATE TRIGGER changing BEFORE UPDATE ON jobs FOR EACH ROW SET {what}")  # noqa: S608 -- our own
+def add_update_trigger(backend: Backend, assignment: str) -> None:
+    """Create a trigger that applies `assignment` to every updated row."""
+    backend.run(f"CREATE TRIGGER changing BEFORE UPDATE ON jobs FOR EACH ROW SET {assignment}")  # noqa: S608
 
 
 # --- triggers
 
 
-@forms
-async def test_a_trigger_that_puts_the_delay_back(form: str, request: pytest.FixtureRequest) -> None:
-    """S-5: what is booked is what was said; each delivery counts, so the cap ends it, and the others are handled."""
-    backend = made(form, request)
-    changing(backend, "NEW.retry_after = OLD.retry_after")
+@each_variant
+async def test_retry_limit_applies_if_a_trigger_reverts_the_delay(variant: str, request: pytest.FixtureRequest) -> None:
+    """The ledger records the requested delays, and other rows are still handled."""
+    backend = create_backend(variant, request)
+    add_update_trigger(backend, "NEW.retry_after = OLD.retry_after")
     backend.add(b"late", b"good")
     handler = Handler(late=RetryAfter(3600.0))
-    async with serving(backend, handler, Policy(max_attempts=4, dead_letter="dead")) as (_, books):
-        await until(lambda: books().dead_lettered == books().acked == 1, 30)
+    async with serving(backend, handler, Policy(max_attempts=4, dead_letter="dead")) as (_, ledger):
+        await until(lambda: ledger().dead_lettered == ledger().acked == 1, 30)
     assert handler.calls.count((b"good", 1)) == 1
     assert [attempt for body, attempt in handler.calls if body == b"late"] == [1, 2, 3, 4]
-    assert (books().delayed, books().received) == (3, 5)
-    assert books().balanced
+    assert (ledger().delayed, ledger().received) == (3, 5)
+    assert ledger().balanced
 
 
-@pytest.mark.parametrize("form", [each for each in ON_MYSQL if "advisory" in str(each.id)])
-async def test_a_trigger_that_undoes_the_attempt(form: str, request: pytest.FixtureRequest) -> None:
-    """S-2.10: else a row would be handled without an end; it is as it was, named, and handled without the trigger."""
-    backend = made(form, request)
-    changing(backend, "NEW.attempt = OLD.attempt")
+@pytest.mark.parametrize("variant", [each for each in ON_MYSQL if "advisory" in str(each.id)])
+async def test_row_is_skipped_while_a_trigger_reverts_its_attempt_count(
+    variant: str, request: pytest.FixtureRequest
+) -> None:
+    """Otherwise the row would never reach the retry limit."""
+    backend = create_backend(variant, request)
+    add_update_trigger(backend, "NEW.attempt = OLD.attempt")
     backend.add(b"bad")
     before = backend.rows()
     handler = Handler(bad=Retry())
-    async with serving(backend, handler, Policy(max_attempts=3, dead_letter="dead")) as (runtime, books):
+    async with serving(backend, handler, Policy(max_attempts=3, dead_letter="dead")) as (runtime, ledger):
         await until(
             lambda: "row 1 skipped: the attempt column could not be incremented" in str(runtime.statistics()), 20
         )
         assert (handler.calls, backend.rows()) == ([], before)
         await backend.alter("DROP TRIGGER changing")
-        await until(lambda: books().dead_lettered == 1, 40)
+        await until(lambda: ledger().dead_lettered == 1, 40)
     assert handler.calls == [(b"bad", 1), (b"bad", 2), (b"bad", 3)]
 
 
@@ -94,7 +96,7 @@ async def test_a_trigger_that_undoes_the_attempt(form: str, request: pytest.Fixt
 
 @contextmanager
 def locked(backend: Backend) -> Generator[None, None, None]:
-    """LOCK TABLES, by somebody else; it waits for what is in hand."""
+    """Hold LOCK TABLES on another connection. Entering blocks while a transaction has rows locked."""
     assert isinstance(backend.tables, MysqlTables)
     with connect(backend.tables.url) as other, other.cursor() as cursor:
         cursor.execute("LOCK TABLES jobs WRITE")
@@ -102,11 +104,12 @@ def locked(backend: Backend) -> Generator[None, None, None]:
         cursor.execute("UNLOCK TABLES")
 
 
-@forms
-@pytest.mark.parametrize("seconds", [0, pytest.param(13, marks=pytest.mark.long)])  # 10: lock_wait_timeout of ours
-async def test_somebody_locks_the_table_for_a_while(seconds: int, form: str, request: pytest.FixtureRequest) -> None:
-    """LOCK TABLES: nothing is lost, nothing handled twice, and the event loop goes on."""
-    backend = made(form, request)
+@each_variant
+@pytest.mark.parametrize("seconds", [0, pytest.param(13, marks=pytest.mark.long)])  # lock_wait_timeout is 10 s
+async def test_temporary_table_lock_loses_nothing_and_does_not_block_the_event_loop(
+    seconds: int, variant: str, request: pytest.FixtureRequest
+) -> None:
+    backend = create_backend(variant, request)
     bodies = [b"%d" % number for number in range(20)]
     backend.add(*bodies)
     handler, resume = Handler(), trio.Event()
@@ -117,34 +120,34 @@ async def test_somebody_locks_the_table_for_a_while(seconds: int, form: str, req
             await resume.wait()
         return await handler(delivery)
 
-    async def resume_if_in_the_way() -> None:
+    async def resume_if_blocking() -> None:
         await until(lambda: resume.is_set() or backend.run(waiting))  # LOCK TABLES waits for a row lock
         resume.set()
 
-    async with serving(backend, pausing) as (_, books):
-        await until(lambda: books().acked == 2)
+    async with serving(backend, pausing) as (_, ledger):
+        await until(lambda: ledger().acked == 2)
         with ExitStack() as stack:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(resume_if_in_the_way)
+                nursery.start_soon(resume_if_blocking)
                 await trio.to_thread.run_sync(stack.enter_context, locked(backend))
                 resume.set()
             await until(lambda: backend.run(waiting))  # the event loop runs while the library waits
             await trio.sleep(seconds)
-        await until(lambda: books().acked + books().unknown >= 20 and not backend.rows(), 30)
-    assert books().balanced
-    assert books().unknown <= (seconds > 10)  # what is under way for ten seconds is booked as unknown, and is done
+        await until(lambda: ledger().acked + ledger().unknown >= 20 and not backend.rows(), 30)
+    assert ledger().balanced
+    assert ledger().unknown <= (seconds > 10)  # a settlement blocked for 10 s is recorded as unknown
     assert {*handler.calls} >= {(body, 1) for body in bodies}
-    assert len(handler.calls) == 20 or ("advisory" in form and seconds > 10)  # a verb that fails frees its row
+    assert len(handler.calls) == 20 or ("advisory" in variant and seconds > 10)  # a failed settlement unlocks
     assert backend.rows() == []
 
 
-@forms
-async def test_a_service_ends_while_the_table_is_locked(
-    form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+@each_variant
+async def test_runtime_shuts_down_while_the_table_is_locked(
+    variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It ends although the lock stays; what was in flight is handled by the next one."""
+    """The next runtime handles the deliveries that were in flight."""
     monkeypatch.setattr("links.sql.mysql.trio_session.LANDING", 0.3)
-    backend = made(form, request)
+    backend = create_backend(variant, request)
     bodies = [b"%d" % number for number in range(3)]
     backend.add(*bodies)
     entered, gate = trio.Event(), trio.Event()
@@ -157,7 +160,7 @@ async def test_a_service_ends_while_the_table_is_locked(
         queue = backend.broker().queue(backend.table(), claim=backend.claim)
         async with open_runtime(Subscription(queue, held, name="billing"), grace=0.2, close_timeout=0.3) as runtime:
             await entered.wait()
-            if "row lock" in form:  # its transaction would bar the lock
+            if "row lock" in variant:  # the claim's transaction would block LOCK TABLES
                 gate.set()
                 await until(lambda: not backend.rows(), 20)
             await trio.to_thread.run_sync(stack.enter_context, locked(backend))
@@ -166,56 +169,59 @@ async def test_a_service_ends_while_the_table_is_locked(
     if backend.leased:
         await backend.alter("UPDATE jobs SET locked_until = NULL")
     handler = Handler()
-    async with serving(backend, handler) as (_, books):
+    async with serving(backend, handler) as (_, ledger):
         await until(lambda: not backend.rows(), 60)
-    assert books().acked + first.acked + first.unknown >= 3
+    assert ledger().acked + first.acked + first.unknown >= 3
     assert first.balanced
 
 
 # --- columns and indexes
 
 
-@forms
-async def test_the_index_is_dropped_while_it_runs(form: str, request: pytest.FixtureRequest) -> None:
-    """S-12.3: it says which one to create, and goes on when that is there."""
-    backend = made(form, request)
+@each_variant
+async def test_dropped_index_is_reported_and_claims_resume_once_it_is_recreated(
+    variant: str, request: pytest.FixtureRequest
+) -> None:
+    backend = create_backend(variant, request)
     backend.add(b"before")
     handler = Handler()
-    async with serving(backend, handler) as (runtime, books):
-        await until(lambda: books().acked == 1, 20)
+    async with serving(backend, handler) as (runtime, ledger):
+        await until(lambda: ledger().acked == 1, 20)
         await backend.alter("DROP INDEX due ON jobs")
         backend.add(b"after")
         await until(lambda: "no index matches the claim order (retry_after, id)" in str(runtime.statistics()), 20)
-        ((said,),) = [statistics.degraded for statistics in runtime.statistics().values()]
-        create = said.partition("create it: ")[2].partition(";")[0]
-        assert books().received <= 2
+        ((reason,),) = [statistics.degraded for statistics in runtime.statistics().values()]
+        create = reason.partition("create it: ")[2].partition(";")[0]
+        assert ledger().received <= 2
         await backend.alter(create)
-        await until(lambda: books().acked == 2, 40)
+        await until(lambda: ledger().acked == 2, 40)
         await until(lambda: not runtime.statistics()["billing"].degraded, 20)
     assert handler.calls == [(b"before", 1), (b"after", 1)]
-    assert books().balanced
+    assert ledger().balanced
 
 
 CHANGES = {
     "added": ("ADD COLUMN region VARCHAR(9) NOT NULL DEFAULT 'north' FIRST", ""),
     "a different type": ("MODIFY attempt BIGINT UNSIGNED NOT NULL DEFAULT 1, MODIFY payload MEDIUMBLOB", ""),
     "renamed": ("RENAME COLUMN payload TO body", "RENAME COLUMN body TO payload"),
-    "of no use": ("MODIFY retry_after DATE NOT NULL DEFAULT '2000-01-01'",
-                  "MODIFY retry_after DATETIME(6) NOT NULL DEFAULT '2000-01-01'"),
+    "unsupported type": ("MODIFY retry_after DATE NOT NULL DEFAULT '2000-01-01'",
+                         "MODIFY retry_after DATETIME(6) NOT NULL DEFAULT '2000-01-01'"),
     "case": ("RENAME COLUMN payload TO PayLoad", ""),
 }  # fmt: skip
 
 
-@forms
+@each_variant
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_column_that_changes_while_it_runs(change: str, form: str, request: pytest.FixtureRequest) -> None:
-    """Both tables: what is handled before and after is settled, and moves whole; what does not fit is named."""
-    backend = made(form, request)
+async def test_consuming_continues_after_a_column_change(
+    change: str, variant: str, request: pytest.FixtureRequest
+) -> None:
+    """An incompatible change is reported with the column's name, and consuming resumes once it is reverted."""
+    backend = create_backend(variant, request)
     backend.add(b"before", b"bad")
     do, undo = CHANGES[change]
     handler = Handler(bad=Retry(), worse=Retry())
-    async with serving(backend, handler, Policy(max_attempts=1, dead_letter="dead")) as (runtime, books):
-        await until(lambda: books().acked == books().dead_lettered == 1, 20)
+    async with serving(backend, handler, Policy(max_attempts=1, dead_letter="dead")) as (runtime, ledger):
+        await until(lambda: ledger().acked == ledger().dead_lettered == 1, 20)
         for name in ("dead", "jobs"):
             await backend.alter(f"ALTER TABLE {name} {do}")
         if undo:
@@ -224,10 +230,10 @@ async def test_a_column_that_changes_while_it_runs(change: str, form: str, reque
             for name in ("dead", "jobs"):
                 await backend.alter(f"ALTER TABLE {name} {undo}")
         backend.add(b"after", b"worse")
-        await until(lambda: books().acked == books().dead_lettered == 2, 40)
+        await until(lambda: ledger().acked == ledger().dead_lettered == 2, 40)
     once = [(b"after", 1), (b"bad", 1), (b"before", 1), (b"worse", 1)]
-    # an advisory claim ends with the move that met other tables than were known, so the row comes again
-    assert sorted(handler.calls) in ([once] if "advisory" not in form else [once, [*once, (b"worse", 2)]])
+    # A move that fails because of a schema change ends an advisory claim, so the row may be redelivered.
+    assert sorted(handler.calls) in ([once] if "advisory" not in variant else [once, [*once, (b"worse", 2)]])
     assert backend.rows() == []
     assert len(backend.rows("dead")) == 2
 
@@ -235,47 +241,51 @@ async def test_a_column_that_changes_while_it_runs(change: str, form: str, reque
 # --- constraints
 
 
-@forms
-async def test_a_row_that_another_table_needs(form: str, request: pytest.FixtureRequest) -> None:
-    """ON DELETE RESTRICT, DESIGN 3.8: not applied and not booked, the others are; when the child goes it is applied."""
-    backend = made(form, request)
+@each_variant
+async def test_ack_blocked_by_a_foreign_key_is_retried(variant: str, request: pytest.FixtureRequest) -> None:
+    """The ack is recorded only after the referencing row is deleted. Other rows are unaffected."""
+    backend = create_backend(variant, request)
     backend.add(b"needed", b"good", b"fine")
     backend.run(
         "CREATE TABLE child (id INT PRIMARY KEY, job BIGINT, FOREIGN KEY (job) REFERENCES jobs (id) ON DELETE RESTRICT)"
     )
     backend.run("INSERT INTO child VALUES (1, 1)")
     handler = Handler()
-    async with serving(backend, handler, concurrency=2) as (_, books):
-        await until(lambda: books().acked == 2 and backend.payloads() == [b"needed"], 20)
+    async with serving(backend, handler, concurrency=2) as (_, ledger):
+        await until(lambda: ledger().acked == 2 and backend.payloads() == [b"needed"], 20)
         await until(lambda: (b"needed", 1) in handler.calls, 20)
-        assert books().acked == 2
+        assert ledger().acked == 2
         await backend.alter("DELETE FROM child")
-        await until(lambda: books().acked == 3, 40)
+        await until(lambda: ledger().acked == 3, 40)
     assert backend.rows() == []
-    assert books().balanced
+    assert ledger().balanced
     assert handler.calls.count((b"good", 1)) == handler.calls.count((b"fine", 1)) == 1
-    if "advisory" not in form:
+    if "advisory" not in variant:
         assert handler.calls.count((b"needed", 1)) == 1
 
 
-@forms
-async def test_a_check_that_refuses_a_fourth_attempt(form: str, request: pytest.FixtureRequest) -> None:
-    """S-2.10: the row is as it was and named, the others are handled; without the CHECK it goes on."""
-    backend = made(form, request)
+@each_variant
+async def test_row_waits_while_a_check_constraint_rejects_its_next_attempt(
+    variant: str, request: pytest.FixtureRequest
+) -> None:
+    backend = create_backend(variant, request)
     backend.run("ALTER TABLE jobs ADD CONSTRAINT few CHECK (attempt <= 3)")
     backend.add(b"bad", b"good")
     handler = Handler(bad=Retry())
-    async with serving(backend, handler, Policy(max_attempts=5, dead_letter="dead"), concurrency=2) as (runtime, books):
-        await until(lambda: (b"bad", 3 if "row lock" in form else 2) in handler.calls and books().acked == 1, 20)
-        await until(lambda: runtime.statistics()["billing"].degraded or "row lock" in form, 20)
+    async with serving(backend, handler, Policy(max_attempts=5, dead_letter="dead"), concurrency=2) as (
+        runtime,
+        ledger,
+    ):
+        await until(lambda: (b"bad", 3 if "row lock" in variant else 2) in handler.calls and ledger().acked == 1, 20)
+        await until(lambda: runtime.statistics()["billing"].degraded or "row lock" in variant, 20)
         assert [(row["payload"], row["attempt"]) for row in backend.rows()] == [(b"bad", 3)]
         await backend.alter("ALTER TABLE jobs DROP CONSTRAINT few")
-        await until(lambda: books().dead_lettered == 1, 60)
+        await until(lambda: ledger().dead_lettered == 1, 60)
     attempts = [attempt for body, attempt in handler.calls if body == b"bad"]
-    if "row lock" in form:  # between two tries its row is free, so the other place may have it, too: each one counts
+    if "row lock" in variant:  # the row is unlocked between settlement retries, so the other worker may claim it
         assert (attempts[:3], attempts[-1]) == ([1, 2, 3], 5)
         assert len(attempts) >= 5
     else:
         assert attempts == [1, 2, 3, 4, 5]
     assert backend.rows() == []
-    assert books().balanced
+    assert ledger().balanced

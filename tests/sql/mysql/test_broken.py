@@ -1,4 +1,4 @@
-"""Connections that end, rows and tables that others lock, on MySQL and MariaDB: what is in hand goes on."""
+"""Lost connections and rows locked by other sessions on MySQL and MariaDB."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ from tests.support.sqlite_fixtures import bodies, broker_of, open_link, settleme
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-FORMS = [Lease(30.0), RowLock(), AdvisoryLock("job-{id}")]
-forms = pytest.mark.parametrize("claim", FORMS, ids=["lease", "row lock", "advisory"])
-OURS = "SELECT ID FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND ID <> CONNECTION_ID()"
+CLAIMS = [Lease(30.0), RowLock(), AdvisoryLock("job-{id}")]
+each_claim = pytest.mark.parametrize("claim", CLAIMS, ids=["lease", "row lock", "advisory"])
+OTHER_CONNECTIONS = "SELECT ID FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND ID <> CONNECTION_ID()"
 
 
 def kill(tables: MysqlTables) -> int:
-    """All that are connected; how many were. Somebody else's who has just left may be among those that were found."""
-    ended = 0
-    for (number,) in tables.run(OURS):
-        with suppress(pymysql.OperationalError):  # it has ended meanwhile
+    """Kill all other connections to the database and return their number, which may include ones that were closing."""
+    killed = 0
+    for (number,) in tables.run(OTHER_CONNECTIONS):
+        with suppress(pymysql.OperationalError):  # already closed
             tables.run(f"KILL {number}")
-            ended += 1
-    return ended
+            killed += 1
+    return killed
 
 
 async def test_a_lease_outlives_its_connections(mysql_database: str) -> None:
-    """DESIGN 4: the call in flight alone is lost; what is held is settled on the next connection."""
+    """Leased rows can be extended and settled on a new connection."""
     tables = MysqlTables(mysql_database).create()
     tables.add(b"a", b"b")
     queue = tables.broker().queue(tables.table())
@@ -64,9 +64,8 @@ async def test_a_lease_outlives_its_connections(mysql_database: str) -> None:
             assert bodies(await link.receive(1)) == [b"c"]
 
 
-@forms
-async def test_a_service_whose_connections_are_killed(claim: ClaimStrategy, mysql_database: str) -> None:
-    """In each form: while handlers run; the rows come again, and all are handled."""
+@each_claim
+async def test_all_rows_are_handled_after_connections_are_killed(claim: ClaimStrategy, mysql_database: str) -> None:
     tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
     tables.add(*[b"%d" % number for number in range(6)])
     seen: list[bytes] = []
@@ -80,23 +79,23 @@ async def test_a_service_whose_connections_are_killed(claim: ClaimStrategy, mysq
     async with open_runtime(Subscription(queue, handler, concurrency=2, name="jobs")) as runtime:
         await until(lambda: len(seen) == 2)
         kill(tables)
-        if not isinstance(claim, Lease):  # the claim has ended, so its handler is cancelled, and another one called
+        if not isinstance(claim, Lease):  # losing the lock cancels the handler, and the row is redelivered
             await until(lambda: len(seen) >= 4, 20)
         gate.set()
         await until(lambda: tables.rows() == [], 30)
         await until(lambda: runtime.ledger("jobs").acked == 6)
 
 
-async def test_a_short_wait_timeout(
+async def test_sessions_override_a_short_wait_timeout(
     mysql_database: str, server_default: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The library's sessions override it, so the server does not end them while they are idle."""
+    """Otherwise the server would close idle connections."""
     server_default("wait_timeout = 60")
     timeouts: set[int] = set()
-    opened = MysqlSession.open
+    original_open = MysqlSession.open
 
     def recording(session: MysqlSession) -> None:
-        opened(session)
+        original_open(session)
         timeouts.add(session.say("SELECT @@wait_timeout")[0].rows[0][0])
 
     monkeypatch.setattr(MysqlSession, "open", recording)
@@ -104,9 +103,10 @@ async def test_a_short_wait_timeout(
         assert timeouts == {365 * 86400}
 
 
-@forms
-async def test_a_row_that_somebody_has_locked(claim: ClaimStrategy, mysql_database: str) -> None:
-    """It is passed over, and waits for nobody; the others are handled meanwhile."""
+@each_claim
+async def test_row_locked_by_another_transaction_is_handled_after_its_release(
+    claim: ClaimStrategy, mysql_database: str
+) -> None:
     tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
     tables.add(b"locked", *[b"%d" % number for number in range(5)])
     seen: list[bytes] = []
@@ -118,17 +118,17 @@ async def test_a_row_that_somebody_has_locked(claim: ClaimStrategy, mysql_databa
     with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
         cursor.execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
         async with open_runtime(Subscription(queue, handler, concurrency=2, name="jobs")) as runtime:
-            if not isinstance(claim, AdvisoryLock):  # whose claim counts the attempt, and waits for that
+            if not isinstance(claim, AdvisoryLock):  # an advisory claim waits for the row to increment its attempt
                 await until(lambda: runtime.ledger("jobs").acked == 5)
                 assert b"locked" not in seen
             other.rollback()
             await until(lambda: runtime.ledger("jobs").acked == 6, 20)
 
 
-async def test_a_settlement_and_a_renewal_beside_a_locked_row(
+async def test_settle_and_extend_do_not_wait_for_a_locked_row(
     mysql_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others are said at once; the locked one is *not applied*, and is ours still; nobody waits for its lock."""
+    """The locked row gets `NotApplied` and keeps its lease. The other rows are settled immediately."""
     endless = _OURS.replace("innodb_lock_wait_timeout = 1,", "innodb_lock_wait_timeout = 3600,")
     assert endless != _OURS
     monkeypatch.setattr("links.sql.mysql.session._OURS", endless)  # a statement that waits would never return
@@ -148,8 +148,7 @@ async def test_a_settlement_and_a_renewal_beside_a_locked_row(
     assert tables.rows() == []
 
 
-async def test_a_lease_that_somebody_else_has_now(mysql_database: str) -> None:
-    """S-3.2: superseded, and the row is untouched."""
+async def test_settling_a_row_leased_by_another_consumer_changes_nothing(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -161,15 +160,13 @@ async def test_a_lease_that_somebody_else_has_now(mysql_database: str) -> None:
         assert tables.row() == before
 
 
-async def test_an_advisory_claim_that_fails_keeps_no_lock(
-    mysql_database: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Its statements fail by no fault of the row, behind GET_LOCK, and its connection lives on: the row is free."""
+async def test_failed_advisory_claim_releases_its_lock(mysql_database: str, caplog: pytest.LogCaptureFixture) -> None:
+    """A server error after GET_LOCK leaves the connection open, so the lock must be released explicitly."""
     tables = MysqlTables(mysql_database, leased=False).create()
     tables.run("CREATE TABLE refusing AS SELECT 1 AS one")
-    why = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = 'not today'"
-    body = f"BEGIN IF EXISTS (SELECT 1 FROM refusing) THEN {why}; END IF; END"  # noqa: S608 -- literals
-    tables.run(f"CREATE TRIGGER say BEFORE UPDATE ON jobs FOR EACH ROW {body}")
+    signal = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = 'not today'"
+    body = f"BEGIN IF EXISTS (SELECT 1 FROM refusing) THEN {signal}; END IF; END"  # noqa: S608 -- literals
+    tables.run(f"CREATE TRIGGER fail_update BEFORE UPDATE ON jobs FOR EACH ROW {body}")
     tables.add(b"a")
     done = trio.Event()
 
@@ -185,15 +182,16 @@ async def test_an_advisory_claim_that_fails_keeps_no_lock(
             await done.wait()
 
 
-@pytest.mark.parametrize("claim", FORMS[:2], ids=["lease", "row lock"])
-async def test_a_move_while_the_tables_are_altered(claim: ClaimStrategy, mysql_database: str) -> None:
-    """DESIGN 6: a column that has come since the last look goes with the row, and the look costs no claim."""
+@pytest.mark.parametrize("claim", CLAIMS[:2], ids=["lease", "row lock"])
+async def test_dead_letter_move_includes_a_column_added_after_inspection(
+    claim: ClaimStrategy, mysql_database: str
+) -> None:
     tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
     tables.add(b"a")
 
     async def handler(_: Delivery[bytes]) -> Outcome:
         with connect(mysql_database) as other, other.cursor() as cursor:
-            for name in ("jobs", "dead") if isinstance(claim, Lease) else ("dead",):  # a row lock bars the other one
+            for name in ("jobs", "dead") if isinstance(claim, Lease) else ("dead",):  # a row lock blocks altering jobs
                 cursor.execute(f"ALTER TABLE {name} ADD COLUMN late VARCHAR(9) DEFAULT 'here'")
         return Retry()
 
@@ -206,8 +204,8 @@ async def test_a_move_while_the_tables_are_altered(claim: ClaimStrategy, mysql_d
     assert (row["payload"], row["late"]) == (b"a", "here")
 
 
-async def test_a_process_with_many_files(mariadb_database: str) -> None:
-    """A descriptor above 1023 is beyond select()."""
+async def test_file_descriptors_above_1023_work(mariadb_database: str) -> None:
+    """select() does not support them."""
     resource = pytest.importorskip("resource", reason="not on Windows")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < 2000 and hard >= 2000:
@@ -223,8 +221,8 @@ async def test_a_process_with_many_files(mariadb_database: str) -> None:
     assert len(tables.rows()) == 1
 
 
-async def test_advisory_keys_beyond_the_servers_names(mysql_database: str) -> None:
-    """S-2.7: long ones, and characters of four bytes; rows of one key are never in work at once."""
+async def test_advisory_keys_that_are_not_valid_lock_names_are_still_exclusive(mysql_database: str) -> None:
+    """Covers long keys and four-byte characters."""
     tables = MysqlTables(mysql_database, leased=False).create()
     keys = ["\N{PILE OF POO}" * 3, "\N{PILE OF POO}" * 90, "k" * 90, "\N{SNOWMAN}", "plain"]
     for key in keys * 2:
@@ -245,34 +243,34 @@ async def test_advisory_keys_beyond_the_servers_names(mysql_database: str) -> No
         await until(lambda: runtime.ledger("jobs").acked == 10, 20)
 
 
-def test_a_call_that_is_interrupted_before_its_tls_handshake(mysqls: Mysqls, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a cancellation does it, at any moment: Python's ssl forgets a socket that is not connected any more."""
+def test_interrupt_before_the_tls_handshake_leaks_no_socket(mysqls: Mysqls, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cancellation can arrive at this point, and the ssl module does not close an already disconnected socket."""
     session = MysqlSession(parse(mysqls.url("mysql") + "mysql"))
     wrap: Any = ssl.SSLContext.wrap_socket
 
     def interrupted(context: Any, link: Any, **names: Any) -> Any:
         session.interrupt()
-        asked = select.poll()
-        asked.register(link, 0)
+        poller = select.poll()
+        poller.register(link, 0)
         end = time.monotonic() + 0.5
-        while time.monotonic() < end and not any(what & select.POLLERR for _, what in asked.poll(0)):
-            time.sleep(0.01)  # until the server's answer finds nobody
+        while time.monotonic() < end and not any(events & select.POLLERR for _, events in poller.poll(0)):
+            time.sleep(0.01)  # wait for the connection to be reset
         return wrap(context, link, **names)
 
     monkeypatch.setattr(ssl.SSLContext, "wrap_socket", interrupted)
-    with warnings.catch_warnings(record=True) as left:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         with pytest.raises(ConnectionBroken):
             session.open()
         gc.collect()
     assert session.closed
-    assert [str(each.message) for each in left if each.category is ResourceWarning] == []
+    assert [str(each.message) for each in caught if each.category is ResourceWarning] == []
 
 
-async def test_somebody_else_had_the_row_before_it_was_locked_again(
+async def test_claim_is_lost_if_the_row_changes_before_it_is_locked_again(
     mysql_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 3.8: a refused verb frees the row for a moment; whoever counts it then has it, and we do not."""
+    """A failed settlement briefly unlocks the row. A changed attempt count shows that another consumer claimed it."""
     tables = MysqlTables(mysql_database, leased=False).create()
     tables.add(b"a")
     tables.run(
@@ -290,7 +288,7 @@ async def test_somebody_else_had_the_row_before_it_was_locked_again(
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         (verdict,) = await link.settle([settlement_for(received, Finish())])
-        assert type(verdict) is NotApplied  # nobody came
+        assert type(verdict) is NotApplied  # the row has not changed
         between.append("UPDATE jobs SET attempt = attempt + 1")
         (verdict,) = await link.settle([settlement_for(received, Finish())])
         assert type(verdict) is LeaseLost
@@ -298,28 +296,30 @@ async def test_somebody_else_had_the_row_before_it_was_locked_again(
     assert tables.row()["attempt"] == 2
 
 
-async def test_a_row_that_was_claimed_for_a_place_that_is_taken_still(
+async def test_row_claimed_for_a_slot_that_stays_occupied_is_released_uncounted(
     mysql_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 3.8: it is put back at once and uncounted, though others lock it for moments; so no try is spent."""
+    """The release is retried if other transactions lock the row briefly, so no attempt is used up."""
     tables = MysqlTables(mysql_database).create()
     tables.add(b"a", b"b")
     seen: list[tuple[bytes, int]] = []
     missed: list[Sequence[Token]] = []
-    let_go = MysqlLease.let_go
+    release = MysqlLease.let_go
 
-    def let_go_at_last(self: MysqlLease, session: MysqlSession, tokens: Sequence[Token], *, counted: bool) -> set[int]:
-        if not counted and len(missed) < 3:  # as if others had it locked
+    def release_on_fourth_try(
+        self: MysqlLease, session: MysqlSession, tokens: Sequence[Token], *, counted: bool
+    ) -> set[int]:
+        if not counted and len(missed) < 3:  # simulate a lock held by another transaction
             missed.append(tokens)
             return set()
-        return let_go(self, session, tokens, counted=counted)
+        return release(self, session, tokens, counted=counted)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append((delivery.body, delivery.attempt))
         if delivery.body == b"a":
-            cursor.execute("SELECT 1 FROM jobs WHERE id = 1 FOR UPDATE")  # so its verb is not applied now
+            cursor.execute("SELECT 1 FROM jobs WHERE id = 1 FOR UPDATE")  # makes the settlement fail
 
-    monkeypatch.setattr(MysqlLease, "let_go", let_go_at_last)
+    monkeypatch.setattr(MysqlLease, "let_go", release_on_fourth_try)
     queue = tables.broker().queue(tables.table())
     with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
         async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:

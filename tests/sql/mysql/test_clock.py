@@ -1,4 +1,4 @@
-"""Times on MySQL and MariaDB: whatever the time zone of the server and of a session, nothing is claimed early."""
+"""Due times on MySQL and MariaDB: no row is claimed early, in any server or session time zone."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from tests.support.sqlite_fixtures import open_link, settlement_for, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-times = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
+each_time_type = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
 DELAY = 0.25
 
 
-@times
+@each_time_type
 @pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
-async def test_two_services_in_two_time_zones(
+async def test_no_row_is_delivered_early_across_time_zones(
     leased: bool, stamps: bool, mariadb_database: str, server_default: Callable[[str], None]
 ) -> None:
-    """DESIGN 6: a delay of a handler's, of a publisher's, and of inserts in sessions of other zones; none is early."""
+    """Covers `RetryAfter` and delayed inserts from sessions in several time zones."""
     server_default("time_zone = '+05:30'")
     url = mariadb_database
     tables = MysqlTables(url, leased=leased, stamps=stamps).create()
@@ -70,28 +70,27 @@ async def test_two_services_in_two_time_zones(
     assert tables.rows() == []
 
 
-@times
+@each_time_type
 async def test_a_due_time_without_decimals_is_rounded_up(stamps: bool, mysql_database: str) -> None:
-    """The server would round it to the nearest second, half a second early."""
+    """The server would round to the nearest second, which can be half a second early."""
     tables = MysqlTables(mysql_database, stamps=stamps).create()
     kind = "TIMESTAMP" if stamps else "DATETIME"
     tables.run(f"ALTER TABLE jobs MODIFY retry_after {kind} NOT NULL DEFAULT '2000-01-01'")
-    wanted = dt.datetime(2030, 1, 1, 12, 0, 0, 1, tzinfo=dt.UTC)
+    due = dt.datetime(2030, 1, 1, 12, 0, 0, 1, tzinfo=dt.UTC)
     async with tables.broker().connect() as _, trio.open_nursery():
         pass
     broker = tables.broker()
     async with broker.connect():
-        await broker.publisher(tables.table()).publish(b"a", due=wanted)
+        await broker.publisher(tables.table()).publish(b"a", due=due)
     with connect(mysql_database, init_command="SET time_zone = '+00:00'") as connection:
-        insert(connection, tables.table(), b"b", due=wanted)
+        insert(connection, tables.table(), b"b", due=due)
         with connection.cursor() as cursor:
             cursor.execute("SELECT retry_after FROM jobs ORDER BY id")
             assert cursor.fetchall() == ((dt.datetime(2030, 1, 1, 12, 0, 1),),) * 2  # noqa: DTZ001 -- as stored
 
 
-@times
-async def test_a_delay_beyond_all_times(stamps: bool, mysql_database: str) -> None:
-    """It is cut to what the column holds, and is never due at once."""
+@each_time_type
+async def test_huge_delay_is_clamped_to_the_column_range(stamps: bool, mysql_database: str) -> None:
     tables = MysqlTables(mysql_database, stamps=stamps).create()
     tables.add(b"a")
 
@@ -109,8 +108,9 @@ CURSORS: list[Any] = [pymysql.cursors.Cursor, DictCursor, SSCursor]
 
 @pytest.mark.parametrize("kind", CURSORS)
 @pytest.mark.parametrize("mode", ["STRICT_TRANS_TABLES", "STRICT_ALL_TABLES,ANSI_QUOTES,NO_BACKSLASH_ESCAPES"])
-def test_insert_in_any_session(kind: Any, mode: str, mysql_database: str) -> None:
-    """In the user's transaction, whatever cursors and SQL mode it has; once by its id."""
+def test_insert_joins_the_callers_transaction_with_any_cursor_class_and_strict_mode(
+    kind: Any, mode: str, mysql_database: str
+) -> None:
     tables = MysqlTables(mysql_database).create()
     table = tables.table(generated=[])
     with connect(mysql_database, cursorclass=kind, sql_mode=mode, autocommit=False) as connection:
@@ -125,17 +125,16 @@ def test_insert_in_any_session(kind: Any, mode: str, mysql_database: str) -> Non
     assert (row["id"], row["payload"], row["lane"]) == (7, body, "l'ane\\")
 
 
-def test_insert_where_values_would_be_cut(mysql_database: str) -> None:
-    """A session that is not strict is refused, with the way out."""
+def test_insert_rejects_a_non_strict_session(mysql_database: str) -> None:
+    """Such a session would silently truncate values."""
     tables = MysqlTables(mysql_database).create()
-    why = pytest.raises(PublishNotAccepted, match=r"sql_mode is not strict.*add STRICT_TRANS_TABLES")
-    with connect(mysql_database, sql_mode="") as connection, why:
+    raises = pytest.raises(PublishNotAccepted, match=r"sql_mode is not strict.*add STRICT_TRANS_TABLES")
+    with connect(mysql_database, sql_mode="") as connection, raises:
         insert(connection, tables.table(), b"a", key="x" * 200)
     assert tables.rows() == []
 
 
-def test_the_statement_for_another_driver(mysql_database: str) -> None:
-    """Named in each style; a delay counts by the server's clock."""
+def test_insert_statement_computes_the_delay_on_the_server(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
     text, values = insert_statement("mysql", tables.table(), b"a", delay=3600.0, style="pyformat")
     assert insert_statement("mariadb", tables.table(), b"a", delay=3600.0, style="pyformat") == (text, values)
@@ -146,8 +145,7 @@ def test_the_statement_for_another_driver(mysql_database: str) -> None:
     assert 3000 <= seconds <= 3600
 
 
-async def test_purge(mysql_database: str) -> None:
-    """Old finished rows are deleted; others, and one that somebody has locked, stay."""
+async def test_purge_deletes_old_finished_rows_and_skips_locked_ones(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database, marks=True).create()
     for number, age in enumerate((10, 100, 1000, None), 1):
         done = "NULL" if age is None else f"UTC_TIMESTAMP(6) - INTERVAL {age} SECOND"
@@ -162,14 +160,13 @@ async def test_purge(mysql_database: str) -> None:
     assert [row["id"] for row in tables.rows()] == [1, 4]
 
 
-def test_the_package_says_what_there_is() -> None:
-    """`Table.ddl` for both names is one text."""
+def test_ddl_is_the_same_for_mysql_and_mariadb() -> None:
     table = links.sql.Table("t", id="id", payload="p", retry_after="due")
     assert table.ddl("mysql") == table.ddl("mariadb")
 
 
-async def test_a_delay_in_whole_seconds_needs_no_poll(mariadb_database: str) -> None:
-    """S-2.9: a DATETIME without decimals rounds it up, so the row is due up to a second later than was said."""
+async def test_delay_rounded_up_to_whole_seconds_is_delivered_without_polling(mariadb_database: str) -> None:
+    """The wake-up must allow for the row being due up to a second later than requested."""
     tables = MysqlTables(mariadb_database).create()
     tables.run("ALTER TABLE jobs MODIFY retry_after datetime NOT NULL DEFAULT '2000-01-01'")
     tables.add(b"a")

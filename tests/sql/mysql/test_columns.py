@@ -1,6 +1,6 @@
-"""Columns and tables of every kind on MySQL and MariaDB: read as they are, and moved whole to a dead-letter table."""
+"""Column types and table layouts on MySQL and MariaDB: rows are read and dead-lettered unchanged."""
 
-# ruff: noqa: S608 -- the tests' own names
+# ruff: noqa: S608 -- SQL is built from test constants
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-forms = pytest.mark.parametrize("form", ON_MYSQL)
+each_variant = pytest.mark.parametrize("variant", ON_MYSQL)
 
 
-def empty(form: str, request: pytest.FixtureRequest) -> Backend:
-    """Without tables."""
-    return Backend.of(form, 1, request)
+def empty_backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    """Return a backend whose tables have not been created."""
+    return Backend.of(variant, 1, request)
 
 
-def lease_of(backend: Backend) -> str:
+def lease_ddl(backend: Backend) -> str:
     return "lock_ DATETIME(6) NULL, " if backend.leased else ""
 
 
-def lock_of(backend: Backend) -> str | None:
+def lease_column(backend: Backend) -> str | None:
     return "lock_" if backend.leased else None
 
 
-class Judge:
-    """Says `Retry` for `bad`, and for the others once."""
+class RetryingHandler:
+    """A handler that always retries `bad` and retries other messages once."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[bytes, int]] = []
@@ -51,7 +51,7 @@ class Judge:
 
 # --- row mode
 
-KINDS_OF_COLUMNS = {
+COLUMN_TYPES = {
     "bits": ("BIT(10)", "b'1100000001'"), "tiny": ("TINYINT UNSIGNED", "255"), "exact": ("DECIMAL(65, 30)", "1.5"),
     "small": ("FLOAT", "0.25"), "y": ("YEAR", "2020"), "t": ("TIME(6)", "'-838:59:59'"),
     "zero": ("DATE", "'0000-00-00'"), "doc": ("JSON", "'{\"a\": [1]}'"),
@@ -64,24 +64,24 @@ KINDS_OF_COLUMNS = {
 }  # fmt: skip
 
 
-def of_every_column(backend: Backend) -> None:
-    """`jobs` with one row, and `dead`."""
-    columns = ", ".join(f"{name} {kind}" for name, (kind, _) in KINDS_OF_COLUMNS.items())
+def create_with_all_types(backend: Backend) -> None:
+    """Create `jobs` and `dead` with every column type, and insert one row into `jobs`."""
+    columns = ", ".join(f"{name} {kind}" for name, (kind, _) in COLUMN_TYPES.items())
     for name in ("jobs", "dead"):
         backend.run(
-            f"CREATE TABLE {name} (id INT PRIMARY KEY, {lease_of(backend)}attempt INT NOT NULL DEFAULT 1, {columns})"
+            f"CREATE TABLE {name} (id INT PRIMARY KEY, {lease_ddl(backend)}attempt INT NOT NULL DEFAULT 1, {columns})"
         )
-    values = ", ".join(value for _, value in KINDS_OF_COLUMNS.values())
+    values = ", ".join(value for _, value in COLUMN_TYPES.values())
     assert isinstance(backend.tables, MysqlTables)
     with connect(backend.tables.url, init_command="SET sql_mode = ''") as connection, connection.cursor() as cursor:
-        cursor.execute(f"INSERT INTO jobs (id, {', '.join(KINDS_OF_COLUMNS)}) VALUES (1, {values})")
+        cursor.execute(f"INSERT INTO jobs (id, {', '.join(COLUMN_TYPES)}) VALUES (1, {values})")
 
 
-@forms
-async def test_every_type_of_column_in_row_mode(form: str, request: pytest.FixtureRequest) -> None:
-    """S-1.2: a `dict` of the driver's values, as before the claim; the move leaves nothing behind: zero dates, too."""
-    backend = empty(form, request)
-    of_every_column(backend)
+@each_variant
+async def test_row_mode_preserves_every_column_type(variant: str, request: pytest.FixtureRequest) -> None:
+    """The handler gets the driver's values from before the claim. The move copies them all, even zero dates."""
+    backend = empty_backend(variant, request)
+    create_with_all_types(backend)
     (before,) = backend.rows()
     before["hidden"] = 7  # SELECT * does not show it
     seen: list[Any] = []
@@ -90,7 +90,7 @@ async def test_every_type_of_column_in_row_mode(form: str, request: pytest.Fixtu
         seen.append(delivery.message)
         return Retry()
 
-    table: Table[Any] = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(backend))
+    table: Table[Any] = Table("jobs", id="id", attempt="attempt", locked_until=lease_column(backend))
     policy = Policy(max_attempts=1, dead_letter="dead")
     async with open_runtime(Subscription(backend.queue(table), handler, policy=policy, name="billing")) as runtime:
         await until(lambda: runtime.ledger("billing").dead_lettered == 1, 20)
@@ -103,7 +103,7 @@ async def test_every_type_of_column_in_row_mode(form: str, request: pytest.Fixtu
 
 @attrs.frozen
 class Order:
-    """A part of the columns."""
+    """A row class with a subset of the columns."""
 
     id: int
     exact: Decimal = attrs.field(validator=attrs.validators.instance_of(Decimal))
@@ -117,64 +117,65 @@ class Order:
     beyond: str = "a default"
 
 
-@forms
-async def test_a_row_as_an_instance(form: str, request: pytest.FixtureRequest) -> None:
-    """S-1.2, S-4.9: by the names of the columns; a value that does not fit fails its row alone."""
-    backend = empty(form, request)
-    of_every_column(backend)
+@each_variant
+async def test_row_class_is_filled_by_column_name(variant: str, request: pytest.FixtureRequest) -> None:
+    """An invalid value makes only its own row undecodable."""
+    backend = empty_backend(variant, request)
+    create_with_all_types(backend)
     backend.run("INSERT INTO jobs (id, exact, at, hidden) VALUES (2, NULL, NULL, 1), (3, 2, '2020-01-02 03:04:05', 1)")
     seen: list[Order] = []
 
     async def handler(delivery: Delivery[Order]) -> None:
         seen.append(delivery.message)
 
-    table = Table("jobs", id="id", attempt="attempt", locked_until=lock_of(backend), row=Order)
+    table = Table("jobs", id="id", attempt="attempt", locked_until=lease_column(backend), row=Order)
     subscription = Subscription(
         backend.queue(table), handler, policy=Policy(on_undecodable=Drop()), name="billing", concurrency=3
     )
     async with open_runtime(subscription) as runtime:
         await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dropped == 1, 20)
     one, three = sorted(seen, key=lambda order: order.id)
-    away = -dt.timedelta(hours=838, minutes=59, seconds=59)
-    assert attrs.astuple(one)[:-3] == (1, Decimal("1.5"), away, '{"a": [1]}', 7, 510, None)
+    min_time = -dt.timedelta(hours=838, minutes=59, seconds=59)
+    assert attrs.astuple(one)[:-3] == (1, Decimal("1.5"), min_time, '{"a": [1]}', 7, 510, None)
     assert attrs.astuple(one)[-3:] == (1, b"\x00\xff'", "a default")
-    assert three.at == dt.datetime(2020, 1, 2, 3, 4, 5)  # noqa: DTZ001 -- as a column holds it
+    assert three.at == dt.datetime(2020, 1, 2, 3, 4, 5)  # noqa: DTZ001 -- stored without a time zone
     assert backend.rows() == []
 
 
-@forms
-async def test_a_field_without_a_column_is_refused(form: str, request: pytest.FixtureRequest) -> None:
-    """S-12.3: at start-up, by name."""
-    backend = empty(form, request)
-    of_every_column(backend)
+@each_variant
+async def test_a_field_without_a_column_is_refused(variant: str, request: pytest.FixtureRequest) -> None:
+    backend = empty_backend(variant, request)
+    create_with_all_types(backend)
     backend.run("ALTER TABLE jobs DROP COLUMN doc")
-    queue = backend.queue(Table("jobs", id="id", locked_until=lock_of(backend), row=Order))
+    queue = backend.queue(Table("jobs", id="id", locked_until=lease_column(backend), row=Order))
     with pytest.raises(LinkRefused, match="there is no column 'doc' for the required field of that name in Order"):
-        async with open_runtime(Subscription(queue, Judge(), name="billing")):
+        async with open_runtime(Subscription(queue, RetryingHandler(), name="billing")):
             pass
 
 
-# --- the attempt
+# --- attempt column
 
 
-@forms
+@each_variant
 @pytest.mark.parametrize(
     "kind",
     ["TINYINT UNSIGNED NULL", "INT UNSIGNED NOT NULL DEFAULT 1", "BIGINT UNSIGNED NOT NULL DEFAULT 1", "INT NULL"],
 )
-async def test_attempts_of_each_type(kind: str, form: str, request: pytest.FixtureRequest) -> None:
-    """S-4.9, DESIGN 6: a whole number in each; NULL is the first delivery, and the next one is the second."""
-    backend = empty(form, request).create()
+async def test_attempts_are_counted_in_any_integer_column(
+    kind: str, variant: str, request: pytest.FixtureRequest
+) -> None:
+    """NULL counts as the first attempt."""
+    backend = empty_backend(variant, request).create()
     for name in ("jobs", "dead"):
         backend.run(f"ALTER TABLE {name} MODIFY attempt {kind}")
     backend.add(b"good", b"bad")
-    judge = Judge()
+    handler = RetryingHandler()
     subscription = Subscription(
-        backend.queue(), judge, policy=Policy(max_attempts=3, dead_letter="dead"), name="billing"
+        backend.queue(), handler, policy=Policy(max_attempts=3, dead_letter="dead"), name="billing"
     )
     async with open_runtime(subscription) as runtime:
         await until(lambda: runtime.ledger("billing").acked == runtime.ledger("billing").dead_lettered == 1, 20)
-    assert sorted(judge.calls) == [(b"bad", 1), (b"bad", 2), (b"bad", 3), (b"good", 1), (b"good", 2)]
+    assert sorted(handler.calls) == [(b"bad", 1), (b"bad", 2), (b"bad", 3), (b"good", 1), (b"good", 2)]
     assert backend.rows() == []
 
 
@@ -204,14 +205,15 @@ ONLY_MARIADB = {
 }
 
 
-@forms
+@each_variant
 @pytest.mark.parametrize("shape", [*SHAPES, *ONLY_MARIADB])
-async def test_a_table_of_another_shape(shape: str, form: str, request: pytest.FixtureRequest) -> None:
-    """Through the runtime: each row is handled twice, and is gone; one that is refused has moved whole."""
-    if shape in ONLY_MARIADB and not form.startswith("mariadb"):
+async def test_retry_ack_and_dead_letter_work_with_each_table_layout(
+    shape: str, variant: str, request: pytest.FixtureRequest
+) -> None:
+    if shape in ONLY_MARIADB and not variant.startswith("mariadb"):
         return
-    backend = empty(form, request)
-    declared = {**SHAPES, **ONLY_MARIADB}[shape].format(lock=lease_of(backend))
+    backend = empty_backend(variant, request)
+    declared = {**SHAPES, **ONLY_MARIADB}[shape].format(lock=lease_ddl(backend))
     for name in ("jobs", "dead"):
         backend.run(f"CREATE TABLE {name} {declared}")
     for number, body in enumerate((b"good", b"bad", b"fine"), 1):
@@ -223,15 +225,15 @@ async def test_a_table_of_another_shape(shape: str, form: str, request: pytest.F
         backend.run("UPDATE jobs SET note = 'seen'")
     columns = "*, note" if shape == "invisible columns" else "*"
     before = backend.run(f"SELECT {columns}, id FROM jobs WHERE body = 'bad'")
-    judge = Judge()
-    table: Table[Any] = Table("jobs", id="id", payload="body", attempt="tries", locked_until=lock_of(backend))
+    handler = RetryingHandler()
+    table: Table[Any] = Table("jobs", id="id", payload="body", attempt="tries", locked_until=lease_column(backend))
     policy = Policy(max_attempts=2, dead_letter="dead")
     async with open_runtime(
-        Subscription(backend.queue(table), judge, policy=policy, name="billing", concurrency=2)
+        Subscription(backend.queue(table), handler, policy=policy, name="billing", concurrency=2)
     ) as runtime:
         await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dead_lettered == 1, 20)
-    assert sorted(judge.calls) == [(body, attempt) for body in (b"bad", b"fine", b"good") for attempt in (1, 2)]
+    assert sorted(handler.calls) == [(body, attempt) for body in (b"bad", b"fine", b"good") for attempt in (1, 2)]
     assert backend.run("SELECT COUNT(*) FROM jobs") == [(0,)]
-    assert backend.run("SELECT tries FROM dead") == [(2 if "row lock" in form else 3,)]
+    assert backend.run("SELECT tries FROM dead") == [(2 if "row lock" in variant else 3,)]
     backend.run("UPDATE dead SET tries = 1")
     assert backend.run(f"SELECT {columns}, id FROM dead") == before

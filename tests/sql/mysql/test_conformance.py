@@ -17,29 +17,31 @@ pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
 @attrs.define
 class MysqlHarness(Harness):
-    """Queues in one database: a table each, or a group each of one table."""
+    """A harness whose queues are separate tables, or groups of one table, in a single database."""
 
     url: str
     grouped: bool = False
-    bare: bool = False
-    """Without the columns that may be left out: nothing counts, no delay is kept."""
+    minimal: bool = False
+    """Omit the attempt and retry_after columns."""
     marks: bool = False
-    """Finished rows stay."""
+    """Mark finished rows instead of deleting them."""
     stamps: bool = False
     """Times are TIMESTAMP, not DATETIME."""
-    locks: bool = False
-    """No lease: row locks."""
-    keyed: bool = False
-    """No lease: advisory locks."""
+    row_locks: bool = False
+    """Claim with row locks instead of leases."""
+    advisory_locks: bool = False
+    """Claim with advisory locks instead of leases."""
     capabilities: Capabilities = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        can = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False, patience=30.0)
-        if self.locks or self.keyed:
-            can = attrs.evolve(can, lease=None, settles=SettlementMode.ALONE)
-        if self.bare:
-            can = attrs.evolve(can, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False)
-        self.capabilities = can
+        capabilities = Capabilities(lease=1.0, caps=RetryLimitSupport.BOTH, twice=False, patience=30.0)
+        if self.row_locks or self.advisory_locks:
+            capabilities = attrs.evolve(capabilities, lease=None, settles=SettlementMode.ALONE)
+        if self.minimal:
+            capabilities = attrs.evolve(
+                capabilities, caps=RetryLimitSupport.NONE, counts=False, counts_redeliveries=False, delays=False
+            )
+        self.capabilities = capabilities
 
     def table(self, name: str) -> Table[bytes]:
         return Table(
@@ -48,10 +50,10 @@ class MysqlHarness(Harness):
             payload="body",
             headers="headers",
             partition_key="lane",
-            locked_until=None if self.locks or self.keyed else "lease",
+            locked_until=None if self.row_locks or self.advisory_locks else "lease",
             group="name" if self.grouped else None,
-            attempt=None if self.bare else "attempt",
-            retry_after=None if self.bare else "due",
+            attempt=None if self.minimal else "attempt",
+            retry_after=None if self.minimal else "due",
             processed_at="done" if self.marks else None,
         )
 
@@ -66,11 +68,11 @@ class MysqlHarness(Harness):
             "lane VARCHAR(100)",
             f"lease {time} NULL",
         ]
-        if not self.bare:
+        if not self.minimal:
             columns += ["attempt INT NOT NULL DEFAULT 1", f"due {time} NOT NULL DEFAULT {now}"]
         if self.marks:
             columns += [f"done {time} NULL", "INDEX (name, done, due, id)"]
-        elif not self.bare:
+        elif not self.minimal:
             columns += ["INDEX (due, id)"]
         run(self.url, f"CREATE TABLE IF NOT EXISTS `{self.table(name).name}` ({', '.join(columns)})")
 
@@ -79,7 +81,9 @@ class MysqlHarness(Harness):
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> SqlQueue[bytes]:
         assert isinstance(broker, SqlBroker)
-        claim = RowLock() if self.locks else AdvisoryLock("key {id}") if self.keyed else Lease(lease or 30.0)
+        claim = (
+            RowLock() if self.row_locks else AdvisoryLock("key {id}") if self.advisory_locks else Lease(lease or 30.0)
+        )
         return broker.queue(self.table(name), group=name if self.grouped else None, claim=claim)
 
     def publisher(self, broker: Broker, name: str) -> SqlPublisher:
@@ -91,9 +95,9 @@ SHAPES = {
     "tables": partial(MysqlHarness),
     "stamps": partial(MysqlHarness, stamps=True),
     "groups": partial(MysqlHarness, grouped=True, marks=True),
-    "bare": partial(MysqlHarness, bare=True),
-    "row locks": partial(MysqlHarness, locks=True),
-    "advisory locks": partial(MysqlHarness, keyed=True),
+    "minimal": partial(MysqlHarness, minimal=True),
+    "row locks": partial(MysqlHarness, row_locks=True),
+    "advisory locks": partial(MysqlHarness, advisory_locks=True),
 }
 
 
@@ -104,7 +108,7 @@ SHAPES = {
         "tables",
         "row locks",
         "advisory locks",
-        *(pytest.param(name, marks=pytest.mark.long) for name in ("stamps", "groups", "bare")),
+        *(pytest.param(name, marks=pytest.mark.long) for name in ("stamps", "groups", "minimal")),
     ],
 )
 async def test_mysql_conforms(shape: str, check: Check, mysql_database: str) -> None:

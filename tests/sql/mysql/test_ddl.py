@@ -1,4 +1,4 @@
-"""`Table.ddl` on MariaDB and MySQL: for any roles a table that serves as it stands."""
+"""`Table.ddl` on MariaDB and MySQL creates usable tables for every combination of roles."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, o
 ON_SERVERS = [pytest.mark.mysql, pytest.mark.servers]
 OPTIONAL = {"group": "group", "priority": "rank", "retry_after": "due", "processed_at": "done"}
 SUBSETS = [
-    [role for role, there in zip(OPTIONAL, chosen, strict=True) if there]
+    [role for role, present in zip(OPTIONAL, chosen, strict=True) if present]
     for chosen in itertools.product((False, True), repeat=4)
 ]
 
 
-def described(roles: list[str], name: str = "jobs", **more: Any) -> Table[Any]:
-    given: dict[str, Any] = {role: OPTIONAL[role] for role in roles}
+def make_table(roles: list[str], name: str = "jobs", **options: Any) -> Table[Any]:
+    columns: dict[str, Any] = {role: OPTIONAL[role] for role in roles}
     return Table(
-        name, id="id", payload="body", attempt="attempt", headers="headers", partition_key="lane", **given, **more
+        name, id="id", payload="body", attempt="attempt", headers="headers", partition_key="lane", **columns, **options
     )
 
 
 def create(url: str, table: Table[Any]) -> None:
-    """Run the text, as a client does that sends a whole file."""
+    """Execute the table's DDL as one multi-statement script."""
     kind = "mariadb" if url.startswith("mariadb") else "mysql"
     with connect(url, client_flag=CLIENT.MULTI_STATEMENTS) as connection, connection.cursor() as cursor:
         cursor.execute(table.ddl(kind))
@@ -41,8 +41,7 @@ def create(url: str, table: Table[Any]) -> None:
 
 
 @pytest.mark.mysql
-def test_it_says_what_it_does() -> None:
-    """The whole text of a table: a reason over each column and index, the dead letters; one for both servers."""
+def test_ddl_has_comments_and_a_dead_letter_table() -> None:
     table = Table("orders", id="id", payload="body", retry_after="due", locked_until="lock", processed_at="order")
     text = table.ddl("mysql")
     assert text == table.ddl("mariadb")
@@ -71,23 +70,21 @@ def test_it_says_what_it_does() -> None:
 
 
 @pytest.mark.mysql
-def test_in_row_mode_the_columns_are_yours() -> None:
-    """It says where to put them."""
+def test_row_mode_ddl_shows_where_to_add_columns() -> None:
     assert "the whole row is the message: add your columns here" in Table("jobs", id="id").ddl("mysql")
 
 
 class TestServers:
-    """Run as it is."""
+    """Tests that execute the unmodified DDL."""
 
     pytestmark = ON_SERVERS
 
     @pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
     @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
-    async def test_what_it_gives_attaches_without_a_word(
+    async def test_generated_tables_work_without_warnings(
         self, roles: list[str], leased: bool, mysql_database: str, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """For any roles: publish, claim, finish, and move to the dead-letter table that it made; no warning."""
-        table = described(roles, **({"locked_until": "lock"} if leased else {}))
+        table = make_table(roles, **({"locked_until": "lock"} if leased else {}))
         create(mysql_database, table)
         group = "mail" if table.group else None
         policy = Policy() if group else Policy(max_attempts=3, dead_letter="dead_jobs")
@@ -96,19 +93,20 @@ class TestServers:
             publisher = broker_of(queue).publisher(table, group=group)
             for body in (b"a\xff", b"b\x00"):
                 await publisher.publish(body, {"x": b"y"}, key="k")
-            verb = Finish() if group else MoveToTable("dead_jobs")
+            second_action = Finish() if group else MoveToTable("dead_jobs")
             with trio.fail_after(20):
-                for body, what in ((b"a\xff", Finish()), (b"b\x00", verb)):
+                for body, action in ((b"a\xff", Finish()), (b"b\x00", second_action)):
                     (received,) = await link.receive(1)
                     assert (received.delivery.body, received.delivery.attempt) == (body, 1)
-                    assert await link.settle([settlement_for(received, what)]) == [None]
+                    assert await link.settle([settlement_for(received, action)]) == [None]
         if not group:
             assert run(mysql_database, "SELECT body FROM dead_jobs") == [(b"b\x00",)]
         assert [record.message for record in caplog.records] == []
 
-    async def test_fifo(self, mysql_database: str, caplog: pytest.LogCaptureFixture) -> None:
-        """With its second index: no warning, one of a group at a time."""
-        table = described(["group", "retry_after"], locked_until="lock", fifo=True)
+    async def test_fifo_table_delivers_one_row_per_group_without_warnings(
+        self, mysql_database: str, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        table = make_table(["group", "retry_after"], locked_until="lock", fifo=True)
         create(mysql_database, table)
         queue = SqlBroker(mysql_database).queue(table, group="g")
         async with open_link(queue) as link:
@@ -120,9 +118,8 @@ class TestServers:
             assert bodies(await link.receive(2)) == [b"b"]
         assert [record.message for record in caplog.records] == []
 
-    async def test_it_may_run_at_every_start(self, mysql_database: str) -> None:
-        """Rows stay, and a table that a start before did not come to is made."""
-        table = described(["retry_after"], locked_until="lock")
+    async def test_rerunning_ddl_keeps_rows_and_creates_missing_tables(self, mysql_database: str) -> None:
+        table = make_table(["retry_after"], locked_until="lock")
         create(mysql_database, table)
         run(mysql_database, "INSERT INTO jobs (body) VALUES ('a')")
         run(mysql_database, "DROP TABLE dead_jobs")
@@ -132,26 +129,24 @@ class TestServers:
 
     @pytest.mark.parametrize("name", ["my table", 'd`e"ad', "order", "%s :x", "123", "ä" * 59])
     async def test_names_are_quoted(self, name: str, mysql_database: str) -> None:
-        """Keywords, blanks, quotes, digits; of a long one the index has a shorter name."""
-        table = described(["retry_after", "priority"], name, locked_until="lock")
+        """For a long table name, the index name must also be shortened."""
+        table = make_table(["retry_after", "priority"], name, locked_until="lock")
         create(mysql_database, table)
         queue = SqlBroker(mysql_database).queue(table)
         async with open_link(queue) as link:
             await broker_of(queue).publisher(table).publish(b"x")
             assert bodies(await link.receive(1)) == [b"x"]
 
-    async def test_a_group_is_itself(self, mysql_database: str) -> None:
-        """'a' is not 'A', nor 'ä', in a database whose collation takes them for one."""
+    async def test_groups_match_exactly_whatever_the_database_collation(self, mysql_database: str) -> None:
         run(mysql_database, "ALTER DATABASE CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci")
-        table = described(["group"], locked_until="lock")
+        table = make_table(["group"], locked_until="lock")
         create(mysql_database, table)
         for group in ("a", "A", "ä"):
             run(mysql_database, "INSERT INTO jobs (`group`, body) VALUES (%s, %s)", group, group)
         async with open_link(SqlBroker(mysql_database).queue(table, group="A")) as link:
             assert bodies(await link.receive(9)) == [b"A"]
 
-    def test_headers_are_an_object(self, mysql_database: str) -> None:
-        """What is no JSON is refused by either server."""
-        create(mysql_database, described([]))
+    def test_headers_column_rejects_invalid_json(self, mysql_database: str) -> None:
+        create(mysql_database, make_table([]))
         with pytest.raises(pymysql.MySQLError):
             run(mysql_database, "INSERT INTO jobs (body, headers) VALUES ('a', 'no json')")

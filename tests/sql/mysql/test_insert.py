@@ -1,6 +1,6 @@
-"""`links.sql.insert` on a connection of PyMySQL: zones with summer time, transactions that look back, any names."""
+"""`links.sql.insert` on a PyMySQL connection: time zones, deduplication, unusual names and privileges."""
 
-# ruff: noqa: S608 -- the tests' own names
+# ruff: noqa: S608 -- SQL is built from test constants
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tests.support.mysql_tables import MysqlTables
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-times = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
+each_time_type = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
 INSTANT = dt.datetime(2031, 5, 6, 7, 8, 9, 125001, dt.UTC)
 
 
-# --- zones
+# --- time zones
 
 
 SPRING = dt.datetime(2027, 3, 28, 1, tzinfo=dt.UTC)
@@ -38,8 +38,8 @@ AUTUMN = dt.datetime(2027, 10, 31, 1, tzinfo=dt.UTC)
 
 
 @pytest.fixture(params=KINDS)
-def summery(request: pytest.FixtureRequest) -> Generator[str, None, None]:
-    """A server whose own zone has summer time, and which knows such a zone by name, too: "Test/Summer"."""
+def dst_server(request: pytest.FixtureRequest) -> Generator[str, None, None]:
+    """A server with daylight saving time in both its system time zone and the named zone "Test/Summer"."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
         with own_server(request.param) as server:
@@ -55,22 +55,22 @@ def summery(request: pytest.FixtureRequest) -> Generator[str, None, None]:
 NIGHTS = {
     "spring": (SPRING - dt.timedelta(hours=12), 86400),
     "autumn": (AUTUMN - dt.timedelta(hours=12), 86400),
-    "the hour, first": (AUTUMN - dt.timedelta(minutes=30), 60),
-    "the hour, again": (AUTUMN + dt.timedelta(minutes=30), 60),
+    "repeated hour, first": (AUTUMN - dt.timedelta(minutes=30), 60),
+    "repeated hour, second": (AUTUMN + dt.timedelta(minutes=30), 60),
 }
 
 
 @pytest.mark.slow
-def test_a_night_in_which_the_clock_is_changed(summery: str) -> None:
-    """A delay is so many seconds, also over a day of 23 hours; within the hour that comes twice never too early.
+def test_due_time_is_never_early_across_a_dst_change(dst_server: str) -> None:
+    """Delays are exact, except that a row due in the repeated hour may be an hour late.
 
     The cases are one test so that only one worker starts the private server.
     """
     for stamps in (False, True):
-        with a_database(summery) as url:
+        with a_database(dst_server) as url:
             tables = MysqlTables(url, stamps=stamps).create()
             for night, zone in itertools.product(NIGHTS, ["SYSTEM", "Test/Summer", "+05:30"]):
-                ambiguous = stamps and zone != "+05:30" and night.startswith("the hour")
+                ambiguous = stamps and zone != "+05:30" and night.startswith("repeated hour")
                 allowed = [{0.0}, {3600.0}] if ambiguous else [{0.0}]
                 assert seconds_late(tables, zone, *NIGHTS[night]) in allowed, (stamps, night, zone)
 
@@ -87,12 +87,11 @@ def seconds_late(tables: MysqlTables, zone: str, now: dt.datetime, delay: int) -
         return {(found.replace(tzinfo=dt.UTC) - due).total_seconds() for (found,) in cursor.fetchall()}
 
 
-@times
+@each_time_type
 @pytest.mark.parametrize(("precision", "stored"), [(0, (10, 0)), (3, (9, 126000)), (6, (9, 125001))])
-def test_a_due_time_is_what_was_given_or_the_next_that_fits(
+def test_due_time_is_rounded_up_to_the_column_precision(
     precision: int, stored: tuple[int, int], stamps: bool, mysql_database: str
 ) -> None:
-    """To the microsecond where the column holds them: never one less."""
     tables = MysqlTables(mysql_database, stamps=stamps).create()
     kind = "TIMESTAMP" if stamps else "DATETIME"
     tables.run(f"ALTER TABLE jobs MODIFY retry_after {kind}({precision}) NULL")
@@ -104,9 +103,9 @@ def test_a_due_time_is_what_was_given_or_the_next_that_fits(
         assert cursor.fetchall() == ((dt.datetime(2031, 5, 6, 7, 8, *stored),),) * 2  # noqa: DTZ001 -- as stored
 
 
-@times
-def test_times_at_the_ends(stamps: bool, mysql_database: str) -> None:
-    """What is past is due now; what a column cannot hold is an error, and no NULL, which would be due at once."""
+@each_time_type
+def test_distant_past_is_due_now_and_distant_future_is_rejected(stamps: bool, mysql_database: str) -> None:
+    """An out-of-range time must not be stored as NULL, which would be due immediately."""
     tables = MysqlTables(mysql_database, stamps=stamps).create()
     tables.run(f"ALTER TABLE jobs MODIFY retry_after {'TIMESTAMP' if stamps else 'DATETIME'} NULL")
     early = dt.datetime.min.replace(tzinfo=dt.timezone(dt.timedelta(hours=14)))
@@ -123,8 +122,7 @@ def test_times_at_the_ends(stamps: bool, mysql_database: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["BIGINT", "VARCHAR(3)", "DATE"])
-def test_a_due_column_that_is_no_time(kind: str, mysql_database: str) -> None:
-    """An error of the server, and no row that is due at some time or other."""
+def test_insert_fails_if_the_due_column_has_the_wrong_type(kind: str, mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
     tables.run(f"ALTER TABLE jobs DROP retry_after, ADD due {kind} NULL")
     with connect(mysql_database) as connection, pytest.raises(pymysql.MySQLError):
@@ -136,8 +134,8 @@ def test_a_due_column_that_is_no_time(kind: str, mysql_database: str) -> None:
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "READ COMMITTED"])
-def test_once_where_the_transaction_looks_back(level: str, mysql_database: str) -> None:
-    """A row that came since the transaction began to read is there all the same: False, and the user's work stands."""
+def test_once_detects_a_duplicate_newer_than_the_snapshot(level: str, mysql_database: str) -> None:
+    """The rest of the caller's transaction still commits."""
     tables = MysqlTables(mysql_database).create()
     tables.run("CREATE TABLE orders (n INT)")
     table = tables.table(generated=[])
@@ -153,8 +151,7 @@ def test_once_where_the_transaction_looks_back(level: str, mysql_database: str) 
     assert [row["payload"] for row in tables.rows()] == [b"theirs"]
 
 
-def test_once_is_of_the_id_alone(mysql_database: str) -> None:
-    """Another unique column is no id: the driver's error, and nothing written."""
+def test_once_raises_for_a_duplicate_in_another_unique_column(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
     table = tables.table(generated=[])
@@ -166,12 +163,14 @@ def test_once_is_of_the_id_alone(mysql_database: str) -> None:
 
 
 @pytest.mark.parametrize("zero", [0, Decimal(0)], ids=repr)
-def test_an_id_of_zero(zero: Any, mysql_database: str) -> None:
-    """To most sessions it means the next number, another one each time: refused there; else it is an id."""
+def test_id_zero_requires_no_auto_value_on_zero(zero: Any, mysql_database: str) -> None:
+    """Without that SQL mode the server generates a new id each time, which defeats deduplication."""
     tables = MysqlTables(mysql_database).create()
     table = tables.table(generated=[])
-    why = pytest.raises(PublishNotAccepted, match="id 0 with the next AUTO_INCREMENT value; add NO_AUTO_VALUE_ON_ZERO")
-    with connect(mysql_database) as connection, why:
+    raises = pytest.raises(
+        PublishNotAccepted, match="id 0 with the next AUTO_INCREMENT value; add NO_AUTO_VALUE_ON_ZERO"
+    )
+    with connect(mysql_database) as connection, raises:
         insert(connection, table, b"a", id=zero, once=True)
     assert tables.rows() == []
     mode = "STRICT_TRANS_TABLES,NO_AUTO_VALUE_ON_ZERO"
@@ -181,21 +180,26 @@ def test_an_id_of_zero(zero: Any, mysql_database: str) -> None:
     assert [row["id"] for row in tables.rows()] == [0]
 
 
-# --- connections, names, rights
+# --- connections, names and privileges
 
 
-WRITES_ALONE = {kind: each for kind, each in conversions.items() if not isinstance(kind, int)}
-READS: dict[str, dict[str, Any]] = {"texts as bytes": {"use_unicode": False}, "all as texts": {"conv": WRITES_ALONE}}
+ENCODERS_ONLY = {kind: each for kind, each in conversions.items() if not isinstance(kind, int)}
+CONVERSIONS: dict[str, dict[str, Any]] = {
+    "strings as bytes": {"use_unicode": False},
+    "no decoders": {"conv": ENCODERS_ONLY},
+}
 
 
-@pytest.mark.parametrize("kind", READS)
-def test_however_the_connection_reads(kind: str, mysql_database: str) -> None:
-    """What is looked at is not what the driver makes of it."""
-    given = READS[kind]
+@pytest.mark.parametrize("kind", CONVERSIONS)
+def test_insert_is_independent_of_the_connections_result_conversion(kind: str, mysql_database: str) -> None:
+    options = CONVERSIONS[kind]
     tables = MysqlTables(mysql_database).create()
-    with connect(mysql_database, **given) as connection:
+    with connect(mysql_database, **options) as connection:
         assert insert(connection, tables.table(), "x", delay=5.0)
-    with connect(mysql_database, sql_mode="", **given) as connection, pytest.raises(PublishNotAccepted, match="strict"):
+    with (
+        connect(mysql_database, sql_mode="", **options) as connection,
+        pytest.raises(PublishNotAccepted, match="strict"),
+    ):
         insert(connection, tables.table(), "y")
     assert [row["payload"] for row in tables.rows()] == [b"x"]
 
@@ -210,8 +214,7 @@ def quoted(name: str) -> str:
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "sqlalchemy"])
-def test_names_of_any_kind(driver: str, mysql_database: str) -> None:
-    """Backticks, quotes, percent signs, colons, reserved words; rolled back and committed with the user's rows."""
+def test_insert_quotes_unusual_names(driver: str, mysql_database: str) -> None:
     columns = f"`select` BIGINT AUTO_INCREMENT PRIMARY KEY, {quoted(BODY)} BLOB, `group` VARCHAR(20)"
     run(mysql_database, f"CREATE TABLE {quoted(ODD)} ({columns}, `when%` DATETIME(6), `h:v2` JSON)")
     calls: list[dict[str, Any]] = [{"headers": {"a:b": b"%s"}, "delay": 0.0}, {"due": INSTANT, "id": 70}, {}]
@@ -228,8 +231,8 @@ def test_names_of_any_kind(driver: str, mysql_database: str) -> None:
                 for end in (session.rollback, session.commit):
                     for call in calls:
                         text, values = insert_statement("mysql", ODD_TABLE, b"x%s", group="g%s:v0", **call)
-                        done: Any = session.execute(sqlalchemy.text(text), values)
-                        assert done.rowcount == 1
+                        result: Any = session.execute(sqlalchemy.text(text), values)
+                        assert result.rowcount == 1
                     end()
         finally:
             engine.dispose()
@@ -238,8 +241,8 @@ def test_names_of_any_kind(driver: str, mysql_database: str) -> None:
     assert rows == [("g%s:v0", b"x%s", None, 1), ("g%s:v0", b"x%s", 0, 0), ("g%s:v0", b"x%s", 1, 1)]
 
 
-def test_a_producer_that_may_only_insert(mysql_database: str) -> None:
-    """No right but INSERT is needed, also where the type of a column is asked for; `once` reads the id, too."""
+def test_insert_needs_only_the_insert_privilege(mysql_database: str) -> None:
+    """With `once`, confirming a duplicate also needs SELECT."""
     tables = MysqlTables(mysql_database).create()
     parts = urlsplit(mysql_database)
     user, name = f"producer_{parts.path[-8:]}", parts.path.lstrip("/")

@@ -1,6 +1,6 @@
-"""Names, keys, values, SQL modes that nobody planned for, on MySQL and MariaDB: right, in each form."""
+"""Unusual names, id types, SQL modes and lock keys on MySQL and MariaDB, with each claim strategy."""
 
-# ruff: noqa: S608 -- the tests' own names
+# ruff: noqa: S608 -- SQL is built from test constants
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.support.sqlite_fixtures import broker_of, nothing_lost, order, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-FORMS = {"lease": Lease(30.0), "row lock": RowLock(), "advisory": AdvisoryLock("job-{id}")}
-forms = pytest.mark.parametrize("claim", FORMS.values(), ids=FORMS)
+CLAIMS = {"lease": Lease(30.0), "row lock": RowLock(), "advisory": AdvisoryLock("job-{id}")}
+each_claim = pytest.mark.parametrize("claim", CLAIMS.values(), ids=CLAIMS)
 
 
-class Twice:
-    """A handler that asks for a second try of each, by a delay where `bad` is the body; then that is dead."""
+class RetryingHandler:
+    """A handler that always delays `bad` and retries other messages once."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[bytes, int]] = []
@@ -40,9 +40,9 @@ class Twice:
         return Retry() if delivery.attempt == 1 else Ack()
 
 
-async def served(queue: SqlQueue[Any], table: Table[Any], dead: str | None) -> None:
-    """Published, retried, acked and, with `dead`, one dead-lettered."""
-    handler = Twice()
+async def check_round_trip(queue: SqlQueue[Any], table: Table[Any], dead: str | None) -> None:
+    """Publish, retry and ack one message. If `dead` is given, also dead-letter one."""
+    handler = RetryingHandler()
     policy = Policy(max_attempts=2, dead_letter=dead) if dead else Policy(max_attempts=9, dead_letter="elsewhere")
     async with open_runtime(Subscription(queue, handler, policy=policy, name="billing")) as runtime:
         publisher = broker_of(queue).publisher(table, group=queue.group)
@@ -59,9 +59,9 @@ async def served(queue: SqlQueue[Any], table: Table[Any], dead: str | None) -> N
 # --- names
 
 
-@forms
-async def test_odd_names(claim: ClaimStrategy, mysql_database: str) -> None:
-    """S-1.5: backticks, signs of a format, spaces, upper case, 64 characters; in another database than the URL's."""
+@each_claim
+async def test_unusual_names_work_in_another_database(claim: ClaimStrategy, mysql_database: str) -> None:
+    """Covers backticks, format placeholders, spaces, upper case and the maximum length of 64 characters."""
     other = f"{mysql_database.rpartition('/')[2]}_o`d%s"
     quoted = other.replace("`", "``")
     tables = MysqlTables(mysql_database)
@@ -81,11 +81,11 @@ async def test_odd_names(claim: ClaimStrategy, mysql_database: str) -> None:
         for table in ("Jo`bs %d", "De'ad " + "y" * 58):
             name = table.replace("`", "``")
             tables.run(f"CREATE TABLE `{quoted}`.`{name}` ({columns}, INDEX `d %s` (`d'u\"e`))")
-        made: Table[Any] = Table(f"{other}.Jo`bs %d", generated=[names["id"]], **names)
+        jobs: Table[Any] = Table(f"{other}.Jo`bs %d", generated=[names["id"]], **names)
         queue = tables.broker().queue(
-            made, claim=AdvisoryLock("{I`d %s}") if isinstance(claim, AdvisoryLock) else claim
+            jobs, claim=AdvisoryLock("{I`d %s}") if isinstance(claim, AdvisoryLock) else claim
         )
-        await served(queue, made, f"{other}.De'ad " + "y" * 58)
+        await check_round_trip(queue, jobs, f"{other}.De'ad " + "y" * 58)
         assert tables.run(f"SELECT `select` FROM `{quoted}`.`De'ad {'y' * 58}`") == [(b"bad",)]
         assert tables.run(f"SELECT * FROM `{quoted}`.`Jo``bs %d`") == []
     finally:
@@ -94,7 +94,7 @@ async def test_odd_names(claim: ClaimStrategy, mysql_database: str) -> None:
 
 # --- keys
 
-FIRST = dt.datetime(2020, 1, 1)  # noqa: DTZ001 -- as a column holds it
+FIRST = dt.datetime(2020, 1, 1)  # noqa: DTZ001 -- stored without a time zone
 KEYS: dict[str, tuple[str, Sequence[Any]]] = {
     "varchar that folds": ("VARCHAR(60) CHARACTER SET utf8mb4 COLLATE utf8mb4_unicode_ci", ["Ä'\\ %s", "b", "😀"]),
     "latin1": ("VARCHAR(60) CHARACTER SET latin1", ["ä", "b'", "c\\"]),
@@ -110,22 +110,21 @@ KEYS: dict[str, tuple[str, Sequence[Any]]] = {
 }  # fmt: skip
 
 
-@forms
+@each_claim
 @pytest.mark.parametrize("kind", KEYS)
 async def test_ids_of_each_type(claim: ClaimStrategy, kind: str, mariadb_database: str) -> None:
-    """Found again as it was read: retried, renewed or counted, moved with its id, and finished."""
-    await ids(claim, kind, mariadb_database)
+    """The id returned by a claim must match its row in every later statement."""
+    await check_id_type(claim, kind, mariadb_database)
 
 
-@forms
+@each_claim
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.long
 async def test_ids_of_each_type_on_mysql(claim: ClaimStrategy, kind: str, mysql_databases: Any) -> None:
-    """The same."""
-    await ids(claim, kind, mysql_databases("mysql"))
+    await check_id_type(claim, kind, mysql_databases("mysql"))
 
 
-async def ids(claim: ClaimStrategy, kind: str, url: str) -> None:
+async def check_id_type(claim: ClaimStrategy, kind: str, url: str) -> None:
     declared, values = KEYS[kind]
     lock = "locked_until DATETIME(6), " if isinstance(claim, Lease) else ""
     tables = MysqlTables(url, leased=bool(lock))
@@ -153,8 +152,8 @@ async def ids(claim: ClaimStrategy, kind: str, url: str) -> None:
             if number == 2:
                 link.stop()
                 first, *others = held
-                orders = [order(queue, first, Ack()), *(order(queue, each, Retry(), policy) for each in others)]
-                assert list(await link.settle(orders)) == [None] * count
+                settlements = [order(queue, first, Ack()), *(order(queue, each, Retry(), policy) for each in others)]
+                assert list(await link.settle(settlements)) == [None] * count
             else:
                 assert list(await link.settle([order(queue, each, Retry(), policy) for each in held])) == [None] * count
     assert tables.rows() == []
@@ -170,7 +169,7 @@ MODES = [
     "ANSI_QUOTES,NO_BACKSLASH_ESCAPES,PIPES_AS_CONCAT,IGNORE_SPACE,HIGH_NOT_PRECEDENCE",
     "TRADITIONAL,ANSI,PAD_CHAR_TO_FULL_LENGTH",
 ]
-OF_MARIADB = ["ORACLE", "EMPTY_STRING_IS_NULL,SIMULTANEOUS_ASSIGNMENT"]
+MARIADB_MODES = ["ORACLE", "EMPTY_STRING_IS_NULL,SIMULTANEOUS_ASSIGNMENT"]
 
 
 @pytest.fixture
@@ -178,26 +177,25 @@ def mode(request: pytest.FixtureRequest, server_default: Callable[[str], None]) 
     server_default(f"sql_mode = '{request.param}'")
 
 
-@forms
+@each_claim
 @pytest.mark.parametrize(
-    "mode", [*MODES, *OF_MARIADB], ids=["none", "quotes", "traditional", "oracle", "empty"], indirect=True
+    "mode", [*MODES, *MARIADB_MODES], ids=["none", "quotes", "traditional", "oracle", "empty"], indirect=True
 )
 @pytest.mark.usefixtures("mode")
-async def test_sql_modes(claim: ClaimStrategy, mariadb_database: str) -> None:
-    """Bad input: a claim and a settlement mean the same in each, and an empty text is one."""
-    await in_mode(claim, mariadb_database)
+async def test_behaviour_is_independent_of_the_sql_mode(claim: ClaimStrategy, mariadb_database: str) -> None:
+    """In particular, an empty string must not become NULL."""
+    await check_sql_mode(claim, mariadb_database)
 
 
-@forms
+@each_claim
 @pytest.mark.parametrize("mode", MODES, ids=["none", "quotes", "traditional"], indirect=True)
 @pytest.mark.usefixtures("mode")
 @pytest.mark.long
-async def test_sql_modes_on_mysql(claim: ClaimStrategy, mysql_databases: Any) -> None:
-    """The same."""
-    await in_mode(claim, mysql_databases("mysql"))
+async def test_behaviour_is_independent_of_the_sql_mode_on_mysql(claim: ClaimStrategy, mysql_databases: Any) -> None:
+    await check_sql_mode(claim, mysql_databases("mysql"))
 
 
-async def in_mode(claim: ClaimStrategy, url: str) -> None:
+async def check_sql_mode(claim: ClaimStrategy, url: str) -> None:
     tables = MysqlTables(url, leased=isinstance(claim, Lease), grouped=True).create()
     table = tables.table()
     if isinstance(claim, AdvisoryLock):
@@ -226,7 +224,7 @@ async def in_mode(claim: ClaimStrategy, url: str) -> None:
     assert tables.rows() == []
 
 
-# --- the names of locks
+# --- lock names
 
 
 @pytest.mark.parametrize(
@@ -234,29 +232,30 @@ async def in_mode(claim: ClaimStrategy, url: str) -> None:
     [["x" * 100, "x" * 99 + "y"], ["ü" * 40, "ü" * 39 + "ö"], ["😀", "😁"], ["a", "A"], [None, ""], ["a\0b", "a\0c"]],
     ids=["long", "not ASCII", "four bytes", "case", "none", "zero bytes"],
 )
-async def test_keys_of_each_kind(lanes: list[Any], mysql_database: str) -> None:
-    """S-2.7: each row is had, by two processes; one of the same key as another is not in work beside it."""
+async def test_rows_with_the_same_advisory_key_are_never_handled_concurrently(
+    lanes: list[Any], mysql_database: str
+) -> None:
     tables = MysqlTables(mysql_database, leased=False).create()
     for lane in [*lanes, lanes[0]]:
         tables.add_to("jobs", payload=b"x", lane=lane)
-    working: list[Any] = []
+    in_flight: list[Any] = []
     both = trio.Event()
     gate = trio.Event()
 
     async def handler(delivery: Delivery[bytes]) -> None:
-        assert delivery.key not in working
-        working.append(delivery.key)
-        if len(working) > 1:
+        assert delivery.key not in in_flight
+        in_flight.append(delivery.key)
+        if len(in_flight) > 1:
             both.set()
         await gate.wait()
-        working.remove(delivery.key)
+        in_flight.remove(delivery.key)
 
     queues = [tables.broker().queue(tables.table(), claim=AdvisoryLock("lane-{lane}")) for _ in range(2)]
     async with (
         open_runtime(Subscription(queues[0], handler, name="a", concurrency=2)) as one,
         open_runtime(Subscription(queues[1], handler, name="b", concurrency=2)) as two,
     ):
-        await until(lambda: len(working) >= 1)
+        await until(lambda: len(in_flight) >= 1)
         gate.set()
         await until(lambda: one.ledger("a").acked + two.ledger("b").acked == 3, 20)
     assert tables.rows() == []

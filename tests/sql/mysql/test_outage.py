@@ -1,4 +1,4 @@
-"""MariaDB or MySQL goes away and comes back, or takes no writes for a while: a service waits, and goes on.
+"""A service recovers after MariaDB or MySQL restarts or is temporarily read-only.
 
 A private server is expensive, so each test runs all three claim strategies side by side on one.
 """
@@ -27,7 +27,7 @@ from tests.support.sqlite_fixtures import open_link, until
 pytestmark = [pytest.mark.mysql, pytest.mark.servers, pytest.mark.slow]
 
 CLAIMS = {"lease": Lease(10.0), "row_lock": RowLock(), "advisory": AdvisoryLock("{id}")}
-"""By the name of the database and of the subscription."""
+"""Each key names both a database and its subscription."""
 
 
 def tables(server: Server, name: str, login: str = "tests:secret") -> MysqlTables:
@@ -38,13 +38,13 @@ def tables(server: Server, name: str, login: str = "tests:secret") -> MysqlTable
 def server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Generator[Server, None, None]:
     """A private server whose commits survive its crash, with a user to whom `read_only` applies."""
     monkeypatch.setattr("links.sql.mysql.connection.RECONNECT", 0.2)
-    with own_server(request.param, innodb_flush_log_at_trx_commit="2") as made:
-        run(made.url, "CREATE USER plain@'%' IDENTIFIED BY 'plain'")
+    with own_server(request.param, innodb_flush_log_at_trx_commit="2") as private:
+        run(private.url, "CREATE USER plain@'%' IDENTIFIED BY 'plain'")
         for name in CLAIMS:
-            run(made.url, f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
-            run(made.url, f"GRANT ALL ON {name}.* TO plain@'%'")
-            tables(made, name).create()
-        yield made
+            run(private.url, f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
+            run(private.url, f"GRANT ALL ON {name}.* TO plain@'%'")
+            tables(private, name).create()
+        yield private
 
 
 class Service:
@@ -69,8 +69,10 @@ class Service:
                 await self.release.wait()
             self.ended.add((name, delivery.body))
 
-        own = tables(self._server, name, "plain:plain")
-        return Subscription(own.broker().queue(own.table(), claim=CLAIMS[name]), handler, name=name, concurrency=3)
+        queue_tables = tables(self._server, name, "plain:plain")
+        return Subscription(
+            queue_tables.broker().queue(queue_tables.table(), claim=CLAIMS[name]), handler, name=name, concurrency=3
+        )
 
     @asynccontextmanager
     async def recovering(self) -> AsyncGenerator[Runtime, None]:
@@ -86,7 +88,7 @@ class Service:
 
 
 async def until_each_reports(text: str, runtime: Runtime, caplog: pytest.LogCaptureFixture) -> None:
-    """Wait until every subscription has met this error. Only the first of a series is logged."""
+    """Wait until every subscription has reported this error. Only the first of a series is logged."""
 
     def reports(name: str) -> bool:
         return text in str([runtime.statistics()[name], *(line for line in caplog.messages if name in line)])
@@ -95,7 +97,7 @@ async def until_each_reports(text: str, runtime: Runtime, caplog: pytest.LogCapt
         await until(partial(reports, name), 60)
 
 
-async def test_a_server_that_is_stopped_or_crashes(
+async def test_service_recovers_after_the_server_stops_or_crashes(
     server: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The outage outlasts the writer's own attempts to reconnect. The service pauses between attempts."""
@@ -125,8 +127,10 @@ async def test_a_server_that_is_stopped_or_crashes(
         assert "Traceback" not in caplog.text
 
 
-async def test_a_server_that_takes_no_writes_for_a_while(server: Server, caplog: pytest.LogCaptureFixture) -> None:
-    """A new link is refused by name. A running one waits, whether its connections stay or are killed."""
+async def test_service_recovers_after_the_server_was_read_only(
+    server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A new link is refused. An attached link waits, even if its connections are killed."""
     plain = tables(server, "lease", "plain:plain")
     for kill in (False, True):
         service = Service(server)
@@ -136,7 +140,7 @@ async def test_a_server_that_takes_no_writes_for_a_while(server: Server, caplog:
             service.publish(b"meanwhile")
             if kill:
                 for (number,) in run(server.url, "SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'plain'"):
-                    with suppress(pymysql.OperationalError):  # it has ended meanwhile
+                    with suppress(pymysql.OperationalError):  # already closed
                         run(server.url, f"KILL {number}")
             service.release.set()
             await until_each_reports("read-only", runtime, caplog)

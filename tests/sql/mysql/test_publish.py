@@ -1,4 +1,4 @@
-"""Publishing on MariaDB and MySQL: when a letter is due, once by its id, many of them by few statements."""
+"""Publishing on MariaDB and MySQL: due times, deduplication by id, rejected messages and batches."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.support.sqlite_fixtures import bodies, open_link, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-times = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
+each_time_type = pytest.mark.parametrize("stamps", [False, True], ids=["DATETIME", "TIMESTAMP"])
 
 
-# --- when it is due
+# --- due times
 
 
-@times
-async def test_a_letter_is_due_when_it_is_said(stamps: bool, mysql_database: str) -> None:
-    """A delay is the server's, in seconds or as a `timedelta`; `due` is that instant, whatever its time zone."""
+@each_time_type
+async def test_delay_and_due_set_the_due_time(stamps: bool, mysql_database: str) -> None:
+    """A delay is measured by the server's clock. `due` may be in any time zone."""
     tables = MysqlTables(mysql_database, stamps=stamps).create()
     broker = tables.broker()
     instant = dt.datetime(2031, 5, 6, 7, 8, 9, 123456, dt.timezone(dt.timedelta(hours=-7, minutes=-30)))
@@ -52,9 +52,8 @@ async def test_a_letter_is_due_when_it_is_said(stamps: bool, mysql_database: str
         assert bodies(await link.receive(9)) == [b"past"]
 
 
-@times
-async def test_an_instant_that_no_column_holds(stamps: bool, mysql_database: str) -> None:
-    """Behind the last one of the column: not accepted, with the column's name; of many the letter is named."""
+@each_time_type
+async def test_due_time_beyond_the_column_range_is_rejected(stamps: bool, mysql_database: str) -> None:
     tables = MysqlTables(mysql_database, stamps=stamps).create()
     far = dt.datetime.max.replace(tzinfo=dt.timezone(dt.timedelta(hours=-14)))
     broker = tables.broker()
@@ -71,11 +70,11 @@ async def test_an_instant_that_no_column_holds(stamps: bool, mysql_database: str
     assert tables.rows() == []
 
 
-# --- once
+# --- publish_once
 
 
-async def test_once_is_of_the_id_alone(mysql_database: str) -> None:
-    """Another unique column is no id: not accepted; an id of 0 is one; the row that is there stays as it is."""
+async def test_publish_once_deduplicates_by_id_only(mysql_database: str) -> None:
+    """Zero is a valid id. A duplicate in another unique column is an error."""
     tables = MysqlTables(mysql_database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
     broker = tables.broker()
@@ -87,31 +86,30 @@ async def test_once_is_of_the_id_alone(mysql_database: str) -> None:
     assert [(row["id"], row["payload"]) for row in tables.rows()] == [(0, b"a")]
 
 
-async def test_once_by_many_at_the_same_time(mysql_database: str) -> None:
-    """Twenty publishers of five ids: five rows, and five that were told so."""
+async def test_concurrent_publish_once_succeeds_once_per_id(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
-    broker, told = tables.broker(), list[bool]()
+    broker, inserted = tables.broker(), list[bool]()
 
     async def publish(number: int) -> None:
-        told.append(await broker.publisher(tables.table()).publish_once(number % 5 + 1, b"x"))
+        inserted.append(await broker.publisher(tables.table()).publish_once(number % 5 + 1, b"x"))
 
     async with broker.connect(), trio.open_nursery() as nursery:
         for number in range(20):
             nursery.start_soon(publish, number)
-    assert (sorted(told), [row["id"] for row in tables.rows()]) == ([False] * 15 + [True] * 5, [1, 2, 3, 4, 5])
+    assert (sorted(inserted), [row["id"] for row in tables.rows()]) == ([False] * 15 + [True] * 5, [1, 2, 3, 4, 5])
 
 
-# --- what the table does not take
+# --- rejected messages
 
 
 BAD: dict[str, tuple[str, OutgoingMessage, str]] = {
     "a key that is too long": ("", OutgoingMessage(b"x", key="k" * 101), "too long for column 'lane'"),
     "a body that is too long": ("ALTER TABLE jobs MODIFY payload VARBINARY(3)", OutgoingMessage(b"abcd"), "too long"),
-    "no text": (
+    "invalid UTF-8": (
         "ALTER TABLE jobs MODIFY payload TEXT", OutgoingMessage(b"\xff"),
         "'payload' is text, but the value is not valid UTF"
     ),
-    "no JSON": ("ALTER TABLE jobs MODIFY payload JSON", OutgoingMessage(b"{"), "payload|JSON"),
+    "invalid JSON": ("ALTER TABLE jobs MODIFY payload JSON", OutgoingMessage(b"{"), "payload|JSON"),
     "a check": ("ALTER TABLE jobs ADD CONSTRAINT good CHECK (payload <> 'bad')", OutgoingMessage(b"bad"), "good"),
     "a column that nothing fills": ("ALTER TABLE jobs ADD shop INT NOT NULL", OutgoingMessage(b"x"), "shop"),
     "a character of a smaller set": (
@@ -122,25 +120,24 @@ BAD: dict[str, tuple[str, OutgoingMessage, str]] = {
 
 
 @pytest.mark.parametrize("what", BAD)
-async def test_what_does_not_fit_is_not_accepted(what: str, mysql_database: str) -> None:
-    """Refused with the reason, and never cut; of many the letter is named, and none is written."""
-    change, letter, why = BAD[what]
+async def test_message_that_violates_the_schema_is_rejected(what: str, mysql_database: str) -> None:
+    """Values are never truncated. For a batch, the error identifies the message and nothing is inserted."""
+    change, message, reason = BAD[what]
     tables = MysqlTables(mysql_database).create()
     if change:
         tables.run(change)
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=why):
-            await publisher.publish(letter.body, key=letter.key)
+        with pytest.raises(PublishNotAccepted, match=reason):
+            await publisher.publish(message.body, key=message.key)
         number = 1 if "nothing fills" in what else 3
-        with pytest.raises(PublishNotAccepted, match=f"message {number} of 4: .*{why}"):
-            await publisher.publish_many([b"1", b"2", letter, b"3"])
+        with pytest.raises(PublishNotAccepted, match=f"message {number} of 4: .*{reason}"):
+            await publisher.publish_many([b"1", b"2", message, b"3"])
     assert tables.rows() == []
 
 
-async def test_a_trigger_that_refuses(mysql_database: str) -> None:
-    """Its own words; what it has written elsewhere is undone."""
+async def test_trigger_error_is_reported_and_its_writes_are_rolled_back(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
     tables.run("CREATE TABLE audit (what LONGBLOB)")
     tables.run(
@@ -157,8 +154,8 @@ async def test_a_trigger_that_refuses(mysql_database: str) -> None:
     assert (tables.rows(), tables.run("SELECT COUNT(*) FROM audit")) == ([], [(0,)])
 
 
-async def test_a_message_beyond_the_servers_packet(mysql_database: str) -> None:
-    """Not accepted, with the setting's name; the connection lives on; several that are large together are written."""
+async def test_message_larger_than_max_allowed_packet_is_rejected(mysql_database: str) -> None:
+    """The publisher stays usable, and accepts a batch that exceeds the limit only in total."""
     tables = MysqlTables(mysql_database).create()
     ((packet,),) = tables.run("SELECT @@max_allowed_packet")
     broker = tables.broker()
@@ -174,17 +171,16 @@ async def test_a_message_beyond_the_servers_packet(mysql_database: str) -> None:
     assert tables.run("SELECT COUNT(*), MIN(LENGTH(payload)) FROM jobs") == [(5, packet // 8)]
 
 
-# --- many
+# --- publish_many
 
 
-async def test_many_letters_in_their_order(mysql_database: str) -> None:
-    """5,000, the last ten of them with more columns; in the order of their ids, and each as one alone would be."""
+async def test_publish_many_preserves_order(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database, grouped=True).create()
-    letters: list[OutgoingMessage | bytes] = [b"%d" % number for number in range(4990)]
-    letters += [OutgoingMessage(b"%d" % number, {"n": b"\xff"}, f"k{number}", 100.0) for number in range(4990, 5000)]
+    messages: list[OutgoingMessage | bytes] = [b"%d" % number for number in range(4990)]
+    messages += [OutgoingMessage(b"%d" % number, {"n": b"\xff"}, f"k{number}", 100.0) for number in range(4990, 5000)]
     broker = tables.broker()
     async with broker.connect():
-        await broker.publisher(tables.table(), group="g'\"%s\\").publish_many(letters)
+        await broker.publisher(tables.table(), group="g'\"%s\\").publish_many(messages)
     rows = tables.rows()
     assert [row["payload"] for row in rows] == [b"%d" % number for number in range(5000)]
     assert {row["grp"] for row in rows} == {"g'\"%s\\"}
@@ -193,8 +189,7 @@ async def test_many_letters_in_their_order(mysql_database: str) -> None:
     assert late == 10
 
 
-async def test_letters_of_every_shape_in_turn(mysql_database: str) -> None:
-    """Headers or none, a key or none, a delay or none: each is what it was, in its place."""
+async def test_publish_many_mixes_messages_with_and_without_optional_fields(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database).create()
     shapes = [
         OutgoingMessage(
@@ -215,32 +210,32 @@ async def test_letters_of_every_shape_in_turn(mysql_database: str) -> None:
     ]
 
 
-@pytest.mark.parametrize("place", [1, 1500, 2500])
-async def test_one_of_many_that_a_check_refuses_is_named(place: int, mysql_database: str) -> None:
-    """In the first statement, amid the second, at the end: its number, and nothing of the others."""
+@pytest.mark.parametrize("position", [1, 1500, 2500])
+async def test_publish_many_reports_the_position_of_a_rejected_message(position: int, mysql_database: str) -> None:
+    """The batch takes three INSERT statements, and each position is in a different one."""
     tables = MysqlTables(mysql_database).create()
     tables.run("ALTER TABLE jobs ADD CONSTRAINT good CHECK (payload <> 'bad')")
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=rf"'jobs', message {place} of 2500: .*good"):
-            await publisher.publish_many([b"bad" if number == place else b"good" for number in range(1, 2501)])
+        with pytest.raises(PublishNotAccepted, match=rf"'jobs', message {position} of 2500: .*good"):
+            await publisher.publish_many([b"bad" if number == position else b"good" for number in range(1, 2501)])
         assert tables.rows() == []
         await publisher.publish_many([b"good", b"better"])
     assert [row["payload"] for row in tables.rows()] == [b"good", b"better"]
 
 
 @pytest.mark.parametrize("ended", ["cancelled", "killed"])
-async def test_many_are_all_there_or_none(ended: str, mysql_database: str) -> None:
-    """While they wait for a lock in their midst: an end of the connection leaves none, a cancellation all or none."""
+async def test_interrupted_publish_many_is_atomic(ended: str, mysql_database: str) -> None:
+    """The batch is interrupted while it waits for a lock. If cancelled, it may still commit in full."""
     tables = MysqlTables(mysql_database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
     broker, errors = tables.broker(), list[LinkBroken]()
-    letters = [OutgoingMessage(b"x", key=f"k{number}") for number in range(3000)]
+    messages = [OutgoingMessage(b"x", key=f"k{number}") for number in range(3000)]
 
     async def publish() -> None:
         try:
-            await broker.publisher(tables.table()).publish_many(letters)
+            await broker.publisher(tables.table()).publish_many(messages)
         except LinkBroken as error:
             errors.append(error)
 
@@ -255,9 +250,9 @@ async def test_many_are_all_there_or_none(ended: str, mysql_database: str) -> No
                 if ended == "cancelled":
                     nursery.cancel_scope.cancel()
                     other.rollback()
-                while ended == "killed" and not errors:  # between two tries nobody waits
+                while ended == "killed" and not errors:  # between retries there is no statement to kill
                     for (number,) in run(mysql_database, waiting):
-                        with suppress(pymysql.OperationalError):  # it is about to end
+                        with suppress(pymysql.OperationalError):  # already closing
                             run(mysql_database, f"KILL {number}")
                     await trio.sleep(0.005)
             other.rollback()
@@ -267,11 +262,10 @@ async def test_many_are_all_there_or_none(ended: str, mysql_database: str) -> No
     assert len(errors) == (ended == "killed")
 
 
-# --- a table that changes
+# --- schema changes
 
 
-async def test_a_table_that_is_altered_between_two_publishings(mysql_database: str) -> None:
-    """What is remembered of its columns is another table's by then: looked at again, and written."""
+async def test_publisher_inspects_the_table_again_after_a_schema_change(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database)
     create = "CREATE TABLE jobs (id BIGINT AUTO_INCREMENT PRIMARY KEY, payload {}, locked_until DATETIME(6))"
     tables.run(create.format("TEXT"))
@@ -295,8 +289,7 @@ async def test_a_table_that_is_altered_between_two_publishings(mysql_database: s
             await broker.publisher(table.renamed("jobs")).publish_many([b"{", b"2"])
 
 
-async def test_a_row_of_ones_own_columns(mysql_database: str) -> None:
-    """Row mode: what one INSERT writes of a value an INSERT of many writes too; a computed column is left out."""
+async def test_publish_and_publish_many_store_the_same_values_in_row_mode(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database)
     tables.run(
         "CREATE TABLE jobs (id BIGINT AUTO_INCREMENT PRIMARY KEY, locked_until DATETIME(6), name VARCHAR(9), "

@@ -1,4 +1,4 @@
-"""What cannot be a queue on MySQL or MariaDB is refused at start-up, by name and with the way out; rows stay intact."""
+"""Unsuitable MySQL and MariaDB tables and servers are refused at startup, with the cause and the remedy."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ def create(
     run(url, f"CREATE TABLE {name} ({', '.join(filter(None, [*given, index, *more]))}) ENGINE={engine}")
 
 
-async def refusal(url: str, which: Table[bytes], claim: ClaimStrategy | None = None, dead: str | None = None) -> str:
+async def refusal(url: str, jobs: Table[bytes], claim: ClaimStrategy | None = None, dead: str | None = None) -> str:
     policy = Policy() if dead is None else Policy(max_attempts=2, dead_letter=dead)
-    group = "a" if which.group else None
-    queue = SqlBroker(url).queue(which, group=group, claim=claim)
+    group = "a" if jobs.group else None
+    queue = SqlBroker(url).queue(jobs, group=group, claim=claim)
     with pytest.raises(LinkRefused) as caught:
         async with queue.broker.connect(), attached(queue, policy=policy):
             pass
@@ -107,17 +107,18 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("columns", "what", "way_out"), WRONG, ids=[what for _, what, _ in WRONG])
-async def test_a_column_is_refused(columns: dict[str, str], what: str, way_out: str, mariadb_database: str) -> None:
-    """S-12.3, DESIGN 6: by its name, with how to declare it."""
+@pytest.mark.parametrize(("columns", "problem", "remedy"), WRONG, ids=[problem for _, problem, _ in WRONG])
+async def test_unsuitable_column_is_refused(
+    columns: dict[str, str], problem: str, remedy: str, mariadb_database: str
+) -> None:
     create(mariadb_database, **columns)
-    said = await refusal(mariadb_database, table())
-    assert what in said
-    assert way_out in said
+    message = await refusal(mariadb_database, table())
+    assert problem in message
+    assert remedy in message
 
 
-async def test_other_tables_are_refused(mysql_database: str) -> None:
-    """None, a view, one of an engine without transactions, a key of a part of a text, an id beside another column."""
+async def test_unsuitable_table_is_refused(mysql_database: str) -> None:
+    """Covers a missing table, a view, MyISAM, a prefix key, a composite key and an overlong name."""
     assert "there is no such table; create it" in await refusal(mysql_database, table())
     create(mysql_database, "base")
     run(mysql_database, "CREATE VIEW jobs AS SELECT * FROM base")
@@ -141,20 +142,20 @@ async def test_other_tables_are_refused(mysql_database: str) -> None:
 
 
 @pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("k-{id}")], ids=str)
-async def test_a_claim_without_its_index_is_refused(claim: ClaimStrategy, mysql_database: str) -> None:
-    """DESIGN 6: it would sort; with the index that the error names it attaches, and one that is hidden is none."""
+async def test_table_without_a_claim_index_is_refused(claim: ClaimStrategy, mysql_database: str) -> None:
+    """Every claim would have to sort. The index suggested by the error works, unless it is made invisible."""
     create(mysql_database, index="")
-    which = table() if isinstance(claim, Lease) else Table("jobs", id="id", payload="payload", retry_after="due")
-    said = await refusal(mysql_database, which, claim)
-    assert "no index matches the claim order (due, id)" in said
-    (_, made) = said.split("create it: ")
-    run(mysql_database, made)
-    queue = SqlBroker(mysql_database).queue(which, group="a" if which.group else None, claim=claim)
+    jobs = table() if isinstance(claim, Lease) else Table("jobs", id="id", payload="payload", retry_after="due")
+    message = await refusal(mysql_database, jobs, claim)
+    assert "no index matches the claim order (due, id)" in message
+    (_, create_index) = message.split("create it: ")
+    run(mysql_database, create_index)
+    queue = SqlBroker(mysql_database).queue(jobs, group="a" if jobs.group else None, claim=claim)
     async with queue.broker.connect(), attached(queue):
         pass
     kind = "IGNORED" if mysql_database.startswith("mariadb") else "INVISIBLE"
     run(mysql_database, f"ALTER TABLE jobs ALTER INDEX jobs_due {kind}")
-    assert "no index matches the claim order" in await refusal(mysql_database, which, claim)
+    assert "no index matches the claim order" in await refusal(mysql_database, jobs, claim)
 
 
 DEAD: list[tuple[dict[str, str], str, str]] = [
@@ -166,22 +167,21 @@ DEAD: list[tuple[dict[str, str], str, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("columns", "change", "what"), DEAD, ids=[what for *_, what in DEAD])
-async def test_a_dead_letter_table_is_refused(
-    columns: dict[str, str], change: str, what: str, mariadb_database: str
+@pytest.mark.parametrize(("columns", "change", "problem"), DEAD, ids=[problem for *_, problem in DEAD])
+async def test_unsuitable_dead_letter_table_is_refused(
+    columns: dict[str, str], change: str, problem: str, mariadb_database: str
 ) -> None:
-    """Asked at start-up, not by the first message at its cap."""
-    which = Table("jobs", id="id", payload="payload", retry_after="due", attempt="attempt", locked_until="lease")
+    """The table is checked at startup, before any message reaches the retry limit."""
+    jobs = Table("jobs", id="id", payload="payload", retry_after="due", attempt="attempt", locked_until="lease")
     for name in ("jobs", "dead"):
         create(mariadb_database, name, index="INDEX i (due)", grp="", done="", **columns)
     run(mariadb_database, change)
-    said = await refusal(mariadb_database, which, dead="dead")
-    assert "dead-letter table 'dead'" in said
-    assert what in said
+    message = await refusal(mariadb_database, jobs, dead="dead")
+    assert "dead-letter table 'dead'" in message
+    assert problem in message
 
 
-async def test_rights_that_are_missing(mysql_database: str) -> None:
-    """The statement, and what to grant; no password in the error."""
+async def test_missing_privileges_are_reported_without_the_password(mysql_database: str) -> None:
     MysqlTables(mysql_database).create()
     name = urlsplit(mysql_database).path.lstrip("/")
     user = f"reader_{name[-6:]}"
@@ -192,10 +192,10 @@ async def test_rights_that_are_missing(mysql_database: str) -> None:
         url = urlunsplit(parts._replace(netloc=f"{user}:hush@{parts.hostname}:{parts.port}"))
         assert "grant this user SELECT" in await refusal(url, MysqlTables(mysql_database).table())
         run(mysql_database, f"GRANT SELECT ON {name}.* TO {user}@'%'")
-        said = await refusal(url, MysqlTables(mysql_database).table())
-        assert "cannot be prepared" in said
-        assert "grant this user SELECT, INSERT, UPDATE and DELETE" in said
-        assert "hush" not in said
+        message = await refusal(url, MysqlTables(mysql_database).table())
+        assert "cannot be prepared" in message
+        assert "grant this user SELECT, INSERT, UPDATE and DELETE" in message
+        assert "hush" not in message
     finally:
         run(mysql_database, f"DROP USER {user}@'%'")
 
@@ -210,8 +210,9 @@ async def test_rights_that_are_missing(mysql_database: str) -> None:
     ],
     ids=["password", "user", "database"],
 )
-async def test_a_server_that_says_no(change: dict[str, str], why: str, mysql_database: str) -> None:
-    """`LinkRefused`, and no password in it."""
+async def test_rejected_login_is_reported_without_the_password(
+    change: dict[str, str], why: str, mysql_database: str
+) -> None:
     parts = urlsplit(mysql_database)
     given = {key: value.format(host=f"{parts.hostname}:{parts.port}") for key, value in change.items()}
     broker = SqlBroker(urlunsplit(parts._replace(**given)))
@@ -222,18 +223,19 @@ async def test_a_server_that_says_no(change: dict[str, str], why: str, mysql_dat
     assert "secret" not in str(caught.value)
 
 
-async def test_more_places_than_the_server_has_connections(mysql_database: str) -> None:
-    """S-12.6: refused with the numbers."""
+async def test_concurrency_that_needs_more_than_max_connections_is_refused(mysql_database: str) -> None:
     tables = MysqlTables(mysql_database, leased=False).create()
     queue = tables.broker().queue(tables.table())
-    ((most,),) = tables.run("SELECT @@max_connections")
-    with pytest.raises(LinkRefused, match=f"needs {most} connections for concurrent claims.* allows {most}"):
-        async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=most):
+    ((max_connections,),) = tables.run("SELECT @@max_connections")
+    with pytest.raises(
+        LinkRefused, match=f"needs {max_connections} connections for concurrent claims.* allows {max_connections}"
+    ):
+        async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=max_connections):
             pass
 
 
-async def test_binlog_format_statement() -> None:
-    """OQ-S9: such a server takes no writes at READ COMMITTED."""
+async def test_binlog_format_statement_is_refused() -> None:
+    """With this format the server rejects writes at READ COMMITTED."""
     with (
         own_server("mariadb", log_bin="binlog", binlog_format="STATEMENT", server_id="1") as server,
         a_database(server.url) as url,
@@ -243,21 +245,21 @@ async def test_binlog_format_statement() -> None:
             pass
 
 
-# --- peers that are no such server
+# --- peers that are not a supported server
 
 
 @contextmanager
-def peer(*said: bytes) -> Generator[str, None, None]:
-    """The URL of something that says this to whoever connects, and then nothing."""
+def peer(*chunks: bytes) -> Generator[str, None, None]:
+    """Yield the URL of a server that sends `chunks` to each client and then stays silent."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        taken: list[socket.socket] = []
+        accepted: list[socket.socket] = []
 
         def serve() -> None:
             try:
                 while True:
                     connection, _ = listening.accept()
-                    taken.append(connection)
-                    for each in said:
+                    accepted.append(connection)
+                    for each in chunks:
                         connection.sendall(each)
             except OSError:
                 return
@@ -269,16 +271,15 @@ def peer(*said: bytes) -> Generator[str, None, None]:
         finally:
             listening.shutdown(socket.SHUT_RDWR)
             thread.join(5)
-            for each in taken:
+            for each in accepted:
                 each.close()
 
 
 @pytest.mark.parametrize(
-    "said", [b"HTTP/1.1 400 Bad Request\r\n\r\n" * 40, b"\x00" * 400, b"SSH-2.0-OpenSSH_9.2\r\n" * 20]
+    "greeting", [b"HTTP/1.1 400 Bad Request\r\n\r\n" * 40, b"\x00" * 400, b"SSH-2.0-OpenSSH_9.2\r\n" * 20]
 )
-async def test_a_peer_that_is_no_such_server(said: bytes) -> None:
-    """Whatever it says, the error is ours."""
-    with trio.fail_after(20), peer(said) as url:
+async def test_peer_with_another_protocol_raises_a_link_error(greeting: bytes) -> None:
+    with trio.fail_after(20), peer(greeting) as url:
         broker = SqlBroker(url)
         with pytest.raises((LinkRefused, ConnectionBroken), match=r"mysql://127\.0\.0\.1") as caught:
             async with broker.connect():
@@ -286,8 +287,7 @@ async def test_a_peer_that_is_no_such_server(said: bytes) -> None:
     assert "secret" not in str(caught.value)
 
 
-async def test_nobody_listens() -> None:
-    """That is weather."""
+async def test_refused_connection_is_a_transient_failure() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
@@ -299,16 +299,15 @@ async def test_nobody_listens() -> None:
 @pytest.mark.parametrize(
     ("version", "oldest"), [("5.7.44-log", "8.0.1"), ("8.0.0", "8.0.1"), ("5.5.5-10.5.29-MariaDB", "10.6.0")]
 )
-async def test_a_server_that_is_too_old(
+async def test_server_without_skip_locked_is_refused(
     version: str, oldest: str, mariadb_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-12.2: the version that it says, and the one that has SKIP LOCKED."""
-    from links.sql.mysql.session import MysqlSession  # noqa: PLC0415 -- for this alone
+    from links.sql.mysql.session import MysqlSession  # noqa: PLC0415 -- only used here
 
-    say = MysqlSession.say
+    execute = MysqlSession.say
 
-    def older(self: MysqlSession, *texts: str) -> Any:
-        return say(self, *(text.replace("VERSION()", f"'{version}'") for text in texts))
+    def older(self: MysqlSession, *statements: str) -> Any:
+        return execute(self, *(statement.replace("VERSION()", f"'{version}'") for statement in statements))
 
     monkeypatch.setattr(MysqlSession, "say", older)
     with pytest.raises(
@@ -318,8 +317,8 @@ async def test_a_server_that_is_too_old(
             pass
 
 
-def test_the_kit_sees_what_somebody_else_wrote(mysql_database: str) -> None:
-    """Else every test above could pass for nothing."""
+def test_table_helper_sees_other_sessions_writes_and_raises_errors(mysql_database: str) -> None:
+    """Otherwise tests that rely on the helper could pass vacuously."""
     tables = MysqlTables(mysql_database).create()
     with connect(mysql_database) as connection, connection.cursor() as cursor:
         cursor.execute("INSERT INTO jobs (payload) VALUES (X'61')")

@@ -1,4 +1,4 @@
-"""What a settlement does to the row on MySQL and MariaDB, in each form: compared column by column, in every shape."""
+"""The effect of each settlement on a MySQL or MariaDB row, for every claim strategy and table shape."""
 
 from __future__ import annotations
 
@@ -22,41 +22,41 @@ from tests.support.sqlite_fixtures import nothing_lost, open_link, order
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-BEGINNING = datetime(2000, 1, 1)  # noqa: DTZ001 -- as a column holds it
+DEFAULT_DUE = datetime(2000, 1, 1)  # noqa: DTZ001 -- stored without a time zone
 CLAIMS: dict[str, ClaimStrategy] = {"lease": Lease(30.0), "row lock": RowLock(), "advisory": AdvisoryLock("job-{id}")}
 
 
 @attrs.frozen
 class Shape:
-    """A table, and whether the whole row is the message."""
+    """The optional columns of a table, and whether it is read in row mode."""
 
     counts: bool = True
     grouped: bool = False
     marks: bool = False
-    whole: bool = False
+    row_mode: bool = False
 
 
 SHAPES = {
     "plain": Shape(),
     "groups, marks": Shape(grouped=True, marks=True),
-    "row mode, no attempt": Shape(whole=True, counts=False),
-    "row mode, marks": Shape(whole=True, marks=True),
+    "row mode, no attempt": Shape(row_mode=True, counts=False),
+    "row mode, marks": Shape(row_mode=True, marks=True),
     "groups": Shape(grouped=True),
 }
 QUICK = ("plain", "groups, marks", "row mode, no attempt")
 
 
 @attrs.define
-class World:
-    """One form, with a table of one shape."""
+class Scenario:
+    """A claim strategy combined with a table shape."""
 
-    form: str
+    strategy: str
     shape: Shape
     tables: MysqlTables
 
     @property
     def claim(self) -> ClaimStrategy:
-        return CLAIMS[self.form]
+        return CLAIMS[self.strategy]
 
     @property
     def group(self) -> str | None:
@@ -64,7 +64,7 @@ class World:
 
     def queue(self, **roles: Any) -> SqlQueue[Any]:
         table: Any = self.tables.table(**roles)
-        if self.shape.whole:
+        if self.shape.row_mode:
             table = attrs.evolve(table, payload=None)
         return self.tables.broker().queue(table, group=self.group, claim=self.claim)
 
@@ -72,9 +72,9 @@ class World:
         self.tables.add(*payloads, group=self.group)
 
     def row(self, attempt: int = 1, **changes: Any) -> dict[str, Any]:
-        """The row as it was inserted, but for these."""
-        row: dict[str, Any] = {"id": 1, "payload": b"body", "headers": None, "lane": None, "retry_after": BEGINNING}
-        if self.form == "lease":
+        """Return the expected row: the inserted values with `changes` applied."""
+        row: dict[str, Any] = {"id": 1, "payload": b"body", "headers": None, "lane": None, "retry_after": DEFAULT_DUE}
+        if self.strategy == "lease":
             row["locked_until"] = None
         if self.shape.counts:
             row["attempt"] = attempt
@@ -90,166 +90,160 @@ class World:
         return found
 
     async def settle(self, *outcomes: Ending, policy: Policy | None = None) -> datetime:
-        """Claim the only row and settle it so, one outcome after the other; the server's time before the last one."""
+        """Insert a row, then claim and settle it once per outcome. Return the server time before the last outcome."""
         self.add(b"body")
         queue, before = self.queue(), self.now()
         async with open_link(queue) as link:
             for number, outcome in enumerate(outcomes):
-                received = await one(link)
+                received = await receive_one(link)
                 assert received.delivery.attempt == (number + 1 if self.shape.counts else 1)
                 before = self.now()
                 if outcome is outcomes[-1]:
-                    link.stop()  # so that nothing is claimed behind it
+                    link.stop()  # prevents another claim after the settlement
                 assert list(await link.settle([order(queue, received, outcome, policy)])) == [None]
         return before
 
 
-async def one(link: Link[Any]) -> Received[Any]:
+async def receive_one(link: Link[Any]) -> Received[Any]:
     with trio.fail_after(30):
         (received,) = await link.receive(1)
     return received
 
 
 @pytest.fixture
-def world(request: pytest.FixtureRequest, mysqls: Mysqls) -> Any:
-    kind, form, shape = request.param
+def scenario(request: pytest.FixtureRequest, mysqls: Mysqls) -> Any:
+    kind, strategy, shape = request.param
     with a_database(mysqls.url(kind)) as url:
         tables = MysqlTables(
-            url, counts=shape.counts, grouped=shape.grouped, marks=shape.marks, leased=form == "lease"
+            url, counts=shape.counts, grouped=shape.grouped, marks=shape.marks, leased=strategy == "lease"
         ).create()
-        yield World(form, shape, tables)
+        yield Scenario(strategy, shape, tables)
 
 
-def worlds(**wanted: bool) -> pytest.MarkDecorator:
-    """Each form on MariaDB, and on MySQL and in every shape where there is time; `wanted`: the shapes that are so."""
-    shapes = {name: each for name, each in SHAPES.items() if wanted.items() <= attrs.asdict(each).items()}
+def scenarios(**required: bool) -> pytest.MarkDecorator:
+    """Parametrize over servers, claim strategies and the shapes matching `required`. Most are marked `long`."""
+    shapes = {name: each for name, each in SHAPES.items() if required.items() <= attrs.asdict(each).items()}
     found = [
         pytest.param(
-            (kind, form, shape),
+            (kind, strategy, shape),
             marks=[] if kind == "mariadb" and name in QUICK else [pytest.mark.long],
-            id=f"{kind} {form}, {name}",
+            id=f"{kind} {strategy}, {name}",
         )
         for kind in KINDS
-        for form in CLAIMS
+        for strategy in CLAIMS
         for name, shape in shapes.items()
     ]
-    return pytest.mark.parametrize("world", found, indirect=True)
+    return pytest.mark.parametrize("scenario", found, indirect=True)
 
 
-def soon(moment: datetime, expected: datetime) -> bool:
-    """Not before it, and little later: both are the server's."""
+def shortly_after(moment: datetime, expected: datetime) -> bool:
+    """Return whether `moment` is in the five seconds starting at `expected`."""
     return expected <= moment < expected + timedelta(seconds=5)
 
 
-@worlds(marks=True)
+@scenarios(marks=True)
 @pytest.mark.parametrize("outcome", [Ack(), Drop("poison")], ids=["ack", "drop"])
-async def test_finish_marks_the_row(outcome: Ending, world: World) -> None:
-    """S-3.4: processed_at = now, the lease cleared, nothing else; the attempt as the form counts it (S-4.1)."""
-    before = await world.settle(outcome)
-    row = world.tables.row()
-    assert soon(row["processed_at"], before)
-    assert row == world.row(1 if world.form == "row lock" else 2, processed_at=row["processed_at"])
-    assert world.tables.rows("dead") == []
+async def test_finish_marks_the_row(outcome: Ending, scenario: Scenario) -> None:
+    """Leases and advisory locks increment the attempt when they claim. Row locks do so only on a retry."""
+    before = await scenario.settle(outcome)
+    row = scenario.tables.row()
+    assert shortly_after(row["processed_at"], before)
+    assert row == scenario.row(1 if scenario.strategy == "row lock" else 2, processed_at=row["processed_at"])
+    assert scenario.tables.rows("dead") == []
 
 
-@worlds(marks=False)
+@scenarios(marks=False)
 @pytest.mark.parametrize("outcome", [Ack(), Drop()], ids=["ack", "drop"])
-async def test_finish_deletes_the_row(outcome: Ending, world: World) -> None:
-    """S-3.4: without processed_at it is deleted, and goes to no dead-letter table."""
-    await world.settle(outcome)
-    assert (world.tables.rows(), world.tables.rows("dead")) == ([], [])
+async def test_finish_deletes_the_row(outcome: Ending, scenario: Scenario) -> None:
+    await scenario.settle(outcome)
+    assert (scenario.tables.rows(), scenario.tables.rows("dead")) == ([], [])
 
 
-@worlds()
-async def test_retry_counts_once(world: World) -> None:
-    """S-3, retry: the row is free, due as it was, and one delivery is counted."""
-    await world.settle(Retry())
-    assert world.tables.row() == world.row(2)
+@scenarios()
+async def test_retry_releases_the_row_and_counts_one_attempt(scenario: Scenario) -> None:
+    await scenario.settle(Retry())
+    assert scenario.tables.row() == scenario.row(2)
 
 
-@worlds()
-async def test_retry_after_sets_the_due_time(world: World) -> None:
-    """S-3, retry_after(d): retry_after = now + d, free, one delivery counted."""
-    before = await world.settle(RetryAfter(90.5))
-    row = world.tables.row()
-    assert soon(row["retry_after"], before + timedelta(seconds=90.5))
-    assert row == world.row(2, retry_after=row["retry_after"])
+@scenarios()
+async def test_retry_after_sets_the_due_time(scenario: Scenario) -> None:
+    before = await scenario.settle(RetryAfter(90.5))
+    row = scenario.tables.row()
+    assert shortly_after(row["retry_after"], before + timedelta(seconds=90.5))
+    assert row == scenario.row(2, retry_after=row["retry_after"])
 
 
-@worlds(grouped=True, counts=True)
-async def test_the_cap_moves_to_a_group(world: World) -> None:
-    """S-4.6, S-4.2: one UPDATE; a row lock leaves attempt 3 on it, the others 4; it is unfinished (OQ-S10)."""
-    await world.settle(Retry(), RetryAfter(0), Retry(), policy=Policy(max_attempts=3, dead_letter="dead mail"))
-    row = world.tables.row()
-    assert BEGINNING < row["retry_after"] <= world.now()
-    attempt = 3 if world.form == "row lock" else 4
-    assert row == world.row(attempt, grp="dead mail", retry_after=row["retry_after"])
+@scenarios(grouped=True, counts=True)
+async def test_retry_limit_moves_the_row_to_the_dead_letter_group(scenario: Scenario) -> None:
+    await scenario.settle(Retry(), RetryAfter(0), Retry(), policy=Policy(max_attempts=3, dead_letter="dead mail"))
+    row = scenario.tables.row()
+    assert DEFAULT_DUE < row["retry_after"] <= scenario.now()
+    attempt = 3 if scenario.strategy == "row lock" else 4
+    assert row == scenario.row(attempt, grp="dead mail", retry_after=row["retry_after"])
 
 
-@worlds(grouped=False, counts=True)
-async def test_the_cap_moves_to_a_table(world: World) -> None:
-    """S-3.9, S-3.10, S-4.7: it leaves as it is, with its id, with an empty lease, unfinished."""
-    due = datetime(2001, 9, 9, 1, 46, 40, 250_000)  # noqa: DTZ001 -- as a column holds it
-    world.tables.add_to(
+@scenarios(grouped=False, counts=True)
+async def test_retry_limit_moves_the_row_to_the_dead_letter_table(scenario: Scenario) -> None:
+    """The row keeps its id and values, and is neither leased nor marked as processed."""
+    due = datetime(2001, 9, 9, 1, 46, 40, 250_000)  # noqa: DTZ001 -- stored without a time zone
+    scenario.tables.add_to(
         "jobs", id=7, payload=b"body", headers='{"a": "b"}', lane="k", retry_after=due, attempt=3
     )  # fmt: skip
-    queue = world.queue()
+    queue = scenario.queue()
     policy = Policy(max_attempts=3, dead_letter="dead")
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, policy, limit=1) as link:
-        received = await one(link)
+        received = await receive_one(link)
         assert received.delivery.attempt == 3
         assert list(await link.settle([order(queue, received, RetryAfter(5), policy)])) == [None]
-    assert world.tables.rows() == []
-    attempt = 3 if world.form == "row lock" else 4
-    (row,) = world.tables.rows("dead")
+    assert scenario.tables.rows() == []
+    attempt = 3 if scenario.strategy == "row lock" else 4
+    (row,) = scenario.tables.rows("dead")
     assert row.pop("headers").replace(" ", "") == '{"a":"b"}'
-    expected = world.row(attempt, id=7, lane="k", retry_after=due)
+    expected = scenario.row(attempt, id=7, lane="k", retry_after=due)
     del expected["headers"]
     assert row == expected
 
 
-@worlds()
-async def test_dropped_unsettled(world: World) -> None:
-    """S-3, the last line: what no handler has begun is as it was; what one has begun has spent its attempt, or not."""
-    world.add(b"body", b"other")
-    queue = world.queue()
+@scenarios()
+async def test_closing_the_link_releases_unsettled_rows(scenario: Scenario) -> None:
+    """The attempt counts only if a handler has started, and never under a row lock."""
+    scenario.add(b"body", b"other")
+    queue = scenario.queue()
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=2) as link:
-        received = await one(link)
+        received = await receive_one(link)
         received.started = True
         assert received.delivery.id == "1"
-        assert (await one(link)).delivery.id == "2"
-    begun, fresh = world.tables.rows()
-    assert begun == world.row(1 if world.form == "row lock" else 2)
-    assert fresh == world.row(1, id=2, payload=b"other")
-    queue = world.queue()
+        assert (await receive_one(link)).delivery.id == "2"
+    started, fresh = scenario.tables.rows()
+    assert started == scenario.row(1 if scenario.strategy == "row lock" else 2)
+    assert fresh == scenario.row(1, id=2, payload=b"other")
+    queue = scenario.queue()
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=2) as link:  # nothing is locked
-        assert {(await one(link)).delivery.id, (await one(link)).delivery.id} == {"1", "2"}
+        assert {(await receive_one(link)).delivery.id, (await receive_one(link)).delivery.id} == {"1", "2"}
 
 
-@worlds(counts=True, grouped=False, marks=False, whole=False)
-async def test_a_delay_without_its_column_is_a_retry(world: World) -> None:
-    """S-3.5: there is nowhere to keep it, and the plan says so."""
-    world.tables.run("ALTER TABLE jobs DROP INDEX due")
-    world.add(b"body")
-    queue = world.queue(retry_after=None)
+@scenarios(counts=True, grouped=False, marks=False, row_mode=False)
+async def test_a_delay_without_its_column_is_a_retry(scenario: Scenario) -> None:
+    scenario.tables.run("ALTER TABLE jobs DROP INDEX due")
+    scenario.add(b"body")
+    queue = scenario.queue(retry_after=None)
     async with open_link(queue) as link:
-        received = await one(link)
-        spoken = order(queue, received, RetryAfter(90))
-        assert spoken.plan.notice is not None
+        received = await receive_one(link)
+        settlement = order(queue, received, RetryAfter(90))
+        assert settlement.plan.notice is not None
         link.stop()
-        assert list(await link.settle([spoken])) == [None]
-    assert world.tables.row() == world.row(2)
+        assert list(await link.settle([settlement])) == [None]
+    assert scenario.tables.row() == scenario.row(2)
 
 
 @pytest.mark.parametrize("outcome", [Ack(), Retry(), RetryAfter(9)], ids=str)
-async def test_a_row_that_is_gone(outcome: Ending, mariadb_database: str) -> None:
-    """S-3.2: somebody has deleted it; a lease that is not there is lost."""
-    world = World("lease", Shape(), MysqlTables(mariadb_database).create())
-    world.add(b"body")
-    queue = world.queue()
+async def test_settling_a_deleted_row_reports_lease_lost(outcome: Ending, mariadb_database: str) -> None:
+    scenario = Scenario("lease", Shape(), MysqlTables(mariadb_database).create())
+    scenario.add(b"body")
+    queue = scenario.queue()
     async with open_link(queue) as link:
-        received = await one(link)
-        world.tables.run("DELETE FROM jobs")
+        received = await receive_one(link)
+        scenario.tables.run("DELETE FROM jobs")
         (verdict,) = await link.settle([order(queue, received, outcome)])
         assert type(verdict) is LeaseLost
-    assert world.tables.rows() == []
+    assert scenario.tables.rows() == []

@@ -1,4 +1,4 @@
-"""`links.sql.transaction` on MySQL and MariaDB, in each form: what a handler writes stands with its `Ack` alone."""
+"""`links.sql.transaction` on MySQL and MariaDB: a handler's writes commit only with its `Ack`."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-FORMS = [Lease(30.0), RowLock(), AdvisoryLock("job-{id}")]
-forms = pytest.mark.parametrize("claim", FORMS, ids=["lease", "row lock", "advisory"])
-CAPPED = Policy(max_attempts=2, dead_letter="dead")
+CLAIMS = [Lease(30.0), RowLock(), AdvisoryLock("job-{id}")]
+each_claim = pytest.mark.parametrize("claim", CLAIMS, ids=["lease", "row lock", "advisory"])
+TWO_ATTEMPTS = Policy(max_attempts=2, dead_letter="dead")
 
 
-def made(url: str, claim: ClaimStrategy, **shape: Any) -> MysqlTables:
+def create_tables(url: str, claim: ClaimStrategy, **shape: Any) -> MysqlTables:
     tables = MysqlTables(url, leased=isinstance(claim, Lease), **shape).create()
     tables.run("CREATE TABLE notes (what VARCHAR(100), n INT)")
     tables.add(b"a")
     return tables
 
 
-def serving(tables: MysqlTables, claim: ClaimStrategy, handler: Any, policy: Policy = Policy(), **more: Any) -> Any:
+def serving(tables: MysqlTables, claim: ClaimStrategy, handler: Any, policy: Policy = Policy(), **options: Any) -> Any:
     queue = tables.broker().queue(tables.table(), claim=claim)
-    return open_runtime(Subscription(queue, handler, policy=policy, name="billing", **more), close_timeout=10.0)
+    return open_runtime(Subscription(queue, handler, policy=policy, name="billing", **options), close_timeout=10.0)
 
 
 @pytest.fixture(autouse=True)
@@ -55,10 +55,9 @@ async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:
     await until(lambda: ledger().acked + ledger().delayed == 1, 40)
 
 
-@forms
-async def test_it_stands_with_an_ack(claim: ClaimStrategy, mysql_database: str) -> None:
-    """S-8.1: until then nobody sees it; with it the row goes."""
-    tables = made(mysql_database, claim)
+@each_claim
+async def test_writes_commit_with_the_ack(claim: ClaimStrategy, mysql_database: str) -> None:
+    tables = create_tables(mysql_database, claim)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
@@ -72,31 +71,31 @@ async def test_it_stands_with_an_ack(claim: ClaimStrategy, mysql_database: str) 
     assert tables.rows() == []
 
 
-@pytest.mark.parametrize("claim", FORMS[1:], ids=["row lock", "advisory"])
-async def test_a_connection_that_is_killed_behind_its_commit(
+@pytest.mark.parametrize("claim", CLAIMS[1:], ids=["row lock", "advisory"])
+async def test_delivery_is_acked_if_the_connection_is_killed_after_commit(
     claim: ClaimStrategy, mysql_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What the server has committed is *acked*, whatever becomes of what came by the same message."""
-    tables = made(mysql_database, claim)
-    say: Any = MysqlSession.say
+    """A failure of later statements in the same round trip does not affect the committed ack."""
+    tables = create_tables(mysql_database, claim)
+    execute: Any = MysqlSession.say
     killed: list[int] = []
 
-    def saying(session: MysqlSession, *texts: str) -> Any:
-        at = texts.index("COMMIT") + 1 if "COMMIT" in texts[:-1] else 0
+    def kill_after_commit(session: MysqlSession, *statements: str) -> Any:
+        at = statements.index("COMMIT") + 1 if "COMMIT" in statements[:-1] else 0
         if at and not killed:
             killed.append(session.server.number)
-            texts = (*texts[:at], f"KILL {killed[0]}", *texts[at:])
-        return say(session, *texts)
+            statements = (*statements[:at], f"KILL {killed[0]}", *statements[at:])
+        return execute(session, *statements)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('written', 1)")
 
-    monkeypatch.setattr(MysqlSession, "say", saying)
+    monkeypatch.setattr(MysqlSession, "say", kill_after_commit)
     async with serving(tables, claim, handler) as runtime:
         await until(lambda: tables.rows() == [], 20)
         await until(lambda: runtime.ledger("billing").in_flight == 0, 20)
-        tables.add(b"b")  # the link goes on, with another connection
+        tables.add(b"b")  # the link continues on a new connection
         await until(lambda: tables.rows() == [], 20)
     assert killed
     assert tables.run("SELECT * FROM notes") == [("written", 1)] * 2
@@ -104,24 +103,24 @@ async def test_a_connection_that_is_killed_behind_its_commit(
     assert runtime.ledger("billing").balanced
 
 
-OTHERS = [Retry(), RetryAfter(0.05), Drop("no"), ValueError("no")]
+NON_ACK_OUTCOMES = [Retry(), RetryAfter(0.05), Drop("no"), ValueError("no")]
 
 
-@forms
-@pytest.mark.parametrize("outcome", OTHERS, ids=["retry", "retry after", "drop", "error"])
-async def test_it_is_undone_by_the_others(claim: ClaimStrategy, outcome: Any, mariadb_database: str) -> None:
-    """S-8.2: first undone, then settled; the dead row has the attempts that it had."""
-    tables = made(mariadb_database, claim)
+@each_claim
+@pytest.mark.parametrize("outcome", NON_ACK_OUTCOMES, ids=["retry", "retry after", "drop", "error"])
+async def test_other_outcomes_roll_back_the_writes(claim: ClaimStrategy, outcome: Any, mariadb_database: str) -> None:
+    """The rollback precedes the settlement, so attempts are still counted."""
+    tables = create_tables(mariadb_database, claim)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('no', 1)")
         if isinstance(outcome, Exception):
             raise outcome
-        answer: Outcome = outcome
-        return answer
+        result: Outcome = outcome
+        return result
 
-    async with serving(tables, claim, handler, CAPPED) as runtime:
+    async with serving(tables, claim, handler, TWO_ATTEMPTS) as runtime:
         await until(lambda: runtime.ledger("billing").dead_lettered + runtime.ledger("billing").dropped == 1, 20)
     assert tables.run("SELECT * FROM notes") == []
     assert tables.rows() == []
@@ -129,24 +128,24 @@ async def test_it_is_undone_by_the_others(claim: ClaimStrategy, outcome: Any, ma
         assert tables.row("dead")["attempt"] == (2 if isinstance(claim, RowLock) else 3)
 
 
-@forms
-async def test_ddl_ends_it(claim: ClaimStrategy, mysql_database: str) -> None:
-    """The server commits by itself: *unknown*, and the row comes again. What ends it by its name is refused."""
-    tables = made(mysql_database, claim)
+@each_claim
+async def test_implicit_commit_by_ddl_is_recorded_as_unknown(claim: ClaimStrategy, mysql_database: str) -> None:
+    """The row is redelivered. Explicit transaction control is rejected, except for savepoints."""
+    tables = create_tables(mysql_database, claim)
     calls: list[int] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         calls.append(delivery.attempt)
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('written', %s)", [len(calls)])
-            for ends in ("COMMIT", " rollback", "BEGIN", "/* x */ START TRANSACTION", "SET autocommit = 1"):
+            for statement in ("COMMIT", " rollback", "BEGIN", "/* x */ START TRANSACTION", "SET autocommit = 1"):
                 with pytest.raises(TransactionUsageError, match="cannot begin or end a transaction"):
-                    await connection.execute(ends)
+                    await connection.execute(statement)
             await connection.execute("SAVEPOINT own")
             await connection.execute("ROLLBACK TO SAVEPOINT own")
             if len(calls) == 1:
                 await connection.execute("CREATE TABLE more (n INT)")
-                await connection.execute("INSERT INTO notes VALUES ('behind', 1)")
+                await connection.execute("INSERT INTO notes VALUES ('after', 1)")
 
     async with serving(tables, claim, handler) as runtime:
         await until_settled(tables, runtime)
@@ -155,10 +154,10 @@ async def test_ddl_ends_it(claim: ClaimStrategy, mysql_database: str) -> None:
     assert tables.rows() == []
 
 
-@forms
-async def test_a_deadlock_takes_everything_back(claim: ClaimStrategy, mysql_database: str) -> None:
-    """1213 is the handler's; nothing that it writes behind it is committed, and the row comes again."""
-    tables = made(mysql_database, claim)
+@each_claim
+async def test_deadlock_rolls_back_all_writes_and_redelivers_the_row(claim: ClaimStrategy, mysql_database: str) -> None:
+    """The handler receives error 1213, and its later statements fail."""
+    tables = create_tables(mysql_database, claim)
     tables.run("INSERT INTO notes VALUES ('x', 0), ('y', 0)")
     tables.run("ALTER TABLE notes ADD PRIMARY KEY (what)")
     calls: list[str] = []
@@ -171,20 +170,20 @@ async def test_a_deadlock_takes_everything_back(claim: ClaimStrategy, mysql_data
             await connection.execute("UPDATE notes SET n = n + 1 WHERE what = 'x'")
             with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
                 cursor.execute("UPDATE notes SET n = n + 10 WHERE what = 'y'")
-                for _ in range(300):  # so that the server undoes the smaller one, ours
+                for _ in range(300):  # the server rolls back the smaller transaction, which must be the handler's
                     cursor.execute("INSERT INTO notes VALUES (UUID(), 0)")
                 async with trio.open_nursery() as nursery:
 
-                    async def cross() -> None:
+                    async def deadlock() -> None:
                         with pytest.raises(pymysql.OperationalError, match="1213"):
                             await connection.execute("UPDATE notes SET n = n + 1 WHERE what = 'y'")
                         calls.append("deadlock")
 
-                    nursery.start_soon(cross)
+                    nursery.start_soon(deadlock)
                     await trio.to_thread.run_sync(cursor.execute, "UPDATE notes SET n = n + 10 WHERE what = 'x'")
                 other.rollback()
             with pytest.raises(pymysql.OperationalError, match="rolled back the handler transaction"):
-                await connection.execute("INSERT INTO notes VALUES ('behind', 1)")
+                await connection.execute("INSERT INTO notes VALUES ('after', 1)")
 
     async with serving(tables, claim, handler) as runtime:
         await until_settled(tables, runtime)
@@ -193,13 +192,14 @@ async def test_a_deadlock_takes_everything_back(claim: ClaimStrategy, mysql_data
     assert sorted(tables.run("SELECT * FROM notes")) == [("x", 0), ("y", 0)]
 
 
-@forms
-async def test_its_session_is_the_users_own(claim: ClaimStrategy, mysqls: Any, mysql_database: str) -> None:
-    """Time zone, SQL mode and lock wait are as in a connection of the user's; behind it they are ours again."""
+@each_claim
+async def test_handler_gets_default_session_settings_and_its_changes_do_not_leak(
+    claim: ClaimStrategy, mysqls: Any, mysql_database: str
+) -> None:
     del mysqls
-    tables = made(mysql_database, claim)
+    tables = create_tables(mysql_database, claim)
     query = "SELECT @@time_zone, @@sql_mode, @@innodb_lock_wait_timeout"
-    (own,) = tables.run(query)
+    (defaults,) = tables.run(query)
     seen: list[Any] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -213,14 +213,15 @@ async def test_its_session_is_the_users_own(claim: ClaimStrategy, mysqls: Any, m
         tables.run("INSERT INTO jobs (payload, retry_after) VALUES ('b', UTC_TIMESTAMP(6) + INTERVAL 1 HOUR)")
         tables.add(b"c")
         await until(lambda: runtime.ledger("billing").acked == 2, 20)
-    assert seen == [own, own]
-    assert [row["payload"] for row in tables.rows()] == [b"b"]  # 5 hours ahead it would have been due
+    assert seen == [defaults, defaults]
+    assert [row["payload"] for row in tables.rows()] == [b"b"]  # would be due if the +05:00 time zone had leaked
 
 
-@forms
-async def test_a_connection_that_is_killed_within_it(claim: ClaimStrategy, mysql_database: str) -> None:
-    """Nothing of it stands, and the row comes again."""
-    tables = made(mysql_database, claim)
+@each_claim
+async def test_killed_connection_rolls_back_the_writes_and_redelivers_the_row(
+    claim: ClaimStrategy, mysql_database: str
+) -> None:
+    tables = create_tables(mysql_database, claim)
     calls: list[int] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -238,10 +239,10 @@ async def test_a_connection_that_is_killed_within_it(claim: ClaimStrategy, mysql
     assert tables.run("SELECT * FROM notes") == [("n", 2)]
 
 
-@forms
+@each_claim
 async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimStrategy, mysql_database: str) -> None:
-    """The server does not go on with it; the row is free at once, but for a lease's connection, which holds none."""
-    tables = made(mysql_database, claim)
+    """The writes are rolled back and the row is released immediately."""
+    tables = create_tables(mysql_database, claim)
     asleep = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO = 'SELECT SLEEP(60)'"
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -260,10 +261,9 @@ async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimStrategy, my
     tables.run("UPDATE jobs SET lane = 'free'")
 
 
-@forms
-async def test_it_is_of_no_use_behind_the_block(claim: ClaimStrategy, mariadb_database: str) -> None:
-    """S-8.4: nor a second time at once."""
-    tables = made(mariadb_database, claim)
+@each_claim
+async def test_nesting_and_use_outside_the_block_are_rejected(claim: ClaimStrategy, mariadb_database: str) -> None:
+    tables = create_tables(mariadb_database, claim)
     kept: list[Any] = []
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -285,12 +285,11 @@ async def test_it_is_of_no_use_behind_the_block(claim: ClaimStrategy, mariadb_da
     assert tables.run("SELECT * FROM notes") == [("n", 1)]
 
 
-@forms
-async def test_a_handler_that_goes_to_another_database(
+@each_claim
+async def test_settlement_uses_the_queues_database_after_the_handler_runs_use(
     claim: ClaimStrategy, mysqls: Any, mariadb_database: str
 ) -> None:
-    """`USE` outlives its statement: the settlement is of the row in the queue's own database all the same."""
-    tables = made(mariadb_database, claim)
+    tables = create_tables(mariadb_database, claim)
     with a_database(mysqls.url("mariadb")) as elsewhere:
         other = MysqlTables(elsewhere, leased=isinstance(claim, Lease)).create()
         other.add(b"not ours")
@@ -310,21 +309,20 @@ async def test_a_handler_that_goes_to_another_database(
     assert len(tables.run("SELECT * FROM notes")) == 2
 
 
-@forms
+@each_claim
 @pytest.mark.parametrize("outcome", [Ack(), RetryAfter(3600.0)], ids=["ack", "retry after"])
-async def test_a_refused_settlement_behind_a_handlers_writes(
+async def test_rejected_settlement_is_retried_without_duplicating_handler_writes(
     claim: ClaimStrategy, outcome: Outcome, mariadb_database: str
 ) -> None:
-    """DESIGN 3.8: it is said again until it is applied, with what was written or without, and the books say so."""
-    tables = made(mariadb_database, claim)
+    tables = create_tables(mariadb_database, claim)
     tables.run("CREATE TABLE refusing AS SELECT 1 AS one")
     tables.run("CREATE TABLE refusals (one INT) ENGINE=MyISAM")  # survives a rollback
-    said = "INSERT INTO refusals VALUES (1); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'"
+    reject = "INSERT INTO refusals VALUES (1); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'"
     when = "DELETE" if outcome == Ack() else "UPDATE"
     changed = "TRUE" if outcome == Ack() else "NEW.retry_after <> OLD.retry_after"
     tables.run(
         f"CREATE TRIGGER no BEFORE {when} ON jobs FOR EACH ROW BEGIN "  # noqa: S608
-        f"IF {changed} AND EXISTS (SELECT 1 FROM refusing) THEN {said}; END IF; END"
+        f"IF {changed} AND EXISTS (SELECT 1 FROM refusing) THEN {reject}; END IF; END"
     )
     calls: list[int] = []
 
@@ -340,7 +338,7 @@ async def test_a_refused_settlement_behind_a_handlers_writes(
         await until(
             lambda: tables.run("SELECT count(*) FROM refusals") > before or runtime.ledger("billing").superseded
         )
-        await trio.to_thread.run_sync(tables.run, "DELETE FROM refusing")  # it waits for what the trigger has read
+        await trio.to_thread.run_sync(tables.run, "DELETE FROM refusing")  # waits for the trigger's read lock
         ledger = runtime.ledger
         await until_settled(tables, runtime)
         assert ledger("billing").unknown == 0

@@ -1,4 +1,4 @@
-"""What is pure of MySQL and MariaDB: URLs, which index a claim walks along, times, values, statements of one's own."""
+"""MySQL and MariaDB logic that needs no server: URLs, index selection, times, literals, custom SQL and errors."""
 
 from __future__ import annotations
 
@@ -45,23 +45,21 @@ PRIMARY = Index("PRIMARY", True, ("id",), True)
         "mysql://user:secret@host/db?ssl_disabled=yes",
     ],
 )
-def test_a_url_is_refused(url: str) -> None:
-    """S-12.5: the error names the legal form, and shows no credential."""
+def test_invalid_url_is_rejected_without_showing_the_password(url: str) -> None:
     with pytest.raises(ValueError, match=r"mysql://user:password@host:3306/database|must be 1 or 0") as caught:
         SqlBroker(url)
     assert "secret" not in str(caught.value)
 
 
-def test_a_url_says_host_and_database_and_no_credential() -> None:
-    """Nor does the repr of what is made of it."""
+def test_broker_name_and_repr_omit_credentials() -> None:
     broker = SqlBroker("mariadb://us%40er:s%3Acret@db.example:3307/shop%20one?ssl_ca=%2Fca.pem&ssl_verify_cert=1")
     assert broker.name == "mariadb://db.example:3307/shop%20one"
     assert "cret" not in repr(broker)
 
 
 @pytest.mark.parametrize("more", [{"direct_url": "mysql://host/db"}, {"listen_notify": True}])
-def test_what_the_server_has_not_is_refused(more: dict[str, Any]) -> None:
-    """S-9.5: no server here tells other processes."""
+def test_notification_options_are_rejected(more: dict[str, Any]) -> None:
+    """MySQL and MariaDB have no equivalent of LISTEN/NOTIFY."""
     with pytest.raises(ValueError, match="poll_interval"):
         MysqlDialect("mysql://host/db", **more)
 
@@ -81,14 +79,13 @@ FIFO = Table("jobs", id="id", payload="body", group="grp", fifo=True)
         (AdvisoryLock("k"), FIFO, "FIFO"),
     ],
 )
-def test_a_form_is_refused(claim: Any, table: Table[Any], why: str) -> None:
-    """S-1.4, S-7.4: with the way out, before any I/O."""
+def test_claim_strategy_that_does_not_suit_the_table_is_rejected(claim: Any, table: Table[Any], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         SqlBroker("mysql://host/db").queue(table, group="a" if table.group else None, claim=claim)
 
 
-def test_a_form_follows_from_the_columns() -> None:
-    """S-1.4; S-8.7: each isolation that the server has may be asked for."""
+def test_default_claim_strategy_depends_on_the_lease_column() -> None:
+    """An explicit row lock may use any isolation level."""
     dialect = MysqlDialect("mysql://host/db")
     assert dialect.form(None, LEASED) == Lease(30.0)
     assert dialect.form(None, PLAIN) == RowLock()
@@ -96,13 +93,13 @@ def test_a_form_follows_from_the_columns() -> None:
         assert dialect.form(RowLock(level), PLAIN) == RowLock(level)
 
 
-def test_a_connection_that_breaks_while_it_is_asked_for_its_database(monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 4: weather, as one that does not come: no bug that ends the runtime while a link attaches."""
+def test_comparing_databases_tolerates_a_lost_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This transient failure must not stop the runtime while a link attaches."""
 
-    def opened(session: MysqlSession) -> None:
+    def fake_open(session: MysqlSession) -> None:
         session.server = Server("MySQL", (8, 4, 0), 2**20, 7, "db", "")
 
-    monkeypatch.setattr(MysqlSession, "open", opened)  # and has no connection when it is asked
+    monkeypatch.setattr(MysqlSession, "open", fake_open)  # leaves the session without a connection
     assert not MysqlDialect("mysql://host/db").is_one_with(MysqlDialect("mysql://other/db"))
 
 
@@ -127,21 +124,20 @@ def test_a_connection_that_breaks_while_it_is_asked_for_its_database(monkeypatch
         (("DUE".lower(),), (), ("Due", "ID"), ("i", 0)),
     ],
 )
-def test_the_index_in_the_queues_order(
+def test_index_is_chosen_only_if_it_matches_the_claim_order(
     columns: tuple[str, ...], same: tuple[str, ...], order: tuple[str, ...], found: tuple[str, int] | None
 ) -> None:
-    """DESIGN 6: a claim goes in index order, or is refused; an index ends with the primary key."""
+    """Every secondary index implicitly ends with the primary key."""
     got = walk(schema(PRIMARY, *([Index("i", False, columns, True)] if columns else [])), same, order)
     assert (None if got is None else (got.index, got.among)) == found
 
 
-def test_a_part_of_an_index_does_not_order() -> None:
-    """A prefix of a text, and what follows it, and a descending column, say nothing of the order."""
+def test_partly_usable_index_is_not_chosen() -> None:
+    """An index gives no usable order from its first prefix or descending column onwards."""
     assert walk(schema(PRIMARY, Index("i", False, ("due",), False)), (), ("due", "id")) is None
 
 
-def test_the_index_that_keeps_the_queue_apart_is_preferred() -> None:
-    """Of two in the same order the one whose first columns are the group's."""
+def test_index_that_starts_with_the_group_is_preferred() -> None:
     wide, narrow = Index("wide", False, ("due", "id"), True), Index("narrow", False, ("grp", "due", "id"), True)
     got = walk(schema(PRIMARY, wide, narrow), ("grp",), ("due", "id"))
     assert got is not None
@@ -153,27 +149,26 @@ def test_the_index_that_keeps_the_queue_apart_is_preferred() -> None:
 
 @given(st.floats(0, 1e15), st.integers(0, 6))
 def test_a_delay_is_never_short(seconds: float, precision: int) -> None:
-    """DESIGN 6: not before its time, whatever the column rounds away; cut to what a time can hold."""
-    whole = micros(seconds, attrs.evolve(COLUMN, precision=precision))
+    """This holds at every column precision, up to the maximum delay."""
+    microseconds = micros(seconds, attrs.evolve(COLUMN, precision=precision))
     unit = 10 ** (6 - precision)
-    for now in (0, 1, unit // 2, unit - 1):  # the clock's own part
-        stored = (now + whole + unit // 2) // unit * unit  # as the server rounds
+    for now in (0, 1, unit // 2, unit - 1):  # fractional part of the current time
+        stored = (now + microseconds + unit // 2) // unit * unit  # as the server rounds
         assert stored >= now + min(seconds * 1_000_000, 10**17) - 1e-6 * seconds
 
 
 @given(st.datetimes(datetime(2000, 1, 1), datetime(2037, 1, 1), timezones=st.just(UTC)), st.integers(0, 6))  # noqa: DTZ001 -- a time zone is added
 def test_an_instant_is_never_early(due: datetime, precision: int) -> None:
-    """In UTC, up to the column's own decimals."""
     stored = as_stored(due, attrs.evolve(COLUMN, precision=precision))
     assert timedelta(0) <= stored - due.replace(tzinfo=None) < timedelta(microseconds=10 ** (6 - precision))
 
 
 def test_an_instant_beyond_a_timestamp_is_refused() -> None:
-    """It ends in 2038; what is long past is due all the same."""
+    """TIMESTAMP ends in 2038. A time before its range is clamped instead, because it is due anyway."""
     stamp = attrs.evolve(COLUMN, type="timestamp", declared="timestamp(6)")
     with pytest.raises(PublishNotAccepted, match=r"timestamp\(6\), which cannot store a time as late as"):
         as_stored(datetime(2040, 1, 1, tzinfo=UTC), stamp)
-    assert as_stored(datetime(1950, 1, 1, tzinfo=UTC), stamp) == datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- as a column holds it
+    assert as_stored(datetime(1950, 1, 1, tzinfo=UTC), stamp) == datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- stored without a time zone
     with pytest.raises(PublishNotAccepted, match="cannot store a time as late as"):
         as_stored(datetime.max.replace(tzinfo=UTC), attrs.evolve(COLUMN, precision=0))
 
@@ -192,32 +187,29 @@ def test_an_instant_beyond_a_timestamp_is_refused() -> None:
         (Raw("NOW()"), "NOW()"),
     ],
 )
-def test_how_a_value_stands_in_a_statement(value: object, text: str) -> None:
-    """In single quotes, which every SQL mode takes for a text."""
+def test_values_are_rendered_as_sql_literals(value: object, text: str) -> None:
+    """Strings use single quotes, which delimit a string in every SQL mode."""
     assert text_of(value) == text
 
 
 @pytest.mark.parametrize("value", ["\ud800", {"a": 1}, object(), {1}])
-def test_a_value_without_a_form_is_refused(value: object) -> None:
-    """And never written as something else."""
+def test_value_without_an_sql_literal_is_rejected(value: object) -> None:
     with pytest.raises(ValueError, match=r"surrogates|cannot convert a value of type"):
         text_of(value)
 
 
-def test_names_and_values_with_percent_signs() -> None:
-    """S-1.5: a backtick is doubled, a % is no placeholder."""
+def test_backticks_and_percent_signs_are_escaped() -> None:
     assert quote("a`b%c") == "`a``b%%c`"
     assert bound(f"{quote('50%')} = %(v)s", {"v": "100%(x)s"}) == "`50%` = '100%(x)s'"
 
 
-def test_none_of_nothing_is_everything() -> None:
-    """`NOT IN (NULL)` would be nobody."""
+def test_empty_exclusion_list_matches_every_row() -> None:
+    """`NOT IN (NULL)` would match no rows."""
     assert none_of([]) == "IS NOT NULL"
     assert none_of([1, 2]) == "NOT IN (1, 2)"
 
 
-def test_names_in_a_statement_of_ones_own() -> None:
-    """S-10.1: bound where they are names, and not in texts, quoted names and comments."""
+def test_custom_sql_parameters_are_not_bound_inside_quotes_or_comments() -> None:
     text = "UPDATE t SET a = :id, b = ':id', c = \"it\\\":id\", `:id` = :now -- :id\n, d = 'it''s :id' # :id\n/* :id */"
     assert values_of(text, {"id": 7}) == (
         "UPDATE t SET a = 7, b = ':id', c = \"it\\\":id\", `:id` = UTC_TIMESTAMP(6) -- :id\n, d = 'it''s :id' # :id\n"
@@ -230,7 +222,7 @@ def test_names_in_a_statement_of_ones_own() -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "said"),
+    ("number", "expected"),
     [
         (1213, {is_again, is_undone}),
         (1205, {is_again}),
@@ -247,8 +239,8 @@ def test_names_in_a_statement_of_ones_own() -> None:
         (1142, set[Any]()),
     ],
 )
-def test_what_an_error_means(number: int, said: set[Any]) -> None:
-    """A deadlock is no fault of a row, a full disk neither; a trigger's SIGNAL, a CHECK and a key are."""
+def test_error_codes_are_classified(number: int, expected: set[Any]) -> None:
+    """Trigger and constraint errors are attributed to the row. Deadlocks and a full disk are not."""
     error = pymysql.OperationalError(number, "…")
-    judges = (is_again, is_undone, is_lost, is_refusal, is_of_the_row)
-    assert {judge for judge in judges if judge(error)} == said
+    predicates = (is_again, is_undone, is_lost, is_refusal, is_of_the_row)
+    assert {predicate for predicate in predicates if predicate(error)} == expected

@@ -1,4 +1,4 @@
-"""What a settlement does to the row, on a real PostgreSQL: the row is compared column by column, in every shape."""
+"""The effect of each settlement on a leased PostgreSQL row, for every table shape."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ from tests.support.sqlite_fixtures import attached, bodies, finish, now, open_li
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-BEGINNING = datetime(1970, 1, 1, tzinfo=UTC)
-FRESH = {"id": 1, "payload": b"body", "headers": None, "lane": None, "retry_after": BEGINNING, "locked_until": None}
+DEFAULT_DUE = datetime(1970, 1, 1, tzinfo=UTC)
+FRESH = {"id": 1, "payload": b"body", "headers": None, "lane": None, "retry_after": DEFAULT_DUE, "locked_until": None}
 """The row as it was inserted, without the columns that only some tables have."""
 
 
 @attrs.frozen
 class Shape:
-    """A table, and whether the whole row is the message."""
+    """The optional columns of a table, and whether it is read in row mode."""
 
     counts: bool = True
     grouped: bool = False
     marks: bool = False
-    whole: bool = False
+    row_mode: bool = False
 
     def tables(self, url: str) -> PostgresTables:
         return PostgresTables(url, counts=self.counts, grouped=self.grouped, marks=self.marks).create()
@@ -57,7 +57,7 @@ class Shape:
         return row | changes
 
     def claimed(self, **changes: Any) -> dict[str, Any]:
-        """After one delivery."""
+        """Return the expected row after one delivery."""
         return self.fresh(**({"attempt": 2} if self.counts else {}), **changes)
 
 
@@ -66,28 +66,28 @@ SHAPES = {
     "marks": Shape(marks=True),
     "groups": Shape(grouped=True),
     "no attempt": Shape(counts=False),
-    "row mode": Shape(whole=True),
+    "row mode": Shape(row_mode=True),
     "groups, marks": Shape(grouped=True, marks=True),
     "no attempt, marks": Shape(counts=False, marks=True),
-    "row mode, groups": Shape(whole=True, grouped=True),
+    "row mode, groups": Shape(row_mode=True, grouped=True),
 }
 
 
-def shapes(**wanted: bool) -> pytest.MarkDecorator:
-    """Those that are so."""
-    found = {name: each for name, each in SHAPES.items() if wanted.items() <= attrs.asdict(each).items()}
+def shapes(**required: bool) -> pytest.MarkDecorator:
+    """Parametrize over the shapes that match `required`."""
+    found = {name: each for name, each in SHAPES.items() if required.items() <= attrs.asdict(each).items()}
     return pytest.mark.parametrize("shape", [pytest.param(each, id=name) for name, each in found.items()])
 
 
 def queue_of(tables: PostgresTables, shape: Shape, lease: float = 30.0, **roles: Any) -> Any:
     table: Any = tables.table(**roles)
-    if shape.whole:
+    if shape.row_mode:
         table = attrs.evolve(table, payload=None)
     return tables.broker().queue(table, group=shape.group, claim=Lease(lease))
 
 
 async def settle(tables: PostgresTables, shape: Shape, *outcomes: Ending, policy: Policy | None = None) -> float:
-    """Claim the only row and settle it so, one outcome after the other; returns the time before the last claim."""
+    """Insert a row, then claim and settle it once per outcome. Return the time before the last claim."""
     tables.add(b"body", group=shape.group)
     queue = queue_of(tables, shape)
     before = now()
@@ -100,13 +100,12 @@ async def settle(tables: PostgresTables, shape: Shape, *outcomes: Ending, policy
     return before
 
 
-# --- the matrix: section 3 of the rules, its lease column
+# --- outcomes
 
 
 @shapes(marks=True)
 @pytest.mark.parametrize("outcome", [Ack(), Drop("a poison message leaves")], ids=["ack", "drop"])
 async def test_finish_marks_the_row(outcome: Ending, shape: Shape, database: str) -> None:
-    """S-3.4: `Ack` and `Drop` set processed_at to now, clear the lease, and change nothing else."""
     tables = shape.tables(database)
     before = await settle(tables, shape, outcome)
     row = tables.row()
@@ -118,15 +117,14 @@ async def test_finish_marks_the_row(outcome: Ending, shape: Shape, database: str
 @shapes(marks=False)
 @pytest.mark.parametrize("outcome", [Ack(), Drop()], ids=["ack", "drop"])
 async def test_finish_deletes_the_row(outcome: Ending, shape: Shape, database: str) -> None:
-    """S-3.4: without processed_at `Ack` and `Drop` delete, and neither dead-letters."""
     tables = shape.tables(database)
     await settle(tables, shape, outcome)
     assert (tables.rows(), tables.rows("dead")) == ([], [])
 
 
 @shapes()
-async def test_retry_frees_the_row(shape: Shape, database: str) -> None:
-    """S-4.1: locked_until = NULL; the attempt was counted by the claim, retry_after stays as it was."""
+async def test_retry_releases_the_row(shape: Shape, database: str) -> None:
+    """The claim has already counted the attempt."""
     tables = shape.tables(database)
     await settle(tables, shape, Retry())
     assert tables.row() == shape.claimed()
@@ -134,7 +132,6 @@ async def test_retry_frees_the_row(shape: Shape, database: str) -> None:
 
 @shapes()
 async def test_retry_after_sets_the_due_time(shape: Shape, database: str) -> None:
-    """S-3, retry_after(d): retry_after = now + d, locked_until = NULL, nothing else."""
     tables = shape.tables(database)
     before = await settle(tables, shape, RetryAfter(90.5))
     row = tables.row()
@@ -142,48 +139,45 @@ async def test_retry_after_sets_the_due_time(shape: Shape, database: str) -> Non
     assert row == shape.claimed(retry_after=row["retry_after"])
 
 
-async def test_each_delay_is_its_own(database: str) -> None:
-    """S-3, retry_after(d): several in one statement, each with its own d."""
+async def test_rows_settled_together_get_separate_delays(database: str) -> None:
     tables = Shape().tables(database)
     tables.add(b"a", b"b", b"c")
     queue = queue_of(tables, Shape())
     async with open_link(queue) as link:
         received = await link.receive(3)
         before = now()
-        orders = [order(queue, each, RetryAfter(d)) for each, d in zip(received, (300, 100, 200), strict=True)]
-        assert list(await link.settle(orders)) == [None, None, None]
+        settlements = [order(queue, each, RetryAfter(d)) for each, d in zip(received, (300, 100, 200), strict=True)]
+        assert list(await link.settle(settlements)) == [None, None, None]
     for row, delay in zip(tables.rows(), (300, 100, 200), strict=True):
         assert before - 0.05 <= row["retry_after"].timestamp() - delay <= now()
 
 
 async def test_retry_after_without_its_column_is_a_retry(database: str) -> None:
-    """S-3.5: there is nowhere to keep the delay, so the row is free at once; the plan says so."""
     shape = Shape()
     tables = shape.tables(database)
     tables.add(b"body")
     queue = queue_of(tables, shape, retry_after=None)
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
-        spoken = order(queue, received, RetryAfter(90))
-        assert spoken.plan.notice is not None
-        assert list(await link.settle([spoken])) == [None]
+        settlement = order(queue, received, RetryAfter(90))
+        assert settlement.plan.notice is not None
+        assert list(await link.settle([settlement])) == [None]
     assert tables.row() == shape.claimed()
 
 
 @shapes(grouped=True)
-async def test_the_cap_moves_to_a_group(shape: Shape, database: str) -> None:
-    """S-4.6: one UPDATE of the group, the lease cleared; after a cap of 3 the attempt is 4 (S-4.2)."""
+async def test_retry_limit_moves_the_row_to_the_dead_letter_group(shape: Shape, database: str) -> None:
     tables = shape.tables(database)
     policy = Policy(max_attempts=3, dead_letter="dead mail")
     await settle(tables, shape, Retry(), RetryAfter(0), Retry(), policy=policy)
     row = tables.row()
-    assert BEGINNING < row["retry_after"] < datetime.now(UTC), "of the second one"
+    assert DEFAULT_DUE < row["retry_after"] < datetime.now(UTC), "the second outcome should have set the due time"
     assert row == shape.fresh(attempt=4, grp="dead mail", retry_after=row["retry_after"])
 
 
 @shapes(grouped=False, counts=True)
-async def test_the_cap_moves_to_a_table(shape: Shape, database: str) -> None:
-    """S-3.10, S-4.7: the row leaves for the other table as it is, with an empty lease, unfinished; attempt 4."""
+async def test_retry_limit_moves_the_row_to_the_dead_letter_table(shape: Shape, database: str) -> None:
+    """The row keeps its values, and is neither leased nor marked as processed."""
     tables = shape.tables(database)
     due = datetime(2001, 9, 9, 1, 46, 40, 250_000, tzinfo=UTC)
     tables.run(
@@ -200,15 +194,14 @@ async def test_the_cap_moves_to_a_table(shape: Shape, database: str) -> None:
     assert tables.row("dead") == shape.fresh(headers={"a": "b"}, lane="k", retry_after=due, attempt=4)
 
 
-async def test_a_dead_letter_by_policy_moves_at_any_attempt(database: str) -> None:
-    """`DeadLetter()` moves now; a table "schema.table" is understood."""
+async def test_dead_letter_outcome_moves_the_row_before_the_retry_limit(database: str) -> None:
+    """Also covers a schema-qualified dead-letter table."""
     tables = Shape().tables(database)
     await settle(tables, Shape(), DeadLetter(), policy=Policy(max_attempts=9, dead_letter="public.dead"))
     assert (tables.rows(), tables.row("dead")) == ([], Shape().claimed())
 
 
-async def test_a_dead_letter_may_be_a_publisher_of_another_broker(database: str) -> None:
-    """Cap, foreign publisher: it has the message, and then the row is finished."""
+async def test_dead_letter_destination_can_be_on_another_broker(database: str) -> None:
     tables = Shape().tables(database)
     tables.run("INSERT INTO jobs (payload, headers, lane) VALUES ('body', '{\"a\": \"b\"}', 'k')")
     memory = MemoryBroker()
@@ -223,15 +216,15 @@ async def test_a_dead_letter_may_be_a_publisher_of_another_broker(database: str)
         async with open_runtime(Subscription(queue_of(tables, Shape()), fails, name="jobs", policy=policy)):
             await until(lambda: memory.ready("dead"))
             await until(lambda: not tables.rows())
-        (letter,) = memory.ready("dead")
+        (message,) = memory.ready("dead")
     assert attempts == [1, 2]
-    assert (letter.body, letter.headers["a"], letter.key) == (b"body", b"b", "k")
+    assert (message.body, message.headers["a"], message.key) == (b"body", b"b", "k")
 
 
 @shapes()
-@pytest.mark.parametrize("started", [True, False], ids=["begun", "did not start"])
-async def test_unsettled_the_lease_is_released(started: bool, shape: Shape, database: str) -> None:
-    """S-3, last row: let go at once; the attempt stays counted where a handler was called, else it is as it was."""
+@pytest.mark.parametrize("started", [True, False], ids=["started", "not started"])
+async def test_closing_the_link_releases_an_unsettled_lease(started: bool, shape: Shape, database: str) -> None:
+    """The attempt counts only if a handler has started."""
     tables = shape.tables(database)
     tables.add(b"body", group=shape.group)
     async with open_link(queue_of(tables, shape)) as link:
@@ -242,7 +235,6 @@ async def test_unsettled_the_lease_is_released(started: bool, shape: Shape, data
 
 
 async def test_a_generated_column_is_not_copied(database: str) -> None:
-    """S-3.9: the move writes what can be written; what the database computes it computes again."""
     tables = Shape().tables(database)
     for table in ("jobs", "dead"):
         tables.run(f"ALTER TABLE {table} ADD COLUMN size integer GENERATED ALWAYS AS (length(payload)) STORED")
@@ -251,7 +243,6 @@ async def test_a_generated_column_is_not_copied(database: str) -> None:
 
 
 async def test_an_identity_is_kept_by_the_move(database: str) -> None:
-    """S-3.9, S-4.7: GENERATED ALWAYS AS IDENTITY: the moved row has its own id all the same."""
     tables = Shape().tables(database)
     for table in ("jobs", "dead"):
         tables.run(f"ALTER TABLE {table} ALTER id SET GENERATED ALWAYS")
@@ -260,20 +251,19 @@ async def test_an_identity_is_kept_by_the_move(database: str) -> None:
     assert tables.row("dead") == Shape().claimed(id=77)
 
 
-# --- the token
+# --- lease tokens
 
 
-VERBS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
+ACTIONS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
 LOST = [
-    *((shape, verb) for shape in ("plain", "no attempt", "marks", "row mode") for verb in VERBS),
-    *(("groups", verb) for verb in (Finish(), MoveToGroup("dead"))),
+    *((shape, action) for shape in ("plain", "no attempt", "marks", "row mode") for action in ACTIONS),
+    *(("groups", action) for action in (Finish(), MoveToGroup("dead"))),
     ("groups, marks", MoveToGroup("dead")),
 ]
 
 
-@pytest.mark.parametrize(("name", "verb"), LOST, ids=[f"{name}, {type(verb).__name__}" for name, verb in LOST])
-async def test_a_late_holder_changes_nothing(name: str, verb: Any, database: str) -> None:
-    """S-3.2, S-5.7: the lease passed, another has the row: each verb of the first is LeaseLost, the row untouched."""
+@pytest.mark.parametrize(("name", "action"), LOST, ids=[f"{name}, {type(action).__name__}" for name, action in LOST])
+async def test_settling_a_row_leased_by_another_consumer_changes_nothing(name: str, action: Any, database: str) -> None:
     shape = SHAPES[name]
     tables = shape.tables(database)
     tables.add(b"body", group=shape.group)
@@ -283,7 +273,7 @@ async def test_a_late_holder_changes_nothing(name: str, verb: Any, database: str
         with trio.fail_after(5):
             (kept,) = await other.receive(1)
         before = tables.row()
-        (verdict,) = await link.settle([settlement_for(lost, verb)])
+        (verdict,) = await link.settle([settlement_for(lost, action)])
         assert isinstance(verdict, LeaseLost)
         assert (tables.row(), tables.rows("dead")) == (before, [])
         assert kept.delivery.attempt == (2 if shape.counts else 1)
@@ -292,9 +282,10 @@ async def test_a_late_holder_changes_nothing(name: str, verb: Any, database: str
 
 
 @shapes()
-@pytest.mark.parametrize("started", [True, False], ids=["begun", "did not start"])
-async def test_a_late_goodbye_changes_nothing(started: bool, shape: Shape, database: str) -> None:
-    """S-3.2: what is let go at the end is let go by its token, too; an extension says that it was lost."""
+@pytest.mark.parametrize("started", [True, False], ids=["started", "not started"])
+async def test_closing_the_link_does_not_release_another_consumers_lease(
+    started: bool, shape: Shape, database: str
+) -> None:
     tables = shape.tables(database)
     tables.add(b"body", group=shape.group)
     second = queue_of(tables, shape)
@@ -310,8 +301,7 @@ async def test_a_late_goodbye_changes_nothing(started: bool, shape: Shape, datab
         assert tables.row()["locked_until"] > before["locked_until"]
 
 
-async def test_an_extension_says_which_are_lost(database: str) -> None:
-    """S-5.4: 0 rows: lost, and its settlement is LeaseLost; the others are extended, their tokens have moved."""
+async def test_extend_returns_lost_leases_and_renews_the_rest(database: str) -> None:
     tables = Shape().tables(database)
     tables.add(b"a", b"b")
     async with open_link(queue_of(tables, Shape())) as link:
@@ -325,8 +315,8 @@ async def test_an_extension_says_which_are_lost(database: str) -> None:
         assert [type(verdict) for verdict in verdicts] == [LeaseLost, type(None)]
 
 
-async def test_a_lease_that_passed_and_was_not_taken_still_settles(database: str) -> None:
-    """The token is still the row's, so the settlement is allowed."""
+async def test_expired_lease_can_be_settled_if_the_row_was_not_claimed_again(database: str) -> None:
+    """The token still matches the row."""
     tables = Shape().tables(database)
     tables.add(b"body")
     async with open_link(queue_of(tables, Shape(), 0.02)) as link:
@@ -336,8 +326,7 @@ async def test_a_lease_that_passed_and_was_not_taken_still_settles(database: str
     assert tables.rows() == []
 
 
-async def test_the_verdict_says_whose_row_it_was(database: str) -> None:
-    """S-3.8: verb, row, queue and table."""
+async def test_settlement_error_names_the_action_row_queue_and_table(database: str) -> None:
     tables = Shape().tables(database)
     tables.add(b"body")
     async with open_link(queue_of(tables, Shape())) as link:
@@ -347,11 +336,10 @@ async def test_the_verdict_says_whose_row_it_was(database: str) -> None:
     assert "Finish of row 1 of 'jobs', table 'jobs'" in str(verdict)
 
 
-# --- a settlement that fails
+# --- failed settlements
 
 
-async def test_one_order_that_fails_harms_no_other(database: str) -> None:
-    """S-3.6, DESIGN 3.8: a constraint refuses one move: NotApplied with its cause; it is kept, the others moved."""
+async def test_failed_settlement_does_not_affect_the_rest_of_its_batch(database: str) -> None:
     tables = Shape().tables(database)
     tables.run("CREATE UNIQUE INDEX once ON dead (lane)")
     tables.run("INSERT INTO dead (id, lane) VALUES (99, 'taken')")
@@ -369,7 +357,7 @@ async def test_one_order_that_fails_harms_no_other(database: str) -> None:
 
 
 async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(database: str) -> None:
-    """DESIGN 3.8: it is leased on, not handed out again, and the rows behind it are; then its verb is said."""
+    """Meanwhile its lease can be extended and later rows are delivered."""
     tables = Shape().tables(database)
     tables.add(b"bad", b"good")
     async with open_link(queue_of(tables, Shape())) as link:
@@ -388,62 +376,61 @@ async def test_a_row_whose_settlement_failed_is_kept_and_settled_again(database:
     assert tables.run("SELECT payload FROM nowhere") == [(b"bad",)]
 
 
-@pytest.mark.parametrize("verb", VERBS, ids=lambda each: type(each).__name__)
-async def test_a_row_that_another_transaction_has_locked_is_not_waited_for(verb: Any, database: str) -> None:
-    """DESIGN 6: skipped: not applied, neither lost nor touched; the other one is settled; later it is said again."""
+@pytest.mark.parametrize("action", ACTIONS, ids=lambda each: type(each).__name__)
+async def test_a_row_that_another_transaction_has_locked_is_not_waited_for(action: Any, database: str) -> None:
+    """The row gets `NotApplied`, stays unchanged and can be settled later."""
     tables = Shape().tables(database)
     tables.add(b"locked", b"free")
     async with open_link(queue_of(tables, Shape())) as link:
         received = await link.receive(2)
-        with psycopg.connect(database) as stranger:
-            stranger.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
+        with psycopg.connect(database) as other:
+            other.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
             before = tables.rows()[0]
             with trio.fail_after(10):
-                verdicts = await link.settle([settlement_for(each, verb) for each in received])
+                verdicts = await link.settle([settlement_for(each, action) for each in received])
             assert [type(verdict) for verdict in verdicts] == [NotApplied, type(None)]
             assert tables.rows()[0] == before
-        assert list(await link.settle([settlement_for(received[0], verb)])) == [None]
+        assert list(await link.settle([settlement_for(received[0], action)])) == [None]
     assert [row["locked_until"] for row in tables.rows()] in ([], [None, None])
 
 
-@pytest.mark.parametrize("verb", [*VERBS, "extend", "settle and claim", "give back"], ids=str)
-async def test_a_lock_that_is_left_at_once_costs_nothing(
-    verb: Any, database: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("action", [*ACTIONS, "extend", "settle and claim", "release"], ids=str)
+async def test_operation_on_a_briefly_locked_row_is_retried_immediately(
+    action: Any, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 6: a claim locks for its own length what was due when it began, also what is ours by now: tried again."""
+    """A concurrent claim briefly locks rows that were due when it began, even if they have since been leased."""
     tables = Shape().tables(database)
     tables.add(b"a", b"b", b"c", b"d")
-    looked, holds = 0, PostgresLease.holds
+    checks, holds = 0, PostgresLease.holds
     async with open_link(queue_of(tables, Shape())) as link:
-        received = await link.receive(2 if verb == "settle and claim" else 3)
+        received = await link.receive(2 if action == "settle and claim" else 3)
         until = max(row["locked_until"] for row in tables.rows() if row["locked_until"])
-        with psycopg.connect(database, autocommit=False) as stranger:
-            stranger.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
+        with psycopg.connect(database, autocommit=False) as other:
+            other.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
 
-            async def held(form: PostgresLease, connection: Any, tokens: Sequence[Any]) -> set[int]:
-                nonlocal looked
-                looked += 1
-                ours = await holds(form, connection, tokens)
-                stranger.rollback()
+            async def holds_then_unlock(lease: PostgresLease, connection: Any, tokens: Sequence[Any]) -> set[int]:
+                nonlocal checks
+                checks += 1
+                ours = await holds(lease, connection, tokens)
+                other.rollback()
                 return ours
 
-            monkeypatch.setattr(PostgresLease, "holds", held)
-            if verb == "extend":
+            monkeypatch.setattr(PostgresLease, "holds", holds_then_unlock)
+            if action == "extend":
                 assert list(await link.extend(received)) == []
                 assert min(row["locked_until"] for row in tables.rows()[:3]) > until
-            elif verb == "give back":
+            elif action == "release":
                 await link.give_back(received)
                 assert [row["locked_until"] for row in tables.rows()] == [None] * 4
             else:
-                verb = Finish() if verb == "settle and claim" else verb
-                assert list(await link.settle([settlement_for(each, verb) for each in received])) == [None] * len(
+                action = Finish() if action == "settle and claim" else action
+                assert list(await link.settle([settlement_for(each, action) for each in received])) == [None] * len(
                     received
                 )
-    assert looked == 1, "somebody had locked it"
+    assert checks == 1, "the locked row should have caused one ownership check"
 
 
-async def test_a_move_is_whole_or_not_at_all(database: str) -> None:
-    """S-3.9: where the row cannot be deleted there is no copy."""
+async def test_move_is_atomic(database: str) -> None:
     tables = Shape().tables(database)
     tables.run("CREATE FUNCTION kept() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'kept'; END $$")
     tables.run("CREATE TRIGGER keep AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION kept()")
@@ -454,11 +441,10 @@ async def test_a_move_is_whole_or_not_at_all(database: str) -> None:
     assert (tables.row()["payload"], tables.rows("dead")) == (b"a", [])
 
 
-# --- who gets which row
+# --- claims
 
 
 async def test_two_claimers_never_get_the_same_row(database: str) -> None:
-    """S-2.11: 200 rows, two brokers: disjoint, complete, and each of them has got some."""
     tables = Shape().tables(database)
     tables.run("INSERT INTO jobs (payload) SELECT n::text::bytea FROM generate_series(1, 200) n")
     seen: list[list[bytes]] = [[], []]
@@ -474,7 +460,7 @@ async def test_two_claimers_never_get_the_same_row(database: str) -> None:
                 seen[number] += bodies(received)
                 if all(seen):
                     both.set()
-                if received:  # what was not settled would come again when this one leaves
+                if received:  # unsettled rows would be redelivered when this link closes
                     await both.wait()
                     assert not any(await link.settle(finish(received)))
 
@@ -487,7 +473,6 @@ async def test_two_claimers_never_get_the_same_row(database: str) -> None:
 
 
 async def test_the_queue_is_ordered_by_priority_then_due_then_id(database: str) -> None:
-    """S-2.2: the present ones, in this order; in claims of several and of one."""
     tables = Shape().tables(database)
     tables.run("ALTER TABLE jobs ADD COLUMN rank integer NOT NULL DEFAULT 5")
     for body, rank, due in [("e", 5, 20), ("f", 5, 20), ("a", 1, 90), ("d", 5, 10), ("b", 2, 40), ("c", 2, 50)]:
@@ -504,7 +489,7 @@ async def test_the_queue_is_ordered_by_priority_then_due_then_id(database: str) 
 
 
 async def test_a_slow_handler_keeps_its_row(database: str) -> None:
-    """S-5.5: the lease is renewed while it runs, a rival that looks all the time gets nothing, and it is acked."""
+    """The lease is renewed while the handler runs, so a competing consumer gets nothing."""
     tables = Shape().tables(database)
     tables.add(b"body")
     lease, calls = 6.0, 0
@@ -524,7 +509,7 @@ async def test_a_slow_handler_keeps_its_row(database: str) -> None:
             nursery.start_soon(link.receive, 1)
             with trio.fail_after(30):
                 while await trio.to_thread.run_sync(tables.rows):
-                    await trio.sleep(0.1)  # noqa: ASYNC110 -- the database tells
+                    await trio.sleep(0.1)  # noqa: ASYNC110 -- polls the database
         nursery.cancel_scope.cancel()
     assert calls == 1
     assert None not in tokens

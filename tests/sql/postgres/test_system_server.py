@@ -1,4 +1,4 @@
-"""What is shown on the newest PostgreSQL holds on the system's own, too, where there is one."""
+"""Rerun the core PostgreSQL tests on the version that the operating system provides, if any."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ ROOT = Path(__file__).parents[3]
 FILES = ["settle", "prepared", *(["row_lock", "advisory"] if os.environ.get("SETTLEMENT_TESTS") == "long" else [])]
 
 
-def test_on_the_systems_own() -> None:
-    """S-3: every cell of each form, and what is prepared, on what Debian has in /usr/lib/postgresql."""
+def test_core_tests_pass_on_the_system_postgres() -> None:
     binaries = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if not binaries:
         pytest.skip(f"{OPTIONAL}no /usr/lib/postgresql/*/bin/initdb")
     with server(binaries[-1].parent, max_connections="200", fsync="off", full_page_writes="off") as url:
         files = [f"tests/sql/postgres/test_{name}.py" for name in FILES]
-        said = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "not slow_handler", *files],
             cwd=ROOT,
             env={**os.environ, "TEST_POSTGRES_URL": url},
@@ -34,4 +33,4 @@ def test_on_the_systems_own() -> None:
             text=True,
             timeout=500,
         )
-    assert said.returncode == 0, said.stdout + said.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""Tables and neighbours that nobody planned for: right, or refused with the way out, never silently otherwise."""
+"""Unusual PostgreSQL tables and interference from other sessions either work or are reported."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-FORMS = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
+each_claim = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
 SHAPES = {
     "a list of partitions": (
         "CREATE TABLE jobs (id int, kind int GENERATED ALWAYS AS (id % 2) STORED, body bytea, lock timestamptz, "
@@ -37,7 +37,7 @@ SHAPES = {
         "CREATE TABLE base (id int, body bytea); "
         "CREATE TABLE jobs (lock timestamptz, tries int NOT NULL DEFAULT 1, PRIMARY KEY (id)) INHERITS (base)"
     ),
-    "a key without case": (
+    "a case-insensitive key": (
         "CREATE EXTENSION citext; CREATE TABLE jobs (id citext PRIMARY KEY, body bytea, lock timestamptz, "
         "tries int NOT NULL DEFAULT 1)"
     ),
@@ -45,12 +45,12 @@ SHAPES = {
         "CREATE TABLE jobs (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), body bytea, lock timestamptz, "
         "tries int NOT NULL DEFAULT 1)"
     ),
-    "a composite index beside the key": (
+    "additional composite indexes": (
         "CREATE TABLE jobs (id int PRIMARY KEY, body bytea, lock timestamptz, tries int NOT NULL DEFAULT 1, "
         "UNIQUE (id, tries), UNIQUE (body, tries))"
     ),
 }
-"""Each with columns id, body, lock and tries."""
+"""Every table has the columns id, body, lock and tries."""
 
 
 def table(*, leased: bool) -> Table[bytes]:
@@ -66,8 +66,8 @@ async def serving(
         yield runtime
 
 
-class Once:
-    """A handler that asks for a second try of each."""
+class RetryOnce:
+    """A handler that retries each message once."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[bytes, int]] = []
@@ -77,16 +77,15 @@ class Once:
         return Retry() if delivery.attempt == 1 else Ack()
 
 
-@FORMS
+@each_claim
 @pytest.mark.parametrize("shape", SHAPES)
-async def test_a_table_of_another_shape(shape: str, leased: bool, database: str) -> None:
-    """Through the runtime: each row is handled twice, and is gone; its neighbour in no queue of ours is untouched."""
+async def test_retry_and_ack_work_with_each_table_layout(shape: str, leased: bool, database: str) -> None:
     tables = PostgresTables(database)
     for statement in SHAPES[shape].split("; "):
         tables.run(statement)
     key = "gen_random_uuid()" if shape == "a uuid" else "n"
     tables.run(f"INSERT INTO jobs (id, body) SELECT {key}, ('b' || n)::bytea FROM generate_series(1, 4) n")  # noqa: S608
-    handler = Once()
+    handler = RetryOnce()
     queue = tables.broker(0.05).queue(table(leased=leased))
     async with serving(queue, handler) as runtime:
         await until(lambda: runtime.ledger("billing").acked == 4, 30)
@@ -94,9 +93,9 @@ async def test_a_table_of_another_shape(shape: str, leased: bool, database: str)
     assert tables.run("SELECT count(*) FROM jobs") == [(0,)]
 
 
-@FORMS
-async def test_a_deferred_trigger_that_fails_at_commit(leased: bool, database: str) -> None:
-    """DESIGN 3.8: the settlement is not done, and not booked; mended, the row is settled."""
+@each_claim
+async def test_ack_rejected_by_a_deferred_trigger_is_retried(leased: bool, database: str) -> None:
+    """The ack is recorded only once it has committed."""
     tables = PostgresTables(database, leased=leased).create()
     tables.run("CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not today'; END $$")
     tables.run(
@@ -120,9 +119,8 @@ async def test_a_deferred_trigger_that_fails_at_commit(leased: bool, database: s
     assert seen.count(b"bad") == 1 or not leased
 
 
-@FORMS
-async def test_a_column_that_is_added_while_rows_are_in_hand(leased: bool, database: str) -> None:
-    """NOT NULL with a default: what is in hand is settled, what comes later too, and the dead letter has it."""
+@each_claim
+async def test_dead_letters_include_a_column_added_while_rows_are_in_flight(leased: bool, database: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     tables.add(b"before")
     gate, seen = trio.Event(), []
@@ -137,7 +135,7 @@ async def test_a_column_that_is_added_while_rows_are_in_hand(leased: bool, datab
     async with serving(queue, handler, policy) as runtime:
         await until(lambda: seen)
         adding = [f"ALTER TABLE {name} ADD COLUMN region text NOT NULL DEFAULT 'north'" for name in ("jobs", "dead")]
-        async with trio.open_nursery() as nursery:  # a row lock lets nobody alter its table
+        async with trio.open_nursery() as nursery:  # a row lock blocks ALTER TABLE
             for statement in adding:
                 nursery.start_soon(trio.to_thread.run_sync, tables.run, statement)
             if leased:
@@ -155,7 +153,7 @@ async def test_a_column_that_is_added_while_rows_are_in_hand(leased: bool, datab
 
 @pytest.fixture
 def role(postgres: str, database: str) -> Generator[str, None, None]:
-    """The name of a user without any right."""
+    """The name of a role without privileges."""
     name, server = f"u_{database.rpartition('_')[2]}", PostgresTables(postgres)
     server.run(f"CREATE ROLE {name} LOGIN")
     yield name
@@ -163,38 +161,36 @@ def role(postgres: str, database: str) -> Generator[str, None, None]:
     server.run(f"DROP ROLE {name}")
 
 
-@FORMS
-@pytest.mark.parametrize("right", ["SELECT", "UPDATE", "DELETE"])
-async def test_a_right_that_is_revoked_while_it_runs(
-    right: str, leased: bool, database: str, role: str, caplog: pytest.LogCaptureFixture
+@each_claim
+@pytest.mark.parametrize("privilege", ["SELECT", "UPDATE", "DELETE"])
+async def test_revoked_privilege_is_logged_and_consuming_resumes_once_it_is_granted(
+    privilege: str, leased: bool, database: str, role: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Nothing is lost or booked that was not done; the server's words are told; granted again, all is handled."""
     tables = PostgresTables(database, leased=leased).create()
     tables.run(f"GRANT SELECT, INSERT, UPDATE, DELETE ON jobs TO {role}")
-    mine = PostgresTables(database.replace("postgres@", f"{role}@"), leased=leased)
+    as_role = PostgresTables(database.replace("postgres@", f"{role}@"), leased=leased)
     seen: list[bytes] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append(delivery.body)
 
-    async with serving(mine.broker(0.05).queue(mine.table()), handler) as runtime:
+    async with serving(as_role.broker(0.05).queue(as_role.table()), handler) as runtime:
         tables.add(b"a")
         await until(lambda: runtime.ledger("billing").acked == 1, 20)
-        await trio.to_thread.run_sync(tables.run, f"REVOKE {right} ON jobs FROM {role}")
+        await trio.to_thread.run_sync(tables.run, f"REVOKE {privilege} ON jobs FROM {role}")
         tables.add(b"b")
         await until(lambda: "permission denied" in caplog.text, 20)
         assert [row["payload"] for row in tables.rows()] == [b"b"]
         assert runtime.ledger("billing").acked == 1
-        await trio.to_thread.run_sync(tables.run, f"GRANT {right} ON jobs TO {role}")
+        await trio.to_thread.run_sync(tables.run, f"GRANT {privilege} ON jobs TO {role}")
         await until(lambda: runtime.ledger("billing").acked == 2, 40)
     assert {*seen} == {b"a", b"b"}
     assert tables.rows() == []
     assert runtime.ledger("billing").balanced
 
 
-@FORMS
-async def test_a_table_that_is_renamed_and_back(leased: bool, database: str) -> None:
-    """Told by its name meanwhile; a row that was in hand is settled when the name is back, or comes again."""
+@each_claim
+async def test_renamed_table_is_reported_and_consuming_resumes_once_it_is_back(leased: bool, database: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     tables.add(b"a")
     seen: list[bytes] = []
@@ -214,8 +210,9 @@ async def test_a_table_that_is_renamed_and_back(leased: bool, database: str) -> 
 
 
 @pytest.mark.parametrize("how", ["SET ROLE {role}", "SET LOCAL ROLE {role}", "SET search_path = ''"])
-async def test_a_handler_that_sets_something_on_a_lent_connection(how: str, database: str, role: str) -> None:
-    """It is undone, or ends with the transaction: the row's own end is said, and so is the next one's."""
+async def test_session_settings_changed_by_a_handler_do_not_break_settlement(
+    how: str, database: str, role: str
+) -> None:
     tables = PostgresTables(database, leased=False).create()
     tables.add(b"a", b"b")
     seen: list[int] = []
@@ -230,9 +227,8 @@ async def test_a_handler_that_sets_something_on_a_lent_connection(how: str, data
     assert tables.rows() == []
 
 
-@FORMS
-async def test_somebody_locks_the_table_for_a_while(leased: bool, database: str) -> None:
-    """LOCK TABLE until the library waits for it: nothing is lost, nothing handled twice."""
+@each_claim
+async def test_temporary_table_lock_causes_no_loss_or_duplicates(leased: bool, database: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     tables.add(*[b"%d" % number for number in range(20)])
     seen: list[bytes] = []
@@ -254,8 +250,7 @@ async def test_somebody_locks_the_table_for_a_while(leased: bool, database: str)
     assert sorted(seen, key=int) == [b"%d" % number for number in range(20)]
 
 
-async def test_two_brokers_with_other_roles_for_the_same_columns(database: str) -> None:
-    """One counts and the other does not, one leases and the other locks: each keeps off what the other has in hand."""
+async def test_brokers_with_different_column_roles_respect_each_others_leases(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(*[b"%d" % number for number in range(30)])
     seen: list[bytes] = []
@@ -274,34 +269,38 @@ async def test_two_brokers_with_other_roles_for_the_same_columns(database: str) 
     assert tables.rows() == []
 
 
-async def test_a_parent_with_rows_in_its_children_is_refused(database: str) -> None:
-    """INHERITS, as a row lock too: a key of the parent says nothing of its children's rows."""
+async def test_table_with_inheriting_children_is_refused_for_row_locks(database: str) -> None:
+    """The parent's primary key does not cover its children's rows."""
     tables = PostgresTables(database)
     tables.run("CREATE TABLE jobs (id int PRIMARY KEY, body bytea, tries int NOT NULL DEFAULT 1)")
     tables.run("CREATE TABLE more () INHERITS (jobs)")
     with pytest.raises(LinkRefused, match="'billing'"):
-        async with serving(tables.broker().queue(table(leased=False)), Once()):
+        async with serving(tables.broker().queue(table(leased=False)), RetryOnce()):
             raise AssertionError
 
 
 @pytest.mark.parametrize("claim", [RowLock(), AdvisoryLock("{id}"), Lease(9.0)], ids=["row lock", "advisory", "lease"])
-async def test_more_places_than_connections_are_refused(claim: ClaimStrategy, database: str, role: str) -> None:
-    """S-12.6: named with the numbers, at start-up; one less is enough, and a lease needs one for all."""
+async def test_concurrency_above_the_connection_limit_is_refused(
+    claim: ClaimStrategy, database: str, role: str
+) -> None:
+    """Leases are exempt, because they share one connection."""
     leased = isinstance(claim, Lease)
     tables = PostgresTables(database, leased=leased).create()
     tables.run(f"GRANT SELECT, INSERT, UPDATE, DELETE ON jobs TO {role}")
     tables.run(f"ALTER ROLE {role} CONNECTION LIMIT 4")
     tables.add(b"a")
-    mine = PostgresTables(database.replace("postgres@", f"{role}@"), leased=leased)
+    as_role = PostgresTables(database.replace("postgres@", f"{role}@"), leased=leased)
 
-    async def attached(places: int) -> None:
-        queue = mine.broker().queue(mine.table(), claim=claim)
-        async with queue.broker.connect(), queue.attach("billing", lambda *_: None, 5.0, limit=places) as link:
+    async def attached(limit: int) -> None:
+        queue = as_role.broker().queue(as_role.table(), claim=claim)
+        async with queue.broker.connect(), queue.attach("billing", lambda *_: None, 5.0, limit=limit) as link:
             with trio.fail_after(10):
-                assert len(await link.receive(places)) == 1
+                assert len(await link.receive(limit)) == 1
 
     await attached(3)
-    await until(lambda: tables.run("SELECT 1 FROM pg_stat_activity WHERE usename = %s", role) == [])  # they count, too
+    await until(
+        lambda: tables.run("SELECT 1 FROM pg_stat_activity WHERE usename = %s", role) == []
+    )  # wait for the close
     if leased:
         await attached(40)
     else:
@@ -311,10 +310,8 @@ async def test_more_places_than_connections_are_refused(claim: ClaimStrategy, da
 
 
 @pytest.mark.parametrize("which", ["jobs", "dead"])
-async def test_a_table_that_a_crash_empties_is_told_of(
-    which: str, database: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """S-12: nothing is lost but by the user's own word: one warning, with the way out."""
+async def test_unlogged_table_causes_one_warning(which: str, database: str, caplog: pytest.LogCaptureFixture) -> None:
+    """A server crash empties an unlogged table."""
     tables = PostgresTables(database).create()
     policy = Policy(max_attempts=2, dead_letter="dead")
 

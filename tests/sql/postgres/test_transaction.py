@@ -1,4 +1,4 @@
-"""Transactional mode on PostgreSQL: what a handler writes commits with its `Ack`, and with nothing else."""
+"""`links.sql.transaction` on PostgreSQL: a handler's writes commit only with its `Ack`."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def tables(database: str, request: pytest.FixtureRequest) -> PostgresTables:
     return tables
 
 
-async def handled(tables: PostgresTables, handler: Handler, policy: Policy = Policy(), **how: Any) -> Ledger:
-    """Run until the row has had one outcome; the ledger."""
+async def handle_one(tables: PostgresTables, handler: Handler, policy: Policy = Policy(), **options: Any) -> Ledger:
+    """Run until one delivery has a final status, and return the ledger."""
     runtime: Runtime
     source = tables.broker().queue(tables.table())
-    async with open_runtime(Subscription(source, handler, policy=policy, **how), grace=0.3) as runtime:
+    async with open_runtime(Subscription(source, handler, policy=policy, **options), grace=0.3) as runtime:
         with trio.fail_after(15):
             while (ledger := runtime.ledger("jobs")).received - ledger.in_flight < 1:  # noqa: ASYNC110
                 await trio.sleep(0.01)
@@ -47,8 +47,8 @@ def notes(tables: PostgresTables) -> list[bytes]:
 
 
 @pytest.mark.parametrize("outcome", [Ack(), None])
-async def test_what_is_written_commits_with_the_ack(tables: PostgresTables, outcome: Outcome | None) -> None:
-    """S-8.1: the row's end and the handler's writes are one transaction: the server says one number for both."""
+async def test_writes_commit_with_the_ack(tables: PostgresTables, outcome: Outcome | None) -> None:
+    """Triggers record the same transaction id for the handler's INSERT and the row's DELETE."""
     tables.run("CREATE TABLE ends (at xid8)")
     tables.run(
         "CREATE FUNCTION ended() RETURNS trigger LANGUAGE plpgsql AS "
@@ -60,23 +60,20 @@ async def test_what_is_written_commits_with_the_ack(tables: PostgresTables, outc
     async def handler(delivery: Delivery[bytes]) -> Outcome | None:
         async with transaction(delivery) as connection:
             await connection.execute(NOTE, [delivery.body])
-        assert notes(tables) == [], "nobody sees it before the outcome"
+        assert notes(tables) == [], "writes must be invisible before the ack"
         return outcome
 
-    assert (await handled(tables, handler)).acked == 1
+    assert (await handle_one(tables, handler)).acked == 1
     assert (notes(tables), tables.rows()) == ([b"a"], [])
     assert tables.run("SELECT count(*), count(DISTINCT at) FROM ends") == [(2, 1)]
 
 
 @pytest.mark.parametrize("trigger", [False, True], ids=["plain", "trigger"])
 @pytest.mark.parametrize("concurrency", [1, 3])
-async def test_a_verb_that_fails_behind_what_was_written(
+async def test_writes_commit_once_when_a_failed_ack_is_retried(
     tables: PostgresTables, concurrency: int, trigger: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S-8.1, S-8.3: nobody sees what was written, and all of it is there when the verb can be said: once.
-
-    Under a row lock the handler may be called once more for it (what it wrote was rolled back), and no more often.
-    """
+    """Under a row lock the first failure rolls back the writes, so the handler runs exactly one more time."""
     if trigger:
         tables.run("CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN coalesce(NEW, OLD); END $$")
         tables.run("CREATE TRIGGER t BEFORE UPDATE OR DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION f()")
@@ -84,7 +81,7 @@ async def test_a_verb_that_fails_behind_what_was_written(
     tables.run("CREATE TABLE refers (id bigint REFERENCES jobs)")
     tables.run("INSERT INTO refers SELECT id FROM jobs WHERE payload = 'b'")
     calls: list[bytes] = []
-    often = 1 if tables.leased else 2
+    expected_calls = 1 if tables.leased else 2
 
     async def handler(delivery: Delivery[bytes]) -> None:
         calls.append(delivery.body)
@@ -94,17 +91,17 @@ async def test_a_verb_that_fails_behind_what_was_written(
     source = tables.broker(0.05).queue(tables.table())
     async with open_runtime(Subscription(source, handler, concurrency=concurrency), grace=0.3) as runtime:
         with trio.fail_after(20):
-            await until(lambda: "refers" in caplog.text and calls.count(b"b") == often, 15)
+            await until(lambda: "refers" in caplog.text and calls.count(b"b") == expected_calls, 15)
             assert b"b" not in notes(tables)
             tables.run("DELETE FROM refers")
             await until(lambda: runtime.ledger("jobs").acked == 4, 15)
     assert (notes(tables), tables.rows()) == ([b"a", b"b", b"c", b"d"], [])
-    assert calls.count(b"b") == often
+    assert calls.count(b"b") == expected_calls
 
 
 @pytest.mark.parametrize("outcome", [Retry(), RetryAfter(3600.0), Drop(), ValueError("no")], ids=str)
-async def test_any_other_outcome_undoes_it_first(tables: PostgresTables, outcome: Any) -> None:
-    """K-96, S-8.2, S-8.3: then it is settled as usual; the attempt counts, the writes are gone."""
+async def test_other_outcomes_roll_back_the_writes(tables: PostgresTables, outcome: Any) -> None:
+    """The rollback precedes the settlement, so the attempt is still counted."""
     calls = 0
 
     async def handler(delivery: Delivery[bytes]) -> Outcome | None:
@@ -119,7 +116,7 @@ async def test_any_other_outcome_undoes_it_first(tables: PostgresTables, outcome
         result: Outcome = outcome
         return result
 
-    await handled(tables, handler, Policy(on_error=Retry()), within=None)
+    await handle_one(tables, handler, Policy(on_error=Retry()), within=None)
     assert notes(tables) == []
     counted = 1 + calls if tables.leased else 2  # a lease counts when it is claimed, and a row lock when it is settled
     assert [row["attempt"] for row in tables.rows()] == ([] if isinstance(outcome, Drop) else [counted])
@@ -128,10 +125,9 @@ async def test_any_other_outcome_undoes_it_first(tables: PostgresTables, outcome
 @pytest.mark.parametrize("outcome", [Retry(), ValueError("no")], ids=str)
 @pytest.mark.parametrize("leased", [False, True], ids=["row_lock", "lease"])
 @pytest.mark.parametrize("grouped", [False, True], ids=["to_a_table", "to_a_group"])
-async def test_what_is_moved_to_the_dead_letter_has_written_nothing(
+async def test_dead_lettering_rolls_back_the_writes(
     database: str, outcome: Any, *, grouped: bool, leased: bool
 ) -> None:
-    """K-96, S-4.6: the cap moves the row, and the writes are gone."""
     tables = PostgresTables(database, leased=leased, grouped=grouped).create()
     tables.run("CREATE TABLE notes (body bytea)")
     tables.add(b"a", group="jobs" if grouped else None)
@@ -152,8 +148,7 @@ async def test_what_is_moved_to_the_dead_letter_has_written_nothing(
     assert not grouped or tables.row()["grp"] == "dead"
 
 
-async def test_who_takes_too_long_has_written_nothing(tables: PostgresTables) -> None:
-    """K-96: `within=` is a failure as any other, and the statement that ran is cancelled."""
+async def test_handler_timeout_cancels_the_statement_and_rolls_back(tables: PostgresTables) -> None:
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
@@ -161,30 +156,30 @@ async def test_who_takes_too_long_has_written_nothing(tables: PostgresTables) ->
             await connection.execute("SELECT pg_sleep(60)")
 
     with trio.fail_after(20):
-        ledger = await handled(tables, handler, Policy(on_error=Drop()), within=0.3)
+        ledger = await handle_one(tables, handler, Policy(on_error=Drop()), within=0.3)
     assert (ledger.dropped, notes(tables), tables.rows()) == (1, [], [])
 
 
-async def test_a_cancelled_handler_has_written_nothing(tables: PostgresTables) -> None:
-    """S-8.2: the row is as it was, but that a lease counts the try."""
+async def test_cancellation_rolls_back_the_writes(tables: PostgresTables) -> None:
+    """The row is unchanged, except that a lease counts the attempt."""
     before = {**tables.row(), **({"attempt": 2} if tables.leased else {})}
-    begun = trio.Event()
+    started = trio.Event()
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             await connection.execute(NOTE, [delivery.body])
-            begun.set()
+            started.set()
             await connection.execute("SELECT pg_sleep(60)")
 
     with trio.fail_after(20):
         async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler), grace=0.1) as runtime:
-            await begun.wait()
+            await started.wait()
     assert runtime.ledger("jobs").unsettled == 1
     assert (notes(tables), tables.row()) == ([], before)
 
 
 async def test_a_failed_statement_commits_nothing(tables: PostgresTables) -> None:
-    """DESIGN 6, SQL: an `Ack` on top of it cannot be kept: the row is there again, the writes are not."""
+    """An aborted transaction cannot commit an `Ack`, so the row stays in the queue."""
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
@@ -192,13 +187,13 @@ async def test_a_failed_statement_commits_nothing(tables: PostgresTables) -> Non
             with pytest.raises(psycopg.errors.DivisionByZero):
                 await connection.execute("SELECT 1 / 0")
 
-    ledger = await handled(tables, handler)
+    ledger = await handle_one(tables, handler)
     assert (ledger.acked, ledger.superseded) == (0, 1)
     assert (notes(tables), len(tables.rows())) == ([], 1)
 
 
-async def test_savepoints_and_cursors_are_psycopgs_own(tables: PostgresTables) -> None:
-    """A failure inside goes back to its savepoint, and the rest commits; with a decoder, too."""
+async def test_psycopg_savepoints_and_cursors_work(tables: PostgresTables) -> None:
+    """Also checks that `transaction` accepts a decoded delivery."""
 
     async def handler(delivery: Delivery[Any]) -> None:
         assert delivery.message == [1]
@@ -214,28 +209,27 @@ async def test_savepoints_and_cursors_are_psycopgs_own(tables: PostgresTables) -
             await connection.execute("SELECT 1 / 0")
 
     tables.run("UPDATE jobs SET payload = '[1]'")
-    assert (await handled(tables, handler, decode=json.loads)).acked == 1
+    assert (await handle_one(tables, handler, decode=json.loads)).acked == 1
     assert notes(tables) == [b"x", b"y"]
 
 
 @pytest.mark.parametrize("ends", ["COMMIT", "ROLLBACK", "COMMIT; BEGIN"])
-async def test_who_ends_the_transaction_is_found_out(
+async def test_delivery_is_recorded_as_unknown_if_the_handler_ends_the_transaction(
     tables: PostgresTables, ends: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """DESIGN 6, SQL: *unknown*, `TransactionEnded`: the lock is gone, and nothing of ours is said after it."""
+    """The lock is gone, so the library must not settle the row."""
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             for statement in ends.split(";"):
                 await connection.execute(statement)
 
-    assert (await handled(tables, handler)).unknown == 1
+    assert (await handle_one(tables, handler)).unknown == 1
     assert "the handler ended its transaction" in caplog.text
     assert len(tables.rows()) == 1
 
 
-async def test_it_is_lent_and_no_more(tables: PostgresTables) -> None:
-    """S-8.4: no commit, rollback or close; and what is kept past the block is of no use."""
+async def test_commit_rollback_close_nesting_and_use_outside_the_block_are_rejected(tables: PostgresTables) -> None:
     kept: list[Any] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -247,51 +241,50 @@ async def test_it_is_lent_and_no_more(tables: PostgresTables) -> None:
                 async with transaction(delivery):
                     pass
             kept.extend([connection, connection.cursor(), delivery])
-        for useless in kept[:2]:
+        for stale in kept[:2]:
             with pytest.raises(TransactionUsageError):
-                await useless.execute("SELECT 1")
+                await stale.execute("SELECT 1")
         async with transaction(delivery) as second:
             await second.execute(NOTE, [b"second"])
 
-    assert (await handled(tables, handler)).acked == 1
+    assert (await handle_one(tables, handler)).acked == 1
     assert notes(tables) == [b"second"]
     connection, cursor, delivery = kept
-    for useless in (connection, cursor):
+    for stale in (connection, cursor):
         with pytest.raises((TransactionUsageError, psycopg.OperationalError)):  # the link has closed it by now
-            await useless.execute("SELECT 1")
+            await stale.execute("SELECT 1")
     with pytest.raises(TransactionUsageError, match="no longer in flight"):
         async with transaction(delivery):
             pass
 
 
 @pytest.mark.parametrize("tables", [False], ids=["row_lock"], indirect=True)
-async def test_the_claim_is_watched_before_and_behind_it(tables: PostgresTables) -> None:
-    """DESIGN 6, SQL: while it is lent the handler itself meets the end of the connection; behind it the watch does."""
+async def test_lost_connection_is_detected_inside_and_after_the_block(tables: PostgresTables) -> None:
+    """Inside the block the handler gets the error. After it, the link detects the loss and cancels the handler."""
     ours = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND state = 'idle in transaction'"
-    met: list[str] = []
+    phases: list[str] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
-        if not met:
+        if not phases:
             async with transaction(delivery) as connection:
                 tables.run(f"SELECT pg_terminate_backend(pid) {ours}")
-                met.append("lent")
+                phases.append("inside")
                 with pytest.raises(psycopg.OperationalError):
                     await connection.execute("SELECT 1")
             await trio.sleep_forever()
-        if len(met) == 1:
+        if len(phases) == 1:
             async with transaction(delivery) as connection:
                 await connection.execute("SELECT 1")
-            met.append("behind")
+            phases.append("after")
             tables.run(f"SELECT pg_terminate_backend(pid) {ours}")
             await trio.sleep_forever()
 
     async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler)) as runtime:
         await until(lambda: runtime.ledger("jobs").acked, 20)
-        assert (met, runtime.ledger("jobs").unsettled) == (["lent", "behind"], 2)
+        assert (phases, runtime.ledger("jobs").unsettled) == (["inside", "after"], 2)
 
 
-async def test_which_deliveries_have_one() -> None:
-    """DESIGN 6, SQL: one of another transport has none."""
+async def test_delivery_from_another_transport_has_no_transaction() -> None:
     other: Delivery[bytes] = Delivery(
         body=b"a", message=b"a", headers={}, attempt=1, redelivery_count=None, source="q", id="1", key=None
     )
@@ -300,8 +293,7 @@ async def test_which_deliveries_have_one() -> None:
             pass
 
 
-async def test_an_older_claim_of_the_same_row_is_another_one(tables: PostgresTables) -> None:
-    """S-8.4: who kept the delivery of the first try does not write in the second one's transaction."""
+async def test_earlier_delivery_of_the_same_row_cannot_open_the_transaction(tables: PostgresTables) -> None:
     first: list[Delivery[bytes]] = []
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -320,8 +312,8 @@ async def test_an_older_claim_of_the_same_row_is_another_one(tables: PostgresTab
     assert notes(tables) == [b"a"]
 
 
-async def test_it_is_undone_before_a_letter_is_published(tables: PostgresTables) -> None:
-    """S-8.2: the dead letter's INSERT would wait for the handler's own, which waits for the dead letter."""
+async def test_writes_are_rolled_back_before_a_dead_letter_is_published(tables: PostgresTables) -> None:
+    """Otherwise the dead letter's INSERT would deadlock with the handler's uncommitted INSERT."""
     tables.run("ALTER TABLE dead ADD UNIQUE (payload)")
     dead = tables.broker().publisher(tables.table("dead"))
 
@@ -332,5 +324,5 @@ async def test_it_is_undone_before_a_letter_is_published(tables: PostgresTables)
 
     policy = Policy(max_attempts=1, dead_letter=dead)
     with trio.fail_after(10):
-        assert (await handled(tables, handler, policy)).dead_lettered == 1
+        assert (await handle_one(tables, handler, policy)).dead_lettered == 1
     assert ([row["payload"] for row in tables.rows("dead")], tables.rows()) == ([b"a"], [])

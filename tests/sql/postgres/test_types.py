@@ -1,6 +1,6 @@
-"""What PostgreSQL's columns may look like: their order, types and keys; and what a database sets for its sessions."""
+"""PostgreSQL column types, keys, names, privileges and session settings."""
 
-# ruff: noqa: S608 -- texts of the tests' own
+# ruff: noqa: S608 -- SQL is built from test constants
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ JOBS: Table[bytes] = Table(
 )
 PLAIN: Table[bytes] = Table("jobs", id="id", payload="body", locked_until="lock")
 COUNTED: Table[bytes] = Table("jobs", id="id", payload="body", locked_until="lock", attempt="tries")
-BURIED = Policy(max_attempts=2, dead_letter="dead")
+TWO_ATTEMPTS = Policy(max_attempts=2, dead_letter="dead")
 
 
-def made(url: str, columns: str, *, dead: bool = False, end: str = "") -> PostgresTables:
+def create_tables(url: str, columns: str, *, dead: bool = False, end: str = "") -> PostgresTables:
     tables = PostgresTables(url)
     for name in ("jobs", "dead") if dead else ("jobs",):
         tables.run(f"CREATE TABLE {name} ({columns}) {end}")
@@ -45,7 +45,7 @@ def made(url: str, columns: str, *, dead: bool = False, end: str = "") -> Postgr
 
 
 async def refusal(tables: PostgresTables, table: Table[Any], policy: Policy = Policy()) -> str:
-    """What the link says when it attaches."""
+    """Return the message of the `LinkRefused` that attaching raises."""
     queue = tables.broker().queue(table)
     async with queue.broker.connect():
         with pytest.raises(LinkRefused) as refused:
@@ -55,20 +55,19 @@ async def refusal(tables: PostgresTables, table: Table[Any], policy: Policy = Po
 
 
 @pytest.mark.parametrize("first", COLUMNS)
-async def test_any_column_may_stand_first(first: str, database: str) -> None:
-    """By name, not by place: through publish, claim, extension, retry and the move."""
+async def test_column_order_does_not_matter(first: str, database: str) -> None:
     names = [first, *(name for name in COLUMNS if name != first)]
-    tables = made(database, ", ".join(f"{name} {COLUMNS[name]}" for name in names))
+    tables = create_tables(database, ", ".join(f"{name} {COLUMNS[name]}" for name in names))
     tables.run(f"CREATE TABLE dead ({', '.join(f'{name} {kind}' for name, kind in COLUMNS.items())})")
     queue = tables.broker().queue(JOBS)
-    async with queue.broker.connect(), attached(queue, policy=BURIED) as link:
+    async with queue.broker.connect(), attached(queue, policy=TWO_ATTEMPTS) as link:
         await broker_of(queue).publisher(JOBS).publish(b"precious")
         for attempt in (1, 2):
             (received,) = await link.receive(1)
             assert received.unreadable is None
             assert (received.delivery.attempt, received.delivery.body) == (attempt, b"precious")
             assert await link.extend([received]) == []
-            assert await link.settle([order(queue, received, Retry(), BURIED)]) == [None]
+            assert await link.settle([order(queue, received, Retry(), TWO_ATTEMPTS)]) == [None]
     assert tables.rows() == []
     assert [(row["body"], row["tries"], row["lock"]) for row in tables.rows("dead")] == [(b"precious", 3, None)]
 
@@ -109,8 +108,7 @@ TYPES = (
 
 
 @pytest.mark.parametrize("kind", KEYS)
-async def test_a_key_of_any_type(kind: str, database: str) -> None:
-    """Each row is claimed once, extended, put back, claimed again with its siblings held, and moved."""
+async def test_each_id_type_can_be_claimed_extended_released_and_moved(kind: str, database: str) -> None:
     tables = PostgresTables(database)
     for text in TYPES:
         tables.run(text)
@@ -122,21 +120,21 @@ async def test_a_key_of_any_type(kind: str, database: str) -> None:
     expected = tables.run("SELECT id::text FROM jobs ORDER BY jobs.id")
     count = len(expected)
     async with open_link(tables.broker().queue(PLAIN)) as link:
-        for verb in (PutBack(count=False), MoveToTable("dead")):
+        for action in (PutBack(count=False), MoveToTable("dead")):
             received: list[Received[Any]] = []
-            while len(received) < count:  # each in the way of the next
+            while len(received) < count:  # each claim must skip the rows already claimed
                 with trio.fail_after(5):
                     received += await link.receive(1)
             assert [each.delivery.body.decode() for each in received] == [row[0] for row in expected]
             assert len({each.delivery.id for each in received}) == count
             assert await link.extend(received) == []
-            assert await link.settle([settlement_for(each, verb) for each in received]) == [None] * count
+            assert await link.settle([settlement_for(each, action) for each in received]) == [None] * count
     assert tables.run("SELECT count(*) FROM jobs") == [(0,)]
     assert tables.run("SELECT body FROM dead WHERE id::text = body ORDER BY dead.id") == expected
 
 
-async def test_a_key_whose_case_does_not_count(database: str) -> None:
-    """citext, in a schema that the search path does not name."""
+async def test_case_insensitive_id_works(database: str) -> None:
+    """The citext extension is in a schema outside the search path."""
     tables = PostgresTables(database)
     tables.run("CREATE SCHEMA extensions")
     tables.run("CREATE EXTENSION citext SCHEMA extensions")
@@ -164,8 +162,8 @@ async def test_a_key_whose_case_does_not_count(database: str) -> None:
         "filled PRIMARY KEY",
     ],
 )
-async def test_a_key_that_something_fills(declared: str, database: str) -> None:
-    """The database, or for a text the publisher; an id of one's own is taken as well."""
+async def test_missing_id_is_generated(declared: str, database: str) -> None:
+    """The database generates the id, except for a text column without a default, which the publisher fills."""
     tables = PostgresTables(database)
     tables.run("CREATE DOMAIN filled AS uuid DEFAULT gen_random_uuid()")
     for name in ("jobs", "dead"):
@@ -190,17 +188,16 @@ async def test_a_key_that_something_fills(declared: str, database: str) -> None:
         ("id bigint NOT NULL, body bytea, lock timestamptz", "CREATE INDEX ON jobs (id)"),
     ],
 )
-async def test_an_id_that_is_no_key_is_refused(columns: str, end: str, database: str) -> None:
+async def test_non_unique_id_is_refused(columns: str, end: str, database: str) -> None:
     """A settlement could touch a second row."""
-    tables = made(database, columns)
+    tables = create_tables(database, columns)
     if end:
         tables.run(end)
     assert "table 'jobs': column 'id' (id) has no single-column unique constraint" in await refusal(tables, PLAIN)
 
 
-async def test_a_key_that_includes_more_is_a_key(database: str) -> None:
-    """INCLUDE columns are no part of it."""
-    tables = made(database, "id bigint NOT NULL, body bytea, lock timestamptz")
+async def test_unique_index_with_include_columns_is_accepted(database: str) -> None:
+    tables = create_tables(database, "id bigint NOT NULL, body bytea, lock timestamptz")
     tables.run("CREATE UNIQUE INDEX ON jobs (id) INCLUDE (body)")
     tables.run("INSERT INTO jobs VALUES (1, 'a')")
     async with open_link(tables.broker().queue(PLAIN)) as link:
@@ -209,20 +206,20 @@ async def test_a_key_that_includes_more_is_a_key(database: str) -> None:
 
 async def test_an_id_that_may_be_null_is_refused(database: str) -> None:
     """Such a row could never be settled."""
-    tables = made(database, "id bigint UNIQUE, body bytea, lock timestamptz")
+    tables = create_tables(database, "id bigint UNIQUE, body bytea, lock timestamptz")
     assert "column 'id' (id) is nullable" in await refusal(tables, PLAIN)
 
 
-async def test_a_key_that_is_not_unique_over_the_children_is_refused(database: str) -> None:
-    """INHERITS: the parent's key says nothing of the rows of its children, which every statement touches too."""
-    tables = made(database, "id bigint PRIMARY KEY, body bytea, lock timestamptz")
+async def test_table_with_inheriting_children_is_refused(database: str) -> None:
+    """Statements also affect the children's rows, which the parent's primary key does not cover."""
+    tables = create_tables(database, "id bigint PRIMARY KEY, body bytea, lock timestamptz")
     tables.run("CREATE TABLE more () INHERITS (jobs)")
-    said = await refusal(tables, PLAIN)
-    assert "table 'jobs': column 'id' (id)" in said
-    assert "INHERIT from this one" in said
+    message = await refusal(tables, PLAIN)
+    assert "table 'jobs': column 'id' (id)" in message
+    assert "INHERIT from this one" in message
 
 
-# --- the message
+# --- payload and headers
 
 
 @pytest.mark.parametrize(
@@ -237,8 +234,8 @@ async def test_a_key_that_is_not_unique_over_the_children_is_refused(database: s
         ("note", b"a note"),
     ],
 )
-async def test_a_payload_comes_as_it_was_published(kind: str, body: bytes, database: str) -> None:
-    """Bytes, texts and JSON; what is NULL is one row's trouble, not the claim's."""
+async def test_payload_round_trips(kind: str, body: bytes, database: str) -> None:
+    """A NULL payload makes only its own row unreadable."""
     tables = PostgresTables(database)
     tables.run("CREATE EXTENSION citext")
     tables.run("CREATE DOMAIN note AS text")
@@ -255,19 +252,18 @@ async def test_a_payload_comes_as_it_was_published(kind: str, body: bytes, datab
 
 @pytest.mark.parametrize("kind", ["int", "xml", "text[]", "uuid", "timestamptz"])
 @pytest.mark.parametrize("role", ["payload", "headers"])
-async def test_a_column_that_holds_no_message_is_refused(kind: str, role: str, database: str) -> None:
-    """With the way out."""
-    tables = made(database, f"id int PRIMARY KEY, body bytea, what {kind}, lock timestamptz")
+async def test_unsupported_payload_or_headers_type_is_refused(kind: str, role: str, database: str) -> None:
+    tables = create_tables(database, f"id int PRIMARY KEY, body bytea, what {kind}, lock timestamptz")
     roles: dict[str, Any] = {"payload": "body", role: "what"}
-    said = await refusal(tables, Table("jobs", id="id", locked_until="lock", **roles))
-    assert f"subscription 'test', table 'jobs': column 'what' ({role}) is " in said
-    assert "; declare it" in said
+    message = await refusal(tables, Table("jobs", id="id", locked_until="lock", **roles))
+    assert f"subscription 'test', table 'jobs': column 'what' ({role}) is " in message
+    assert "; declare it" in message
 
 
 @pytest.mark.parametrize("kind", ["jsonb", "json", "text"])
-async def test_headers_that_are_none_are_one_rows_trouble(kind: str, database: str) -> None:
-    """NULL is no headers; a list, a number and a text that is no JSON are unreadable, and the rows can be settled."""
-    tables = made(database, f"id serial PRIMARY KEY, body bytea, heads {kind}, lock timestamptz")
+async def test_invalid_headers_make_only_their_row_unreadable(kind: str, database: str) -> None:
+    """NULL means no headers. Any other value must be a JSON object."""
+    tables = create_tables(database, f"id serial PRIMARY KEY, body bytea, heads {kind}, lock timestamptz")
     bad = ["[1]", "7", '"x"', *(["{"] if kind == "text" else [])]
     for text in (None, '{"a": "b"}', *bad):
         tables.run("INSERT INTO jobs (body, heads) VALUES ('x', %s)", text)
@@ -280,13 +276,13 @@ async def test_headers_that_are_none_are_one_rows_trouble(kind: str, database: s
     assert tables.rows() == []
 
 
-async def test_a_row_of_many_types_comes_whole(database: str) -> None:
-    """Row mode: what Python cannot hold is a text, and no reason to fail for all rows."""
+async def test_row_mode_delivers_every_column_type(database: str) -> None:
+    """A value that Python cannot represent is delivered as a string instead of failing the claim."""
     columns = (
         "id int PRIMARY KEY, n numeric, f float8, t text, b bytea, j jsonb, u uuid, d timestamptz, a int[], "
         "y date, i interval, lock timestamptz, made int GENERATED ALWAYS AS (id + 1) STORED"
     )
-    tables = made(database, columns)
+    tables = create_tables(database, columns)
     tables.run(
         "INSERT INTO jobs VALUES (1, 1.50, 0.5, 'x', '\\x00ff', '{\"a\": [1]}', "
         "'00000000-0000-0000-0000-000000000001', 'infinity', '{1,NULL}', '12026-01-01', '178000000 years')"
@@ -315,13 +311,13 @@ async def test_a_row_of_many_types_comes_whole(database: str) -> None:
         assert await link.settle(finish([first, second])) == [None, None]
 
 
-# --- the attempt and the times
+# --- attempt and time columns
 
 
 @pytest.mark.parametrize(("kind", "most"), [("smallint", 2**15 - 1), ("integer", 2**31 - 1), ("bigint", 2**63 - 1)])
-async def test_an_attempt_at_its_maximum_stands_in_nobodys_way(kind: str, most: int, database: str) -> None:
-    """It cannot be claimed and is passed over; NULL counts as 1, a negative one is delivered as the first."""
-    tables = made(database, f"id serial PRIMARY KEY, body bytea, lock timestamptz, tries {kind} DEFAULT 1")
+async def test_row_whose_attempt_would_overflow_is_skipped(kind: str, most: int, database: str) -> None:
+    """NULL and negative values count as the first attempt."""
+    tables = create_tables(database, f"id serial PRIMARY KEY, body bytea, lock timestamptz, tries {kind} DEFAULT 1")
     tables.run("INSERT INTO jobs (body, tries) VALUES ('full', %s), ('null', NULL), ('minus', -5), ('last', %s)",
                most, most - 1)  # fmt: skip
     async with open_link(tables.broker().queue(COUNTED)) as link:
@@ -336,17 +332,16 @@ async def test_an_attempt_at_its_maximum_stands_in_nobodys_way(kind: str, most: 
 
 
 @pytest.mark.parametrize("kind", ["numeric", "float8", "text", "boolean"])
-async def test_an_attempt_that_does_not_count_is_refused(kind: str, database: str) -> None:
-    """With the way out."""
-    tables = made(database, f"id serial PRIMARY KEY, body bytea, lock timestamptz, tries {kind}")
-    said = await refusal(tables, COUNTED)
-    assert "subscription 'test', table 'jobs': column 'tries' (attempt) is" in said
-    assert "declare it integer NOT NULL DEFAULT 1" in said
+async def test_non_integer_attempt_column_is_refused(kind: str, database: str) -> None:
+    tables = create_tables(database, f"id serial PRIMARY KEY, body bytea, lock timestamptz, tries {kind}")
+    message = await refusal(tables, COUNTED)
+    assert "subscription 'test', table 'jobs': column 'tries' (attempt) is" in message
+    assert "declare it integer NOT NULL DEFAULT 1" in message
 
 
 @pytest.mark.parametrize("declared", ["integer DEFAULT 0", "integer DEFAULT (1 + 1)", "counter"])
-async def test_an_attempt_that_begins_elsewhere_is_refused(declared: str, database: str) -> None:
-    """A cap would come late; a domain's default is one, too."""
+async def test_attempt_default_other_than_one_is_refused(declared: str, database: str) -> None:
+    """The retry limit would apply at the wrong attempt. Domain defaults are checked too."""
     tables = PostgresTables(database)
     tables.run("CREATE DOMAIN counter AS integer DEFAULT 0")
     tables.run(f"CREATE TABLE jobs (id serial PRIMARY KEY, body bytea, lock timestamptz, tries {declared})")
@@ -371,21 +366,19 @@ async def test_an_attempt_that_begins_elsewhere_is_refused(declared: str, databa
         ("retry_after", "timestamptz GENERATED ALWAYS AS (NULL) STORED", "is a generated column"),
     ],
 )  # fmt: skip
-async def test_a_time_that_does_not_fit_is_refused(role: str, declared: str, why: str, database: str) -> None:
-    """It names the subscription, the table and the column, and what is wrong with it."""
+async def test_unsuitable_time_column_is_refused(role: str, declared: str, why: str, database: str) -> None:
     tables = PostgresTables(database)
     tables.run("CREATE DOMAIN stamped AS timestamptz DEFAULT now()")
     tables.run("CREATE DOMAIN rough AS timestamptz(0)")
     tables.run(f"CREATE TABLE jobs (id int PRIMARY KEY, body bytea, what {declared}, lock timestamptz)")
     roles: dict[str, Any] = {"locked_until": "lock", role: "what"}
-    said = await refusal(tables, Table("jobs", id="id", payload="body", **roles))
-    assert f"subscription 'test', table 'jobs': column 'what' ({role})" in said
-    assert why in said
+    message = await refusal(tables, Table("jobs", id="id", payload="body", **roles))
+    assert f"subscription 'test', table 'jobs': column 'what' ({role})" in message
+    assert why in message
 
 
 @pytest.mark.parametrize("declared", ["timestamptz", "timestamptz(6)", "moment"])
-async def test_a_time_that_fits(declared: str, database: str) -> None:
-    """NULL and the past are due and free, what lies ahead is neither, infinity included."""
+async def test_null_and_past_times_are_claimable_but_infinity_is_not(declared: str, database: str) -> None:
     tables = PostgresTables(database)
     tables.run("CREATE DOMAIN moment AS timestamptz(6)")
     tables.run(f"CREATE TABLE jobs (id serial PRIMARY KEY, body text, due {declared}, lock {declared})")
@@ -405,7 +398,6 @@ async def test_a_time_that_fits(declared: str, database: str) -> None:
 
 
 async def test_reserved_words_and_quotes_as_names(database: str) -> None:
-    """Words of SQL, every kind of quote, percent signs and capitals name tables and columns through every verb."""
     names = ("order", "it's", 'say "x"', "100%", "%(id)s", "Upper", "select", "ä; --")
     kinds = (
         "serial PRIMARY KEY",
@@ -431,8 +423,8 @@ async def test_reserved_words_and_quotes_as_names(database: str) -> None:
     queue = tables.broker().queue(table)
     policy = Policy(max_attempts=1, dead_letter='the "%s".table')
     async with queue.broker.connect(), attached(queue, policy=policy) as link:
-        for letter in (b"a", b"b"):
-            await broker_of(queue).publisher(table).publish(letter, key="k")
+        for payload in (b"a", b"b"):
+            await broker_of(queue).publisher(table).publish(payload, key="k")
         received = await link.receive(2)
         assert ([each.delivery.key for each in received], await link.extend(received)) == (["k", "k"], [])
         verdicts = await link.settle(
@@ -443,8 +435,8 @@ async def test_reserved_words_and_quotes_as_names(database: str) -> None:
     assert tables.run('SELECT "order", "it\'s" FROM "the ""%s"""."table"') == [(2, b"b")]
 
 
-async def test_a_name_that_would_be_cut_off_is_refused(database: str) -> None:
-    """63 bytes are a name; of a longer one PostgreSQL would take another table's."""
+async def test_name_longer_than_63_bytes_is_refused(database: str) -> None:
+    """PostgreSQL would truncate the name, which could then refer to another table."""
     longest = "j" * 63
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE {longest} (id int PRIMARY KEY, body bytea, lock timestamptz)")
@@ -454,8 +446,8 @@ async def test_a_name_that_would_be_cut_off_is_refused(database: str) -> None:
         assert await link.settle(finish(await link.receive(1))) == [None]
 
 
-async def test_a_publisher_to_a_name_that_would_be_cut_off_is_refused(database: str) -> None:
-    """It would write into another table."""
+async def test_publishing_to_a_name_longer_than_63_bytes_is_refused(database: str) -> None:
+    """The message could end up in another table."""
     longest = "j" * 63
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE {longest} (id serial PRIMARY KEY, body bytea, lock timestamptz)")
@@ -466,9 +458,8 @@ async def test_a_publisher_to_a_name_that_would_be_cut_off_is_refused(database: 
     assert tables.rows(longest) == []
 
 
-async def test_a_name_is_found_by_the_search_path(database: str) -> None:
-    """As the user's own statements find it; a name with its schema is that one's."""
-    tables = made(database, "id int PRIMARY KEY, body bytea, lock timestamptz")
+async def test_unqualified_name_is_resolved_by_the_search_path(database: str) -> None:
+    tables = create_tables(database, "id int PRIMARY KEY, body bytea, lock timestamptz")
     tables.run("CREATE SCHEMA app")
     tables.run("CREATE TABLE app.jobs (LIKE jobs INCLUDING ALL)")
     tables.run("INSERT INTO jobs VALUES (1, 'public')")
@@ -489,23 +480,24 @@ async def test_a_name_is_found_by_the_search_path(database: str) -> None:
         ("CREATE FOREIGN TABLE other (id int, body bytea, lock timestamptz) SERVER far", "foreign"),
     ],
 )
-async def test_what_is_no_table_is_no_queue(text: str, what: str, database: str) -> None:
-    """S-12.3: it is refused and named as what it is."""
-    tables = made(database, "id int PRIMARY KEY, body bytea, lock timestamptz")
+async def test_views_sequences_and_foreign_tables_are_refused(text: str, what: str, database: str) -> None:
+    tables = create_tables(database, "id int PRIMARY KEY, body bytea, lock timestamptz")
     tables.run("CREATE EXTENSION postgres_fdw")
     tables.run("CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw")
     tables.run(text)
-    said = await refusal(tables, PLAIN.renamed("other"))
-    assert "subscription 'test', table 'other': " in said
-    assert what in said
+    message = await refusal(tables, PLAIN.renamed("other"))
+    assert "subscription 'test', table 'other': " in message
+    assert what in message
     dead = await refusal(tables, PLAIN, Policy(dead_letter="other"))
     assert "subscription 'test', table 'jobs': dead-letter table 'other': " in dead
     assert what in dead
 
 
-async def test_a_partitioned_table_is_a_queue(database: str) -> None:
-    """By its id, so that this is a key; rows of every partition are claimed, settled and moved into one like it."""
-    tables = made(database, "id int PRIMARY KEY, body text, lock timestamptz", dead=True, end="PARTITION BY HASH (id)")
+async def test_partitioned_queue_and_dead_letter_tables_work(database: str) -> None:
+    """The tables are partitioned by id, so that the id can be the primary key."""
+    tables = create_tables(
+        database, "id int PRIMARY KEY, body text, lock timestamptz", dead=True, end="PARTITION BY HASH (id)"
+    )
     for name in ("jobs", "dead"):
         for number in range(3):
             tables.run(
@@ -517,26 +509,26 @@ async def test_a_partitioned_table_is_a_queue(database: str) -> None:
         received = await link.receive(9)
         assert bodies(received) == [str(n).encode() for n in range(1, 10)]
         assert await link.extend(received) == []
-        verbs = [MoveToTable("dead") if number % 2 else Finish() for number in range(9)]
+        actions = [MoveToTable("dead") if number % 2 else Finish() for number in range(9)]
         assert (
-            await link.settle([settlement_for(each, verb) for each, verb in zip(received, verbs, strict=True)])
+            await link.settle([settlement_for(each, action) for each, action in zip(received, actions, strict=True)])
             == [None] * 9
         )
     assert tables.rows() == []
     assert [row["id"] for row in tables.rows("dead")] == [2, 4, 6, 8]
 
 
-# --- rights and sessions
+# --- privileges and sessions
 
 
-def signed_in(tables: PostgresTables, name: str) -> PostgresTables:
-    """The same database as another user, dropped with nothing left behind."""
+def as_role(tables: PostgresTables, name: str) -> PostgresTables:
+    """Return a helper that connects to the same database as the role `name`."""
     return PostgresTables(tables.url.replace("postgres@", f"{name}@"))
 
 
 @pytest.fixture
 def role(database: str) -> Any:
-    """The name of a user without any right."""
+    """The name of a role without privileges."""
     name = "u_" + database.rpartition("_")[2]
     tables = PostgresTables(database)
     tables.run(f"CREATE ROLE {name} LOGIN")
@@ -550,39 +542,36 @@ DUE: Table[bytes] = Table("jobs", id="id", payload="body", retry_after="due", lo
 
 
 @pytest.mark.parametrize("missing", ["SELECT", "UPDATE", "DELETE", "INSERT ON dead"])
-async def test_a_right_that_is_missing_is_told_at_the_start(missing: str, database: str, role: str) -> None:
-    """Not by the first row that needs it."""
-    tables = made(database, FULL, dead=True)
+async def test_missing_privilege_is_reported_at_startup(missing: str, database: str, role: str) -> None:
+    tables = create_tables(database, FULL, dead=True)
     tables.run(f"GRANT SELECT, INSERT, UPDATE, DELETE ON jobs, dead TO {role}")
-    right, _, on = missing.partition(" ON ")
-    tables.run(f"REVOKE {right} ON {on or 'jobs'} FROM {role}")
-    said = await refusal(signed_in(tables, role), DUE, BURIED_UNCOUNTED)
-    assert "subscription 'test', table 'jobs'" in said
-    assert "permission denied" in said
-    assert "grant" in said
+    privilege, _, on = missing.partition(" ON ")
+    tables.run(f"REVOKE {privilege} ON {on or 'jobs'} FROM {role}")
+    message = await refusal(as_role(tables, role), DUE, NO_RETRY_LIMIT)
+    assert "subscription 'test', table 'jobs'" in message
+    assert "permission denied" in message
+    assert "grant" in message
 
 
-BURIED_UNCOUNTED = Policy(dead_letter="dead")
+NO_RETRY_LIMIT = Policy(dead_letter="dead")
 
 
-async def test_a_schema_that_one_may_not_use_is_refused(database: str, role: str) -> None:
-    """As no table of this user, and no crash."""
+async def test_schema_without_usage_privilege_is_refused(database: str, role: str) -> None:
     tables = PostgresTables(database)
     tables.run("CREATE SCHEMA app")
     tables.run("CREATE TABLE app.jobs (id int PRIMARY KEY, body bytea, lock timestamptz)")
-    said = await refusal(signed_in(tables, role), PLAIN.renamed("app.jobs"))
-    assert "subscription 'test', table 'app.jobs'" in said
+    message = await refusal(as_role(tables, role), PLAIN.renamed("app.jobs"))
+    assert "subscription 'test', table 'app.jobs'" in message
 
 
-async def test_rows_that_row_level_security_hides_are_not_there(database: str, role: str) -> None:
-    """The queue is what the user may see and change."""
-    tables = made(database, FULL, dead=True)
+async def test_rows_hidden_by_row_level_security_are_not_delivered(database: str, role: str) -> None:
+    tables = create_tables(database, FULL, dead=True)
     tables.run("ALTER TABLE jobs ENABLE ROW LEVEL SECURITY")
     tables.run("CREATE POLICY mine ON jobs USING (body <> 'theirs')")
     tables.run("INSERT INTO jobs (body) VALUES ('theirs'), ('mine'), ('theirs'), ('mine too')")
     tables.run(f"GRANT SELECT, INSERT, UPDATE, DELETE ON jobs, dead TO {role}")
     tables.run(f"GRANT USAGE ON SEQUENCE jobs_id_seq TO {role}")
-    queue = signed_in(tables, role).broker().queue(DUE)
+    queue = as_role(tables, role).broker().queue(DUE)
     async with open_link(queue) as link:
         received = await link.receive(4)
         assert bodies(received) == [b"mine", b"mine too"]
@@ -594,14 +583,13 @@ async def test_rows_that_row_level_security_hides_are_not_there(database: str, r
     assert [row["body"] for row in tables.rows()] == [b"theirs", b"theirs"]
 
 
-async def test_a_row_that_a_policy_does_not_let_be_leased_keeps_no_other_back(database: str, role: str) -> None:
-    """WITH CHECK fails by its row, as a CHECK does."""
-    tables = made(database, FULL)
+async def test_row_rejected_by_a_security_policy_does_not_block_others(database: str, role: str) -> None:
+    tables = create_tables(database, FULL)
     tables.run("ALTER TABLE jobs ENABLE ROW LEVEL SECURITY")
     tables.run("CREATE POLICY no ON jobs USING (true) WITH CHECK (body <> 'bad')")
     tables.run("INSERT INTO jobs (body) VALUES ('bad'), ('good')")
     tables.run(f"GRANT SELECT, INSERT, UPDATE, DELETE ON jobs TO {role}")
-    async with open_link(signed_in(tables, role).broker().queue(DUE)) as link:
+    async with open_link(as_role(tables, role).broker().queue(DUE)) as link:
         with trio.fail_after(5):
             received = await link.receive(2)
         assert bodies(received) == [b"good"]
@@ -633,13 +621,12 @@ SETTINGS = [
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
-async def test_settings_of_the_session_change_nothing(setting: str, database: str) -> None:
-    """What a database or a role sets for everybody: the same rows come, in the same form, and are settled."""
+async def test_behaviour_is_independent_of_session_defaults(setting: str, database: str) -> None:
     columns = (
         "id float8 PRIMARY KEY, body bytea, heads jsonb, due timestamptz NOT NULL DEFAULT now(), lock timestamptz, "
         "tries int NOT NULL DEFAULT 1"
     )
-    tables = made(database, columns, dead=True)
+    tables = create_tables(database, columns, dead=True)
     name = database.rpartition("/")[2]
     tables.run(f'ALTER DATABASE "{name}" SET {setting}')
     table = Table(
@@ -670,8 +657,8 @@ async def test_settings_of_the_session_change_nothing(setting: str, database: st
 
 
 async def test_a_row_reads_the_same_under_any_date_style(database: str) -> None:
-    """Row mode: a time is a time, not a text, whatever the database sets for its sessions."""
-    tables = made(database, "id int PRIMARY KEY, at timestamptz, lock timestamptz")
+    """Row mode must still deliver a datetime, not a string."""
+    tables = create_tables(database, "id int PRIMARY KEY, at timestamptz, lock timestamptz")
     tables.run("INSERT INTO jobs VALUES (1, '2026-02-03 04:05:06+00')")
     tables.run(f"ALTER DATABASE \"{database.rpartition('/')[2]}\" SET DateStyle = 'SQL, DMY'")
     async with open_link(tables.broker().queue(Table("jobs", id="id", locked_until="lock"))) as link:
@@ -680,9 +667,8 @@ async def test_a_row_reads_the_same_under_any_date_style(database: str) -> None:
         assert message["at"].timestamp() == 1770091506.0
 
 
-async def test_a_database_that_takes_no_writes_is_refused(database: str) -> None:
-    """default_transaction_read_only: nothing could be claimed."""
-    tables = made(database, "id int PRIMARY KEY, body bytea, lock timestamptz")
+async def test_read_only_database_is_refused(database: str) -> None:
+    tables = create_tables(database, "id int PRIMARY KEY, body bytea, lock timestamptz")
     queue = tables.broker().queue(PLAIN)
     tables.run(f'ALTER DATABASE "{database.rpartition("/")[2]}" SET default_transaction_read_only = on')
     with pytest.raises(LinkRefused, match="default_transaction_read_only is on"):
@@ -703,9 +689,8 @@ def encoded(request: pytest.FixtureRequest, postgres: str) -> Any:
 
 
 @pytest.mark.parametrize("encoded", ["LATIN1"], indirect=True)
-async def test_a_database_in_latin_1(encoded: str) -> None:
-    """Texts come as UTF-8; what the database cannot hold is not accepted, with nothing written."""
-    tables = made(encoded, "id text PRIMARY KEY, body text, heads text, lock timestamptz")
+async def test_latin_1_database_delivers_utf_8_and_rejects_unencodable_text(encoded: str) -> None:
+    tables = create_tables(encoded, "id text PRIMARY KEY, body text, heads text, lock timestamptz")
     table = Table("jobs", id="id", payload="body", headers="heads", locked_until="lock")
     queue = tables.broker().queue(table)
     async with open_link(queue) as link:
@@ -720,9 +705,9 @@ async def test_a_database_in_latin_1(encoded: str) -> None:
 
 
 @pytest.mark.parametrize("encoded", ["SQL_ASCII"], indirect=True)
-async def test_a_text_that_is_no_utf_8_keeps_no_other_back(encoded: str) -> None:
-    """SQL_ASCII: the server does not hand such a text over, so the row is passed over; a key of texts is refused."""
-    tables = made(encoded, "id int PRIMARY KEY, lane text, body text, heads text, lock timestamptz")
+async def test_row_with_invalid_utf_8_does_not_block_others(encoded: str) -> None:
+    """The server cannot return such a row, so it is skipped. A text id is refused in an SQL_ASCII database."""
+    tables = create_tables(encoded, "id int PRIMARY KEY, lane text, body text, heads text, lock timestamptz")
     for number, column in enumerate(("body", "heads", "lane")):
         tables.run(f"INSERT INTO jobs (id, {column}) VALUES ({number}, E'\\xe4')")
     tables.run("INSERT INTO jobs (id, body) VALUES (7, 'good')")

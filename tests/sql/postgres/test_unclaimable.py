@@ -1,4 +1,4 @@
-"""Rows that a user's constraint, index, trigger or lock does not let be claimed or settled: the others go on."""
+"""A row that a constraint, index, trigger or lock makes impossible to claim or settle does not block other rows."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ REFUSALS = {
     "raise": "BEFORE UPDATE: RAISE EXCEPTION 'not this one'",
     "raise after": "AFTER UPDATE: RAISE EXCEPTION 'not this one'",
     "bug": "BEFORE UPDATE: NEW.nothing = 1",
-    "no right": "BEFORE UPDATE: RAISE insufficient_privilege",
+    "no privilege": "BEFORE UPDATE: RAISE insufficient_privilege",
     "null": "BEFORE UPDATE: RETURN NULL",
     "old": "BEFORE UPDATE: RETURN OLD",
     "taken back": "AFTER UPDATE: UPDATE jobs SET locked_until = NULL WHERE id = OLD.id AND locked_until IS NOT NULL",
-    "over": "BEFORE UPDATE: NEW.locked_until = '1970-01-01'",
+    "expired": "BEFORE UPDATE: NEW.locked_until = '1970-01-01'",
 }
-"""Each refuses the row `bad`."""
+"""Ways to prevent the row `bad` from being claimed."""
 
 
 def trigger(tables: PostgresTables, event: str, body: str, table: str = "jobs", when: str = "") -> None:
-    """One that does this for the rows `bad`; `event`: such as BEFORE UPDATE."""
+    """Create a trigger that runs `body` on `event` (such as BEFORE UPDATE) for rows whose payload is `bad`."""
     row = "OLD" if "INSERT" not in event else "NEW"
     end = "RETURN OLD;" if "DELETE" in event else "RETURN NEW;"
     tables.run(
@@ -69,29 +69,30 @@ def allow(tables: PostgresTables, kind: str) -> None:
             tables.run("DROP TRIGGER no ON jobs")
 
 
-class Told:
-    """What a link says is degraded."""
+class DegradedRecorder:
+    """A `Link.degraded` callback that records the reasons."""
 
     def __init__(self) -> None:
-        self.lines: list[str | None] = []
+        self.reasons: list[str | None] = []
 
-    def __call__(self, _: str, why: str | None) -> None:
-        self.lines.append(why)
+    def __call__(self, _: str, reason: str | None) -> None:
+        self.reasons.append(reason)
 
 
 @pytest.mark.parametrize("kind", REFUSALS)
-async def test_the_others_are_claimed(kind: str, database: str, caplog: pytest.LogCaptureFixture) -> None:
-    """DESIGN 6: the claim goes on behind a row that it cannot have; that row is named, and comes when it can."""
+async def test_unclaimable_row_is_reported_skipped_and_delivered_later(
+    kind: str, database: str, caplog: pytest.LogCaptureFixture
+) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"good", b"bad", b"also good")
     refuse(tables, kind)
-    told = Told()
+    degraded = DegradedRecorder()
     async with open_link(tables.broker().queue(tables.table())) as link:
-        link.degraded = told
+        link.degraded = degraded
         with trio.fail_after(5):
             received = [*await link.receive(2)]
         assert bodies(received) == [b"good", b"also good"]
-        assert "row 2" in (told.lines[-1] or "")
+        assert "row 2" in (degraded.reasons[-1] or "")
         assert [line for line in caplog.messages if "row 2 of table 'jobs' cannot" in line]
         assert await link.settle(finish(received)) == [None, None]
         allow(tables, kind)
@@ -99,11 +100,10 @@ async def test_the_others_are_claimed(kind: str, database: str, caplog: pytest.L
             (bad,) = await link.receive(2)
         assert bad.delivery.body == b"bad"
         assert await link.settle(finish([bad])) == [None]
-        assert told.lines[-1] is None
+        assert degraded.reasons[-1] is None
 
 
-async def test_a_held_row_keeps_the_others_of_its_index_back_alone(database: str) -> None:
-    """Unique over held rows, one at a time for each lane: the second of a lane comes when the first has gone."""
+async def test_unique_index_on_leased_rows_blocks_only_conflicting_rows(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.run("INSERT INTO jobs (payload, lane) VALUES ('a1', 'a'), ('a2', 'a'), ('b1', 'b'), ('a3', 'a')")
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane) WHERE locked_until IS NOT NULL")
@@ -115,8 +115,10 @@ async def test_a_held_row_keeps_the_others_of_its_index_back_alone(database: str
             assert bodies(await link.receive(4)) == [b"a2"]
 
 
-async def test_many_are_passed_without_a_hot_loop(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """600 in front of a good one: it is reached, none of them is forgotten or tried more than once a second."""
+async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each skipped row is retried at most about once a second, and all are delivered in the end."""
     tables = PostgresTables(database).create()
     tables.run("INSERT INTO jobs (payload) SELECT 'bad' FROM generate_series(1, 600)")
     tables.add(b"good")
@@ -135,10 +137,10 @@ async def test_many_are_passed_without_a_hot_loop(database: str, monkeypatch: py
             (good,) = await link.receive(4)
         assert good.delivery.body == b"good"
         assert statements < 1500
-        begun, before = trio.current_time(), statements
+        started, before = trio.current_time(), statements
         with trio.move_on_after(0.5):
             await link.receive(4)
-        assert statements - before < 700 * (1 + trio.current_time() - begun)
+        assert statements - before < 700 * (1 + trio.current_time() - started)
         allow(tables, "raise")
         found = 0
         with trio.fail_after(60):
@@ -149,8 +151,9 @@ async def test_many_are_passed_without_a_hot_loop(database: str, monkeypatch: py
     assert [row["payload"] for row in tables.rows()] == [b"good"]
 
 
-async def test_a_runtime_goes_on(database: str, caplog: pytest.LogCaptureFixture) -> None:
-    """One row beyond its CHECK neither ends the runtime nor keeps the others waiting."""
+async def test_runtime_reports_an_unclaimable_row_and_keeps_running(
+    database: str, caplog: pytest.LogCaptureFixture
+) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"bad", *[b"good"] * 5)
     refuse(tables, "check")
@@ -164,13 +167,13 @@ async def test_a_runtime_goes_on(database: str, caplog: pytest.LogCaptureFixture
         queue = tables.broker().queue(tables.table(), claim=Lease(30.0))
         async with open_runtime(Subscription(queue, handler, concurrency=2)):
             await until(lambda: len(done) == 5)
-            await trio.to_thread.run_sync(allow, tables, "check")  # it waits for a settlement that is under way
+            await trio.to_thread.run_sync(allow, tables, "check")  # waits for any settlement in progress
             await until(lambda: len(done) == 6)
     assert any("is degraded: claiming rows: table 'jobs': row 1 skipped" in line for line in caplog.messages)
     assert any("claiming rows works again" in line for line in caplog.messages)
 
 
-# --- settled
+# --- settling
 
 
 UNSETTLED: dict[str, tuple[Verb, str]] = {
@@ -189,9 +192,9 @@ UNSETTLED: dict[str, tuple[Verb, str]] = {
 
 
 @pytest.mark.parametrize("kind", UNSETTLED)
-async def test_what_a_trigger_does_not_let_be_settled_is_not_applied(kind: str, database: str) -> None:
-    """Neither booked nor called lost; the others of the same call are settled, and later it is said again."""
-    verb, what = UNSETTLED[kind]
+async def test_settlement_blocked_by_a_trigger_is_not_applied(kind: str, database: str) -> None:
+    """The rest of the batch is settled, and the blocked row can be settled later."""
+    action, what = UNSETTLED[kind]
     marks = kind.startswith("mark")
     tables = PostgresTables(database, marks=marks).create()
     tables.add(b"good", b"bad", b"also good")
@@ -200,16 +203,16 @@ async def test_what_a_trigger_does_not_let_be_settled_is_not_applied(kind: str, 
         received = await link.receive(3)
         trigger(tables, event, body)
         before = [row for row in tables.rows() if row["payload"] == b"bad"]
-        verdicts = await link.settle([settlement_for(each, verb) for each in received])
+        verdicts = await link.settle([settlement_for(each, action) for each in received])
         assert [type(each) for each in verdicts] == [type(None), NotApplied, type(None)]
         assert [row for row in tables.rows() if row["payload"] == b"bad"] == before
         assert len([row for row in tables.rows("dead") if row["payload"] == b"bad"]) == 0
         tables.run("DROP TRIGGER no ON jobs")
-        assert await link.settle([settlement_for(received[1], verb)]) == [None]
+        assert await link.settle([settlement_for(received[1], action)]) == [None]
 
 
-async def test_a_mark_that_a_trigger_undoes_is_not_booked(database: str) -> None:
-    """The row is free and not finished, so it is not ours any more, and comes back."""
+async def test_lease_is_lost_if_a_trigger_clears_processed_at(database: str) -> None:
+    """The row is released but unfinished, so it is redelivered."""
     tables = PostgresTables(database, marks=True).create()
     tables.add(b"good", b"bad")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -223,8 +226,8 @@ async def test_a_mark_that_a_trigger_undoes_is_not_booked(database: str) -> None
 
 
 @pytest.mark.parametrize("seconds", [1e11, 1e13, 1e300])
-async def test_a_delay_beyond_all_time_is_said(seconds: float, database: str) -> None:
-    """The row is free, and not due in anybody's life; else it would be held and said again for ever."""
+async def test_huge_retry_delay_is_clamped(seconds: float, database: str) -> None:
+    """Otherwise the settlement would fail and be retried forever."""
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -235,8 +238,7 @@ async def test_a_delay_beyond_all_time_is_said(seconds: float, database: str) ->
     ]
 
 
-async def test_a_check_that_a_mark_fails_is_not_applied(database: str) -> None:
-    """The row's own fault, and no other one's."""
+async def test_finish_that_violates_a_check_fails_only_for_its_row(database: str) -> None:
     tables = PostgresTables(database, marks=True).create()
     tables.add(b"good", b"bad")
     tables.run("ALTER TABLE jobs ADD CHECK (payload <> 'bad' OR processed_at IS NULL)")
@@ -248,8 +250,8 @@ async def test_a_check_that_a_mark_fails_is_not_applied(database: str) -> None:
 
 
 @pytest.mark.parametrize("what", ["RAISE EXCEPTION 'not this one'", "RETURN NULL", "RETURN OLD"])
-async def test_a_lease_that_is_not_extended_harms_no_other(what: str, database: str) -> None:
-    """The others are extended; where the lease stands as it stood, the row is not called lost."""
+async def test_blocked_extension_does_not_affect_other_leases(what: str, database: str) -> None:
+    """The unchanged lease is still valid, so it is not reported as lost."""
     tables = PostgresTables(database).create()
     tables.add(b"good", b"bad", b"also good")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -263,8 +265,7 @@ async def test_a_lease_that_is_not_extended_harms_no_other(what: str, database: 
         assert await link.settle(finish(received)) == [None] * 3
 
 
-async def test_a_lease_that_a_trigger_takes_away_is_lost(database: str) -> None:
-    """With the extension: the row is free, so its handler is told."""
+async def test_lease_cleared_by_a_trigger_during_extension_is_lost(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"good", b"bad")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -273,11 +274,10 @@ async def test_a_lease_that_a_trigger_takes_away_is_lost(database: str) -> None:
         assert bodies(await link.extend(received)) == [b"bad"]
 
 
-# --- locked by somebody else
+# --- rows locked by another transaction
 
 
-async def test_a_locked_row_is_skipped_by_a_claim_and_never_called_lost(database: str) -> None:
-    """Behind it the claim goes on; a verb for a row that is locked is said again, its extension too."""
+async def test_locked_row_is_skipped_by_claims_and_not_reported_as_lost(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"a", b"b", b"c")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -295,8 +295,7 @@ async def test_a_locked_row_is_skipped_by_a_claim_and_never_called_lost(database
             assert bodies(await link.receive(2)) == [b"b"]
 
 
-async def test_a_row_that_is_changed_elsewhere_while_locked_is_settled(database: str) -> None:
-    """Through the runtime: somebody edits a row amid its handler; the verb is said when that one has ended."""
+async def test_row_updated_by_another_transaction_is_settled_after_its_commit(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"a")
     connection = psycopg.connect(database)
@@ -318,8 +317,7 @@ async def test_a_row_that_is_changed_elsewhere_while_locked_is_settled(database:
     assert (calls, tables.rows()) == ([1], [])
 
 
-async def test_a_row_that_somebody_deletes_while_it_is_locked_is_lost(database: str) -> None:
-    """Not applied while nobody knows, lost when it is gone."""
+async def test_row_deleted_by_another_transaction_is_lost_only_after_its_commit(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -332,12 +330,12 @@ async def test_a_row_that_somebody_deletes_while_it_is_locked_is_lost(database: 
         assert isinstance(verdict, LeaseLost)
 
 
-# --- published
+# --- publishing
 
 
-LETTERS: dict[str, Any] = {
-    "no UTF-8 in a text": b"\xff",
-    "a NUL in a text": b"a\x00b",
+INVALID_MESSAGES: dict[str, Any] = {
+    "invalid UTF-8 in a text column": b"\xff",
+    "a NUL in a text column": b"a\x00b",
     "a NUL in a header": OutgoingMessage(b"x", {"a": b"\x00"}),
     "a NUL in a header's name": OutgoingMessage(b"x", {"a\x00": b"b"}),
     "a NUL in a key": OutgoingMessage(b"x", key="a\x00"),
@@ -346,9 +344,9 @@ LETTERS: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("kind", LETTERS)
-async def test_a_letter_that_the_table_cannot_hold_is_not_accepted(kind: str, database: str) -> None:
-    """Alone it says why; among others it is named, and nothing is written; the next ones are."""
+@pytest.mark.parametrize("kind", INVALID_MESSAGES)
+async def test_message_that_the_table_cannot_store_is_rejected(kind: str, database: str) -> None:
+    """For a batch, the error identifies the message and nothing is inserted. The publisher stays usable."""
     tables = PostgresTables(database)
     tables.run(
         "CREATE TABLE jobs (id serial PRIMARY KEY, payload text CHECK (payload <> 'bad'), headers jsonb, lane text, "
@@ -359,16 +357,16 @@ async def test_a_letter_that_the_table_cannot_hold_is_not_accepted(kind: str, da
         publisher = broker.publisher(tables.table())
         for _ in range(2):
             with pytest.raises(PublishNotAccepted):
-                await publisher.publish_many([LETTERS[kind]])
+                await publisher.publish_many([INVALID_MESSAGES[kind]])
             with pytest.raises(PublishNotAccepted, match="message 3 of 4"):
-                await publisher.publish_many([b"a", b"b", LETTERS[kind], b"c"])
+                await publisher.publish_many([b"a", b"b", INVALID_MESSAGES[kind], b"c"])
         assert tables.rows() == []
         await publisher.publish_many([b"d", b"e"])
     assert [row["payload"] for row in tables.rows()] == ["d", "e"]
 
 
-async def test_a_delay_beyond_all_time_is_cut(database: str) -> None:
-    """As a `RetryAfter` is: a timestamptz ends in the year 294276, and 1e15 s are 30 million years."""
+async def test_huge_publish_delay_is_clamped(database: str) -> None:
+    """The timestamptz range ends in the year 294276, and 1e15 seconds is about 30 million years."""
     tables = PostgresTables(database).create()
     broker = tables.broker()
     async with broker.connect():
@@ -377,26 +375,25 @@ async def test_a_delay_beyond_all_time_is_cut(database: str) -> None:
     assert 3000 < years < 3500
 
 
-async def test_bytes_are_not_written_into_a_text(database: str) -> None:
-    """As PostgreSQL would cast them, to their digits: another message, also in row mode and as an id."""
+async def test_binary_value_is_rejected_for_a_text_column(database: str) -> None:
+    """PostgreSQL would store its hex representation, which would change the message."""
     tables = PostgresTables(database)
     tables.run("CREATE TABLE jobs (id text PRIMARY KEY, body text, lock timestamptz)")
     broker = tables.broker()
     async with broker.connect():
-        whole = broker.publisher(Table("jobs", id="id", locked_until="lock"))
+        row_mode = broker.publisher(Table("jobs", id="id", locked_until="lock"))
         with pytest.raises(
             PublishNotAccepted,
             match="column 'body' is text, but the value is not valid UTF-8",
         ):
-            await whole.publish(b'{"id": "1", "body": {"base64": "/w=="}}')
+            await row_mode.publish(b'{"id": "1", "body": {"base64": "/w=="}}')
         plain = broker.publisher(Table("jobs", id="id", payload="body", locked_until="lock"))
         with pytest.raises(PublishNotAccepted, match="column 'id' is text"):
             await plain.publish_once(b"1", b"x")
     assert tables.rows() == []
 
 
-async def test_what_a_trigger_writes_elsewhere_is_not_half_accepted(database: str) -> None:
-    """A trigger that sends the row to another table and returns NULL: not accepted, so it is nowhere."""
+async def test_insert_suppressed_by_a_trigger_is_rejected_and_rolled_back(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.run("CREATE TABLE elsewhere (LIKE jobs)")
     trigger(tables, "BEFORE INSERT", "INSERT INTO elsewhere SELECT NEW.*; RETURN NULL")
@@ -410,8 +407,7 @@ async def test_what_a_trigger_writes_elsewhere_is_not_half_accepted(database: st
     assert (tables.rows(), tables.rows("elsewhere")) == ([], [])
 
 
-async def test_a_large_payload_comes_whole(database: str) -> None:
-    """Megabytes: published, claimed, extended and moved, while other tasks have their turns."""
+async def test_large_payload_is_delivered_and_moved_intact(database: str) -> None:
     tables = PostgresTables(database).create()
     body = bytes(range(256)) * (sized(fast=4, full=4, long=50) * 4096)
     queue = tables.broker().queue(tables.table())
@@ -425,8 +421,9 @@ async def test_a_large_payload_comes_whole(database: str) -> None:
     assert tables.run("SELECT length(payload) FROM dead") == [(len(body),)]
 
 
-async def test_ten_thousand_rows_without_an_index(database: str, caplog: pytest.LogCaptureFixture) -> None:
-    """One warning names the index to create; that one is walked along, so there is none the next time."""
+async def test_missing_index_causes_a_warning_that_suggests_a_working_index(
+    database: str, caplog: pytest.LogCaptureFixture
+) -> None:
     tables = PostgresTables(database).create()
     tables.run("DROP INDEX jobs_due")
     tables.run("INSERT INTO jobs (payload) SELECT n::text::bytea FROM generate_series(1, 10000) n")
@@ -442,8 +439,7 @@ async def test_ten_thousand_rows_without_an_index(database: str, caplog: pytest.
         assert not [each for each in caplog.messages if "index" in each]
 
 
-async def test_a_table_without_columns_to_count_is_settled(database: str) -> None:
-    """The least: id, payload and lease."""
+async def test_table_with_only_id_payload_and_lease_columns_works(database: str) -> None:
     tables = PostgresTables(database)
     tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, body bytea, lock timestamptz)")
     tables.run("INSERT INTO jobs (body) VALUES ('a')")
