@@ -69,7 +69,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
             counts = handled(children)
             assert overlaps(children) == []
 
-        tolerated = ("another transaction has locked the row", "settling works again")
+        tolerated = ("another transaction has locked the row", "settling is no longer failing")
         assert [line for line in logs.splitlines() if not any(each in line for each in tolerated)] == []
         assert all(each["balanced"] for each in ledgers)
         total = {name: sum(each[name] for each in ledgers) for name in ("received", "acked", "superseded", "unknown")}

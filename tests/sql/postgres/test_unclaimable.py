@@ -170,7 +170,7 @@ async def test_runtime_reports_an_unclaimable_row_and_keeps_running(
             await trio.to_thread.run_sync(allow, tables, "check")  # waits for any settlement in progress
             await until(lambda: len(done) == 6)
     assert any("is degraded: claiming rows: table 'jobs': row 1 skipped" in line for line in caplog.messages)
-    assert any("claiming rows works again" in line for line in caplog.messages)
+    assert any("claiming rows is no longer failing" in line for line in caplog.messages)
 
 
 # --- settling
