@@ -1,6 +1,6 @@
-"""A table that somebody alters under the worker: nothing is read or settled by columns that are not what they were."""
+"""Schema changes under a running consumer: no row is read or settled using a stale schema."""
 
-# ruff: noqa: S608 -- texts of the tests' own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -42,32 +42,32 @@ CREATE = (
 POLICY = Policy(max_attempts=1, dead_letter="dead")
 
 
-def described(name: str = "jobs", *without: str) -> Table[bytes]:
+def make_table(name: str = "jobs", *without: str) -> Table[bytes]:
     roles: dict[str, Any] = {role: column for role, column in ROLES.items() if role not in without}
     return Table(name, id="id", **roles)
 
 
 @asynccontextmanager
-async def at_work(
+async def attached_queue(
     url: str, table: Table[Any] | None = None, policy: Policy = POLICY, group: str | None = None
 ) -> AsyncGenerator[tuple[PostgresTables, SqlQueue[Any], Link[Any]], None]:
-    """A link that has claimed nothing yet, on jobs without groups and their dead-letter table."""
+    """Create the queue and dead-letter tables, and attach a link that has not claimed anything yet."""
     tables = PostgresTables(url)
     for name in ("jobs", "dead"):
         tables.run(f"CREATE TABLE {name} {CREATE}")
-    queue = tables.broker().queue(table or described("jobs", "group"), group=group)
+    queue = tables.broker().queue(table or make_table("jobs", "group"), group=group)
     async with queue.broker.connect(), attached(queue, policy=policy) as link:
         yield tables, queue, link
 
 
-async def one(link: Link[Any]) -> Received[Any]:
+async def receive_one(link: Link[Any]) -> Received[Any]:
     with trio.fail_after(10):
         (received,) = await link.receive(1)
     return received
 
 
-async def refused(link: Link[Any], why: str) -> None:
-    """What a claim says: the tables are looked at again within a second."""
+async def assert_refused(link: Link[Any], why: str) -> None:
+    """Consume until the periodic schema check raises a `LinkRefused` that matches `why`."""
 
     async def work() -> None:
         while True:
@@ -79,9 +79,9 @@ async def refused(link: Link[Any], why: str) -> None:
 
 @pytest.mark.parametrize("how", ["RENAME COLUMN {0} TO other", "DROP COLUMN {0}"])
 @pytest.mark.parametrize("column", ROLES.values())
-async def test_a_column_that_goes_away_is_missed(how: str, column: str, database: str) -> None:
-    """The claim is refused at once, naming it; of the rows, of another group and not yet due too, none is touched."""
-    async with at_work(database, described(), Policy(), "mail") as (tables, _, link):
+async def test_a_claim_is_refused_if_a_column_is_missing(how: str, column: str, database: str) -> None:
+    """No row changes, including delayed rows and rows of other groups."""
+    async with attached_queue(database, make_table(), Policy(), "mail") as (tables, _, link):
         tables.run("INSERT INTO jobs (body, grp) VALUES ('x', 'mail'), ('y', %s), ('z', 'paper')", column)
         tables.run("INSERT INTO jobs (body, grp, due) VALUES ('later', 'mail', now() + interval '1 hour')")
         tables.run(f"ALTER TABLE jobs {how.format(column)}")
@@ -94,11 +94,10 @@ async def test_a_column_that_goes_away_is_missed(how: str, column: str, database
         assert tables.rows() == before
 
 
-async def test_a_renamed_key_is_missed(database: str) -> None:
-    """Neither claimed nor settled by it; back again, the delivery is settled."""
-    async with at_work(database) as (tables, _, link):
+async def test_a_renamed_id_column_blocks_claims_and_settlements(database: str) -> None:
+    async with attached_queue(database) as (tables, _, link):
         tables.run("INSERT INTO jobs (body) VALUES ('a'), ('b'), ('c')")
-        received = await one(link)
+        received = await receive_one(link)
         tables.run("ALTER TABLE jobs RENAME COLUMN id TO number")
         before = tables.run("SELECT * FROM jobs")
         with pytest.raises(LinkRefused, match="there is no column 'id' for the role id"):
@@ -111,44 +110,43 @@ async def test_a_renamed_key_is_missed(database: str) -> None:
         assert await link.settle([settlement_for(received, Finish())]) == [None]
 
 
-@pytest.mark.parametrize("verb", [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")])
+@pytest.mark.parametrize("action", [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")])
 @pytest.mark.parametrize("column", ["tries", "lease"])
-async def test_a_verb_on_an_altered_table_is_not_applied(verb: Verb, column: str, database: str) -> None:
-    """What was claimed before is settled by columns that are there, or not at all; mended, the verb is said."""
-    async with at_work(database) as (tables, _, link):
+async def test_settlement_is_not_applied_until_the_column_is_restored(action: Verb, column: str, database: str) -> None:
+    async with attached_queue(database) as (tables, _, link):
         tables.run("INSERT INTO jobs (body) VALUES ('a'), ('b')")
-        received = await one(link)
+        received = await receive_one(link)
         tables.run(f"ALTER TABLE jobs RENAME COLUMN {column} TO other")
         before = (tables.rows(), tables.rows("dead"))
-        (verdict,) = await link.settle([settlement_for(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, action)])
         assert isinstance(verdict, NotApplied)
         assert f"there is no column '{column}'" in str(verdict)
         with pytest.raises(OperationFailed, match="there is no column"):
             await link.extend([received])
         assert (tables.rows(), tables.rows("dead")) == before
         tables.run(f"ALTER TABLE jobs RENAME COLUMN other TO {column}")
-        assert await link.settle([settlement_for(received, verb)]) == [None]
+        assert await link.settle([settlement_for(received, action)]) == [None]
 
 
-async def test_an_added_column_moves_too(database: str) -> None:
-    """Added to both tables while the worker runs, in any order of columns: its value arrives."""
-    async with at_work(database) as (tables, queue, link):
+async def test_a_column_added_to_both_tables_is_dead_lettered(database: str) -> None:
+    """The column order of the two tables may differ."""
+    async with attached_queue(database) as (tables, queue, link):
         tables.run("INSERT INTO jobs (body) VALUES ('before')")
-        before = await one(link)
+        before = await receive_one(link)
         for text in ("dead ADD COLUMN note text", "dead ADD COLUMN customer text", "jobs ADD COLUMN customer text"):
             tables.run(f"ALTER TABLE {text}")
         tables.run("UPDATE jobs SET customer = 'ACME'")
         tables.run("INSERT INTO jobs (body, customer) VALUES ('after', 'Bell')")
         assert await link.settle([order(queue, before, Retry(), POLICY)]) == [None]
-        assert await link.settle([order(queue, await one(link), Retry(), POLICY)]) == [None]
+        assert await link.settle([order(queue, await receive_one(link), Retry(), POLICY)]) == [None]
         assert tables.run("SELECT body, customer FROM dead ORDER BY id") == [("before", "ACME"), ("after", "Bell")]
 
 
-async def test_an_added_column_without_a_place_stays(database: str) -> None:
-    """Added to the queue alone: the row would lose it, so nothing moves, and the refusal says what to add."""
-    async with at_work(database) as (tables, queue, link):
+async def test_a_column_added_only_to_the_queue_blocks_dead_lettering(database: str) -> None:
+    """Moving the row would lose the column's value."""
+    async with attached_queue(database) as (tables, queue, link):
         tables.run("INSERT INTO jobs (body) VALUES ('x')")
-        received = await one(link)
+        received = await receive_one(link)
         tables.run("ALTER TABLE jobs ADD COLUMN customer text DEFAULT 'ACME'")
         (verdict,) = await link.settle([order(queue, received, Retry(), POLICY)])
         assert isinstance(verdict, NotApplied)
@@ -180,33 +178,32 @@ async def test_an_added_column_without_a_place_stays(database: str) -> None:
         ("CREATE INDEX whatever ON jobs (body)", None),
     ],
 )
-async def test_what_no_longer_fits_is_refused_before_a_message_needs_it(
+async def test_incompatible_changes_are_refused_before_a_message_is_affected(
     text: str, reason: str | None, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What still fits goes on in the same life."""
-    async with at_work(database) as (tables, queue, link):
+    """After a compatible change, the same link keeps working."""
+    async with attached_queue(database) as (tables, queue, link):
         tables.run("INSERT INTO jobs (body) SELECT 'x' FROM generate_series(1, 8)")
         for _ in range(8):  # so that the statements are prepared
-            assert await link.settle([settlement_for(await one(link), Finish())]) == [None]
+            assert await link.settle([settlement_for(await receive_one(link), Finish())]) == [None]
         tables.run(text)
         name = "work" if text.endswith("work") else "jobs"
         tables.run(f"INSERT INTO {name} (body, heads) SELECT 'y', '{{}}' FROM generate_series(1, 2000)")
         if reason is not None:
             monkeypatch.setattr("links.sql.postgres.looked.AGAIN", 0.2)
-            await refused(link, reason)
+            await assert_refused(link, reason)
             return
-        received = await one(link)
+        received = await receive_one(link)
         assert await link.extend([received]) == []
         assert await link.settle([order(queue, received, Retry(), POLICY)]) == [None]
         assert [row["body"] for row in tables.rows("dead")] == ["y"]
 
 
-async def test_an_index_that_is_dropped_is_told(database: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Within a second of the next claim, with the index to create."""
+async def test_a_dropped_index_is_logged(database: str, caplog: pytest.LogCaptureFixture) -> None:
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE jobs {CREATE}")
     tables.run("CREATE INDEX jobs_due ON jobs (prio, due, id) WHERE done IS NULL")
-    async with open_link(tables.broker().queue(described("jobs", "group"))) as link:
+    async with open_link(tables.broker().queue(make_table("jobs", "group"))) as link:
         assert not [each for each in caplog.messages if "index" in each]
         tables.run("DROP INDEX jobs_due")
         with trio.fail_after(10):
@@ -215,11 +212,10 @@ async def test_an_index_that_is_dropped_is_told(database: str, caplog: pytest.Lo
                 await link.settle(finish(await link.receive(1)))
 
 
-async def test_a_table_that_is_made_again(database: str) -> None:
-    """Dropped: refused. Made again with other types and columns in another order: served as it is now."""
-    async with at_work(database, described("jobs", "group", "priority"), Policy()) as (tables, _, link):
+async def test_a_recreated_table_is_read_with_its_new_schema(database: str) -> None:
+    async with attached_queue(database, make_table("jobs", "group", "priority"), Policy()) as (tables, _, link):
         tables.run("INSERT INTO jobs (body) VALUES ('old')")
-        old = await one(link)
+        old = await receive_one(link)
         tables.run("DROP TABLE jobs")
         with pytest.raises(LinkRefused, match="table 'jobs': there is no such table"):
             await link.receive(1)
@@ -228,11 +224,11 @@ async def test_a_table_that_is_made_again(database: str) -> None:
             "tries bigint DEFAULT 1, lane varchar, heads text, body bytea, id smallint PRIMARY KEY)"
         )
         tables.run("INSERT INTO jobs (id, body) VALUES (1, 'new'), (2, 'newer')")
-        newer = await one(link)  # the other one has an id that is held here, until that has ended
+        newer = await receive_one(link)  # Row 1 is skipped while `old`, which has the same id, is in flight.
         assert newer.delivery.body == b"newer"
         verdicts = await link.settle([settlement_for(old, Finish()), settlement_for(newer, Finish())])
         assert (type(verdicts[0]).__name__, verdicts[1]) == ("LeaseLost", None)
-        new = await one(link)
+        new = await receive_one(link)
         assert await link.settle([settlement_for(new, Delay(3600.0, count=False))]) == [None]
         assert tables.run("SELECT id, done IS NULL, due > now() + interval '59 minutes' FROM jobs ORDER BY id") == [
             (1, True, True),
@@ -240,32 +236,31 @@ async def test_a_table_that_is_made_again(database: str) -> None:
         ]
 
 
-async def test_a_row_is_read_as_the_table_is_now(database: str) -> None:
-    """Row mode: a column more is in the message, within a second; of another type, at once."""
+async def test_row_mode_follows_schema_changes(database: str) -> None:
+    """A type change is seen immediately, and a new column after the next schema check."""
     tables = PostgresTables(database)
     tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, a int, lease timestamptz)")
     tables.run("INSERT INTO jobs (a) SELECT 1 FROM generate_series(1, 8)")
     async with open_link(tables.broker().queue(Table("jobs", id="id", locked_until="lease"))) as link:
         messages: list[Any] = []
         for _ in range(8):
-            received = await one(link)
+            received = await receive_one(link)
             messages.append(received.delivery.message)
             assert await link.settle(finish([received])) == [None]
         tables.run("ALTER TABLE jobs ALTER COLUMN a TYPE text")
         tables.run("INSERT INTO jobs (a) VALUES ('1')")
-        assert (await one(link)).delivery.message == {"id": 9, "a": "1", "lease": None}
+        assert (await receive_one(link)).delivery.message == {"id": 9, "a": "1", "lease": None}
         tables.run("ALTER TABLE jobs ADD COLUMN b text DEFAULT 'more'")
         with trio.fail_after(10):
             while "b" not in messages[-1]:
                 tables.run("INSERT INTO jobs (a) VALUES ('1')")
-                messages.append((await one(link)).delivery.message)
+                messages.append((await receive_one(link)).delivery.message)
         assert messages[-1]["b"] == "more"
 
 
-async def test_a_publisher_hears_of_another_table(database: str) -> None:
-    """A table or column that is gone is `PublishNotAccepted`, and comes back; another type is written."""
-    table = described("jobs", "group", "priority")
-    async with at_work(database, table, Policy()) as (tables, queue, _):
+async def test_a_publisher_follows_schema_changes(database: str) -> None:
+    table = make_table("jobs", "group", "priority")
+    async with attached_queue(database, table, Policy()) as (tables, queue, _):
         publisher = broker_of(queue).publisher(table)
         for _ in range(8):
             await publisher.publish(b"before", headers={"a": b"b"})
@@ -283,18 +278,17 @@ async def test_a_publisher_hears_of_another_table(database: str) -> None:
         assert [row["body"] for row in tables.rows()] == [b"\xff", b"again", b"and again"]
 
 
-async def test_a_lock_that_alter_table_holds_is_waited_for(database: str) -> None:
-    """A claim, a settlement and a publishing under way at an ALTER TABLE go on behind it, and nothing is lost."""
-    async with at_work(database, policy=Policy()) as (tables, queue, link):
+async def test_settlement_and_publish_wait_for_alter_table(database: str) -> None:
+    async with attached_queue(database, policy=Policy()) as (tables, queue, link):
         tables.run("INSERT INTO jobs (body) VALUES ('a'), ('b')")
-        received = await one(link)
+        received = await receive_one(link)
         done: list[Any] = []
 
         async def settle() -> None:
             done.extend(await link.settle([settlement_for(received, Finish())]))
 
         async def publish() -> None:
-            await broker_of(queue).publisher(described("jobs", "group")).publish(b"c")
+            await broker_of(queue).publisher(make_table("jobs", "group")).publish(b"c")
             done.append("published")
 
         with psycopg.connect(database) as connection:
@@ -307,19 +301,19 @@ async def test_a_lock_that_alter_table_holds_is_waited_for(database: str) -> Non
                 assert done == []
                 connection.commit()
         assert sorted(map(str, done)) == ["None", "published"]
-        assert bodies([await one(link), await one(link)]) == [b"b", b"c"]
+        assert bodies([await receive_one(link), await receive_one(link)]) == [b"b", b"c"]
 
 
-async def test_a_lock_timeout_is_weather(database: str) -> None:
-    """At the start, in a claim and in a settlement: neither a refusal nor a row's fault, and the verb is said again."""
-    async with at_work(database, policy=Policy()) as (tables, _, link):
+async def test_a_lock_timeout_is_a_transient_failure(database: str) -> None:
+    """Covers claiming, settling and attaching."""
+    async with attached_queue(database, policy=Policy()) as (tables, _, link):
         tables.run("INSERT INTO jobs (body) VALUES ('a'), ('b')")
         name = database.rpartition("/")[2]
         tables.run(f"ALTER DATABASE \"{name}\" SET lock_timeout = '100ms'")
-        other = tables.broker().queue(described("jobs", "group"))
+        other = tables.broker().queue(make_table("jobs", "group"))
         async with other.broker.connect():
             async with attached(other) as impatient:
-                received = await one(impatient)
+                received = await receive_one(impatient)
                 with psycopg.connect(database) as connection:
                     connection.execute("LOCK TABLE jobs")
                     with pytest.raises(OperationFailed, match="lock timeout"):
@@ -332,11 +326,10 @@ async def test_a_lock_timeout_is_weather(database: str) -> None:
                 with pytest.raises(LinkBroken, match="lock timeout"):
                     async with attached(other):
                         raise AssertionError
-        assert (await one(link)).delivery.body == b"b"
+        assert (await receive_one(link)).delivery.body == b"b"
 
 
-async def test_a_worker_that_lost_a_column_is_degraded_and_goes_on_when_it_is_back(database: str) -> None:
-    """Through the runtime: no call, nothing settled, the refusal is told; mended, the same rows are handled."""
+async def test_a_subscription_is_degraded_while_a_column_is_missing(database: str) -> None:
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE jobs {CREATE}")
     tables.run("CREATE INDEX jobs_due ON jobs (prio, due, id) WHERE done IS NULL")
@@ -346,7 +339,7 @@ async def test_a_worker_that_lost_a_column_is_degraded_and_goes_on_when_it_is_ba
         calls.append(delivery.body)
         return Ack()
 
-    queue = tables.broker(0.02).queue(described("jobs", "group"))
+    queue = tables.broker(0.02).queue(make_table("jobs", "group"))
     async with open_runtime(Subscription(queue, handler, name="billing")) as runtime:
         tables.run("ALTER TABLE jobs RENAME COLUMN body TO payload")
         tables.run("INSERT INTO jobs (payload) VALUES ('precious')")
@@ -357,8 +350,7 @@ async def test_a_worker_that_lost_a_column_is_degraded_and_goes_on_when_it_is_ba
     assert calls == [b"precious"]
 
 
-async def test_a_retyped_column_amid_work_costs_no_row(database: str) -> None:
-    """Through the runtime: types that change while rows flow; each is handled, none twice."""
+async def test_each_row_is_handled_once_while_column_types_change(database: str) -> None:
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE jobs {CREATE}")
     calls: list[bytes] = []
@@ -367,11 +359,11 @@ async def test_a_retyped_column_amid_work_costs_no_row(database: str) -> None:
         calls.append(delivery.body)
         return Ack()
 
-    queue = tables.broker(0.02).queue(described("jobs", "group"))
+    queue = tables.broker(0.02).queue(make_table("jobs", "group"))
     async with open_runtime(Subscription(queue, handler, name="billing")) as runtime:
         for number, text in enumerate(("tries TYPE bigint", "body TYPE varchar", "id TYPE integer", "heads TYPE text")):
             tables.run("INSERT INTO jobs (body) SELECT %s || n FROM generate_series(1, 50) n", f"{number} ")
-            # it waits for whoever looks at the table
+            # Use a thread, because ALTER TABLE waits for the consumer's statements.
             await trio.to_thread.run_sync(tables.run, f"ALTER TABLE jobs ALTER COLUMN {text}")
 
             def all_are_done(expected: int = 50 * (number + 1)) -> bool:

@@ -22,12 +22,12 @@ from tests.support.sqlite_fixtures import order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-CAPPED = Policy(max_attempts=1, dead_letter="dead")
+ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 IDLE = """SELECT count(*) FROM pg_stat_activity WHERE application_name = 'trio-settlement'
     AND datname = current_database() AND state = 'idle in transaction'"""
 
 
-def locked(database: str, count: int, **shape: bool) -> PostgresTables:
+def create_tables(database: str, count: int, **shape: bool) -> PostgresTables:
     tables = PostgresTables(database, leased=False, **shape).create()
     tables.add(*(b"%d" % number for number in range(count)))
     return tables
@@ -38,10 +38,10 @@ def queue_of(tables: PostgresTables) -> SqlQueue[bytes]:
 
 
 @asynccontextmanager
-async def linked(queue: SqlQueue[Any], size: int, told: list[Any] | None = None) -> AsyncGenerator[Link[Any], None]:
-    def lost(received: Received[Any], line: FinalStatus) -> None:
-        assert told is not None
-        told.append((received.delivery.body, line))
+async def linked(queue: SqlQueue[Any], size: int, losses: list[Any] | None = None) -> AsyncGenerator[Link[Any], None]:
+    def lost(received: Received[Any], status: FinalStatus) -> None:
+        assert losses is not None
+        losses.append((received.delivery.body, status))
 
     async with queue.broker.connect(), queue.attach("test", lost, 5.0, limit=size, size=size) as link:
         yield link
@@ -56,26 +56,24 @@ def attempts(tables: PostgresTables) -> dict[bytes, int]:
     return {row["payload"]: row["attempt"] for row in tables.rows()}
 
 
-async def test_all_are_durable_together(database: str) -> None:
-    """S-6.1, K-91: nothing is written before the last one has its outcome; one transaction writes each."""
-    tables = locked(database, 4)
+async def test_a_batch_is_settled_in_one_transaction(database: str) -> None:
+    tables = create_tables(database, 4)
     queue = queue_of(tables)
     async with linked(queue, 4) as link:
         batch = await batch_of(link, 4)
         assert [received.delivery.body for received in batch] == [b"0", b"1", b"2", b"3"]
         assert tables.run(IDLE) == [(1,)]
         outcomes: list[Outcome] = [Ack(), Drop(), Retry(), RetryAfter(3600.0)]
-        said = [order(queue, received, outcome) for received, outcome in zip(batch, outcomes, strict=True)]
-        assert list(await link.settle(said)) == [None] * 4
+        settlements = [order(queue, received, outcome) for received, outcome in zip(batch, outcomes, strict=True)]
+        assert list(await link.settle(settlements)) == [None] * 4
         assert attempts(tables) == {b"2": 2, b"3": 2}
         assert tables.run("SELECT count(DISTINCT xmin::text) FROM jobs") == [(1,)]
         (ahead,) = tables.run("SELECT extract(epoch FROM max(retry_after) - clock_timestamp())::float8 FROM jobs")
         assert 3300 < ahead[0] <= 3600
 
 
-async def test_the_next_batch_travels_with_the_settlement(database: str) -> None:
-    """DESIGN 3.8: no other message is needed."""
-    tables = locked(database, 6)
+async def test_settling_a_batch_claims_the_next(database: str) -> None:
+    tables = create_tables(database, 6)
     queue = queue_of(tables)
     async with linked(queue, 2) as link:
         for expected in ([b"0", b"1"], [b"2", b"3"], [b"4", b"5"]):
@@ -85,9 +83,8 @@ async def test_the_next_batch_travels_with_the_settlement(database: str) -> None
     assert tables.rows() == []
 
 
-async def test_one_that_is_dropped_keeps_the_others(database: str) -> None:
-    """S-6.2, K-91: it is as it was; the others' outcomes stand."""
-    tables = locked(database, 3)
+async def test_a_forgotten_delivery_does_not_affect_the_rest_of_its_batch(database: str) -> None:
+    tables = create_tables(database, 3)
     before = tables.rows()[1]
     queue = queue_of(tables)
     async with linked(queue, 3) as link:
@@ -100,9 +97,9 @@ async def test_one_that_is_dropped_keeps_the_others(database: str) -> None:
 
 
 @pytest.mark.parametrize("trigger", [False, True])
-async def test_one_that_cannot_be_settled(database: str, trigger: bool) -> None:
-    """DESIGN 3.8, S-6.2: it is not applied, the others are, and it is held and said again on the same connection."""
-    tables = locked(database, 4)
+async def test_a_failed_settlement_keeps_its_row_locked_for_a_retry(database: str, trigger: bool) -> None:
+    """The other rows of the batch are settled."""
+    tables = create_tables(database, 4)
     if trigger:
         tables.run("CREATE TABLE refers AS SELECT 1")
         tables.run(
@@ -114,39 +111,38 @@ async def test_one_that_cannot_be_settled(database: str, trigger: bool) -> None:
         tables.run("CREATE TABLE refers (id bigint REFERENCES jobs)")
         tables.run("INSERT INTO refers SELECT id FROM jobs WHERE payload = '1'")
     queue = queue_of(tables)
-    told: list[Any] = []
-    async with linked(queue, 4, told) as link:
+    losses: list[Any] = []
+    async with linked(queue, 4, losses) as link:
         batch = await batch_of(link, 4)
         verdicts = await link.settle([order(queue, received, Ack()) for received in batch])
         assert [type(verdict) for verdict in verdicts] == [type(None), NotApplied, type(None), type(None)]
         assert attempts(tables) == {b"1": 1}
-        assert tables.run("SELECT 1 FROM jobs FOR UPDATE SKIP LOCKED") == [], "it is locked still"
+        assert tables.run("SELECT 1 FROM jobs FOR UPDATE SKIP LOCKED") == [], "the row should still be locked"
         tables.run("DELETE FROM refers")
         assert list(await link.settle([order(queue, batch[1], Ack())])) == [None]
-    assert (tables.rows(), told) == ([], [])
+    assert (tables.rows(), losses) == ([], [])
 
 
-async def test_a_part_is_settled_and_the_rest_is_locked_again(database: str) -> None:
-    """S-6.1 as ruled: the first part is durable, the rest stays ours, unless somebody was there in between."""
-    tables = locked(database, 4)
+async def test_settling_part_of_a_batch_relocks_the_rest(database: str) -> None:
+    tables = create_tables(database, 4)
     queue = queue_of(tables)
-    told: list[Any] = []
-    async with linked(queue, 4, told) as link:
+    losses: list[Any] = []
+    async with linked(queue, 4, losses) as link:
         batch = await batch_of(link, 4)
         assert list(await link.settle([order(queue, batch[0], Ack())])) == [None]
         assert attempts(tables) == {b"1": 1, b"2": 1, b"3": 1}
         assert tables.run("SELECT 1 FROM jobs FOR UPDATE SKIP LOCKED") == []
-        said = [order(queue, batch[1], Retry(), CAPPED), order(queue, batch[2], Ack())]
-        assert list(await link.settle(said)) == [None, None]
+        settlements = [order(queue, batch[1], Retry(), ONE_ATTEMPT), order(queue, batch[2], Ack())]
+        assert list(await link.settle(settlements)) == [None, None]
         assert [row["payload"] for row in tables.rows("dead")] == [b"1"]
         assert tables.run("SELECT 1 FROM jobs FOR UPDATE SKIP LOCKED") == []
         assert list(await link.settle([order(queue, batch[3], Ack())])) == [None]
-    assert (tables.rows(), told) == ([], [])
+    assert (tables.rows(), losses) == ([], [])
 
 
-async def test_a_row_that_is_gone_in_between_is_lost(database: str) -> None:
-    """S-2.11: the COMMIT of a part frees the rest for a moment; a trigger on the COMMIT plays the thief here."""
-    tables = locked(database, 3)
+async def test_a_row_deleted_before_it_is_relocked_is_reported_lost(database: str) -> None:
+    """A partial COMMIT briefly unlocks the other rows. A deferred trigger stands in for a competing consumer."""
+    tables = create_tables(database, 3)
     tables.run(
         "CREATE FUNCTION thief() RETURNS trigger LANGUAGE plpgsql AS "
         "$$ BEGIN DELETE FROM jobs WHERE payload = '2'; RETURN NULL; END $$"
@@ -156,19 +152,18 @@ async def test_a_row_that_is_gone_in_between_is_lost(database: str) -> None:
         "WHEN (OLD.payload = '0') EXECUTE FUNCTION thief()"
     )
     queue = queue_of(tables)
-    told: list[Any] = []
-    async with linked(queue, 3, told) as link:
+    losses: list[Any] = []
+    async with linked(queue, 3, losses) as link:
         one, two, three = await batch_of(link, 3)
         assert list(await link.settle([order(queue, one, Ack())])) == [None]
-        assert told == [(b"2", FinalStatus.UNSETTLED)]
+        assert losses == [(b"2", FinalStatus.UNSETTLED)]
         verdicts = await link.settle([order(queue, two, Ack()), order(queue, three, Ack())])
         assert [type(verdict) for verdict in verdicts] == [type(None), LeaseLost]
     assert tables.rows() == []
 
 
-async def test_a_commit_that_fails_is_one_for_all(database: str) -> None:
-    """S-6.2: a deferred constraint ends the claim of each; all rows are as they were."""
-    tables = locked(database, 3)
+async def test_a_failed_commit_loses_every_claim_in_the_batch(database: str) -> None:
+    tables = create_tables(database, 3)
     tables.run("CREATE TABLE refers (id bigint REFERENCES jobs DEFERRABLE INITIALLY DEFERRED)")
     tables.run("INSERT INTO refers SELECT id FROM jobs WHERE payload = '1'")
     before = tables.rows()
@@ -180,20 +175,19 @@ async def test_a_commit_that_fails_is_one_for_all(database: str) -> None:
         assert tables.rows() == before
 
 
-async def test_a_connection_that_ends_amid_a_batch(database: str) -> None:
-    """DESIGN 4: all are unsettled, nothing was written; what was being said is unknown."""
-    tables = locked(database, 3)
+async def test_connection_loss_leaves_the_whole_batch_unsettled(database: str) -> None:
+    tables = create_tables(database, 3)
     before = tables.rows()
     queue = queue_of(tables)
-    told: list[Any] = []
-    async with linked(queue, 3, told) as link:
+    losses: list[Any] = []
+    async with linked(queue, 3, losses) as link:
         await batch_of(link, 3)
         tables.run(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'trio-settlement' "
             "AND state = 'idle in transaction'"
         )
-        await until(lambda: len(told) == 3)
-        assert sorted(told) == [
+        await until(lambda: len(losses) == 3)
+        assert sorted(losses) == [
             (b"0", FinalStatus.UNSETTLED),
             (b"1", FinalStatus.UNSETTLED),
             (b"2", FinalStatus.UNSETTLED),
@@ -202,9 +196,8 @@ async def test_a_connection_that_ends_amid_a_batch(database: str) -> None:
     assert tables.rows() == before
 
 
-async def test_a_settlement_whose_backend_dies_is_unknown(database: str) -> None:
-    """OQ-S7: a trigger ends the backend amid the verb."""
-    tables = locked(database, 2)
+async def test_settlement_is_unknown_if_the_backend_dies(database: str) -> None:
+    tables = create_tables(database, 2)
     tables.run(
         "CREATE FUNCTION die() RETURNS trigger LANGUAGE plpgsql AS "
         "$$ BEGIN PERFORM pg_terminate_backend(pg_backend_pid()); RETURN OLD; END $$"
@@ -219,9 +212,8 @@ async def test_a_settlement_whose_backend_dies_is_unknown(database: str) -> None
 
 
 @pytest.mark.parametrize(("size", "concurrency"), [(10, 1), (10, 3), (7, 2)])
-async def test_through_the_runtime(database: str, size: int, concurrency: int) -> None:
-    """K-91, C-7.4: mixed outcomes, undecodable ones, a dead letter; rows in = rows out, and a batch is of one claim."""
-    tables = locked(database, 100)
+async def test_the_runtime_settles_batches_with_mixed_outcomes(database: str, size: int, concurrency: int) -> None:
+    tables = create_tables(database, 100)
     seen: list[list[bytes]] = []
 
     def decode(body: bytes) -> int:
@@ -243,7 +235,7 @@ async def test_through_the_runtime(database: str, size: int, concurrency: int) -
             await until(lambda: runtime.ledger("jobs").acked + runtime.ledger("jobs").dead_lettered == 100, 25)
     ledger = runtime.ledger("jobs")
     assert (ledger.acked, ledger.dead_lettered, ledger.retried) == (80, 20, 10)
-    assert ledger.unsettled == 0, "all of a claim is settled at once, so none of it is free in between"
+    assert ledger.unsettled == 0, "rows claimed together should be settled together"
     assert tables.rows() == []
     assert max(map(len, seen)) <= size
     bodies = [body for batch in seen for body in batch]
@@ -252,19 +244,18 @@ async def test_through_the_runtime(database: str, size: int, concurrency: int) -
     )
 
 
-async def test_a_batch_lends_no_transaction(database: str) -> None:
-    """S-6.4: refused with the way out."""
-    tables = locked(database, 2)
-    said: list[str] = []
+async def test_a_batch_handler_cannot_open_a_handler_transaction(database: str) -> None:
+    tables = create_tables(database, 2)
+    refusals: list[str] = []
 
     async def handle(batch: Sequence[Delivery[bytes]]) -> Outcome:
         with pytest.raises(ValueError, match=r"'jobs': .*the rows of a batch share one transaction.* use Subscription"):
             async with links.sql.transaction(batch[0]):
                 pass
-        said.append("refused")
+        refusals.append("refused")
         return Ack()
 
     with trio.fail_after(10):
         async with open_runtime(BatchSubscription(queue_of(tables), handle, size=2)) as runtime:
             await until(lambda: runtime.ledger("jobs").acked == 2)
-    assert said
+    assert refusals

@@ -1,4 +1,4 @@
-"""Connections to PostgreSQL that are ended, mute or refused: the call under way pays for it, and no delivery."""
+"""Terminated, unresponsive and refused connections: the current call may fail, but no message is lost."""
 
 from __future__ import annotations
 
@@ -27,45 +27,44 @@ from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-OURS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
+LIBRARY_SESSIONS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
 
 
-def ours(tables: PostgresTables) -> set[int]:
-    """The server's processes of our connections."""
-    return {pid for (pid,) in tables.run(f"SELECT pid {OURS}")}
+def backend_pids(tables: PostgresTables) -> set[int]:
+    """Return the backend PIDs of the library's connections."""
+    return {pid for (pid,) in tables.run(f"SELECT pid {LIBRARY_SESSIONS}")}
 
 
-def end_all(tables: PostgresTables) -> int:
-    """End every connection of ours, as an administrator or a failover does; how many there were."""
-    return len(tables.run(f"SELECT pg_terminate_backend(pid) {OURS}"))
+def terminate_all(tables: PostgresTables) -> int:
+    """Terminate the library's connections, as a failover would, and return how many there were."""
+    return len(tables.run(f"SELECT pg_terminate_backend(pid) {LIBRARY_SESSIONS}"))
 
 
 @contextlib.asynccontextmanager
 async def breaking(monkeypatch: pytest.MonkeyPatch, statement: str, *, before: bool) -> AsyncGenerator[None, None]:
-    """The next statement that begins so loses its connection: before it is sent, or its answer is lost."""
-    usual: Any = TrioConnection.execute
+    """Break the connection before or after the next query that starts with `statement` executes."""
+    original: Any = TrioConnection.execute
     broken = False
 
     async def execute(connection: TrioConnection, query: Any, *arguments: Any, **more: Any) -> Any:
         nonlocal broken
         if broken or not (query if isinstance(query, str) else query.decode()).startswith(statement):
-            return await usual(connection, query, *arguments, **more)
+            return await original(connection, query, *arguments, **more)
         broken = True
         if not before:
-            await usual(connection, query, *arguments, **more)
+            await original(connection, query, *arguments, **more)
         other = await TrioConnection.open(connection.info.dsn)
-        await usual(other, b"SELECT pg_terminate_backend(%s)", [connection.info.backend_pid])
+        await original(other, b"SELECT pg_terminate_backend(%s)", [connection.info.backend_pid])
         other.finish()
         while True:
-            await usual(connection, b"SELECT 1")
+            await original(connection, b"SELECT 1")
 
     monkeypatch.setattr(TrioConnection, "execute", execute)
     yield
-    assert broken, f"no {statement} came"
+    assert broken, f"no {statement} statement was executed"
 
 
-async def test_the_connections_are_ended_again_and_again(database: str) -> None:
-    """DESIGN 4: a pooled connection of the lease form breaks: handlers, leases and queued settlements go on."""
+async def test_leased_deliveries_survive_repeated_connection_loss(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(*[b"%d" % number for number in range(30)])
     seen: list[bytes] = []
@@ -79,26 +78,25 @@ async def test_the_connections_are_ended_again_and_again(database: str) -> None:
         ended = 0
         with trio.fail_after(30):
             while tables.rows():
-                ended += end_all(tables)
+                ended += terminate_all(tables)
                 await trio.sleep(0.5)
         assert ended
-        await until(lambda: not runtime.ledger("jobs").in_flight)  # the last answer may not have been read yet
+        await until(lambda: not runtime.ledger("jobs").in_flight)  # The last reply may still be unread.
         ledger = runtime.ledger("jobs")
         assert ledger.acked + ledger.unknown + ledger.superseded == ledger.received
         assert ledger.acked >= len(seen) - ledger.unknown
     assert {*seen} == {b"%d" % number for number in range(30)}
 
 
-async def test_an_idle_connection_was_ended(database: str) -> None:
-    """The next call goes by another one, and is none the worse for it."""
+async def test_a_terminated_idle_connection_is_replaced(database: str) -> None:
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a")
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
-        before = ours(tables)
-        assert end_all(tables)
-        await until(lambda: before.isdisjoint(ours(tables)))  # else a publish may be under way when its one ends
+        before = backend_pids(tables)
+        assert terminate_all(tables)
+        await until(lambda: before.isdisjoint(backend_pids(tables)))  # Avoid racing with the publish.
         with trio.fail_after(10):
             assert list(await link.settle([order(queue, received, Ack())])) == [None]
             await broker_of(queue).publisher(tables.table()).publish(b"b")
@@ -106,14 +104,16 @@ async def test_an_idle_connection_was_ended(database: str) -> None:
 
 
 @pytest.mark.parametrize("before", [True, False])
-async def test_amid_a_settlement(database: str, monkeypatch: pytest.MonkeyPatch, *, before: bool) -> None:
-    """DESIGN 3.8: it is said again; what touched nothing then may have been said before, so it is unknown, not lost."""
+async def test_settlement_is_retried_after_connection_loss(
+    database: str, monkeypatch: pytest.MonkeyPatch, *, before: bool
+) -> None:
+    """If the retry affects no row, the first try may have succeeded, so the result is unknown."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a", b"b")
     async with open_link(queue) as link:
         received = await link.receive(2)
-        link.stop()  # so no claim goes with it: what is lost of both, tests/sql/postgres/test_lost_replies.py has
+        link.stop()  # Keep a claim out of this round trip; test_lost_replies.py covers that case.
         async with breaking(monkeypatch, "WITH held", before=before):
             with trio.fail_after(10):
                 verdicts = await link.settle([order(queue, each, Ack()) for each in received])
@@ -122,8 +122,10 @@ async def test_amid_a_settlement(database: str, monkeypatch: pytest.MonkeyPatch,
 
 
 @pytest.mark.parametrize("counts", [True, False])
-async def test_amid_a_renewal(database: str, monkeypatch: pytest.MonkeyPatch, *, counts: bool) -> None:
-    """DESIGN 6, SQL: after an unknown renewal the tokens are read back by id and attempt; no lease is given up."""
+async def test_connection_loss_during_lease_renewal(
+    database: str, monkeypatch: pytest.MonkeyPatch, *, counts: bool
+) -> None:
+    """The lease tokens are read back by id and attempt."""
     tables = PostgresTables(database, counts=counts).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a")
@@ -138,11 +140,11 @@ async def test_amid_a_renewal(database: str, monkeypatch: pytest.MonkeyPatch, *,
             assert received.token != old
             assert list(await link.settle([order(queue, received, Ack())])) == [None]
         else:
-            assert list(lost) == [received]  # nothing tells whose lease it is
+            assert list(lost) == [received]  # Without an attempt column, the lease's owner is unknown.
 
 
-async def test_amid_a_claim(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S-2.10: that call has failed; rows that it may have leased come back when their lease ends."""
+async def test_connection_loss_fails_the_current_claim(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any rows that the claim leased are redelivered when their leases expire."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table(), claim=None)
     tables.add(b"a")
@@ -158,8 +160,9 @@ async def test_amid_a_claim(database: str, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("before", [True, False])
-async def test_amid_a_publish(database: str, monkeypatch: pytest.MonkeyPatch, *, before: bool) -> None:
-    """DESIGN 2: it may be there or not, the error says so, and it is never sent again by itself."""
+async def test_a_publish_is_not_retried_after_connection_loss(
+    database: str, monkeypatch: pytest.MonkeyPatch, *, before: bool
+) -> None:
     tables = PostgresTables(database).create()
     broker = tables.broker()
     async with broker.connect():
@@ -171,8 +174,9 @@ async def test_amid_a_publish(database: str, monkeypatch: pytest.MonkeyPatch, *,
         assert [row["payload"] for row in tables.rows()] == ([b"b"] if before else [b"a", b"b"])
 
 
-async def test_what_may_have_been_published_needs_no_poll(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S-9.1: the row is there, and only the answer was lost: this process's queue looks at once."""
+async def test_a_publish_with_a_lost_reply_wakes_local_consumers(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tables = PostgresTables(database).create()
     queue = tables.broker(poll_interval=3600.0).queue(tables.table())
     publisher = broker_of(queue).publisher(tables.table())
@@ -186,8 +190,10 @@ async def test_what_may_have_been_published_needs_no_poll(database: str, monkeyp
             assert bodies(await link.receive(1)) == [b"a"]
 
 
-async def test_while_an_advisory_queue_is_attached(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 4: a session of its own has ended, the life of the connections has not: the link does not wait for one."""
+async def test_connection_loss_while_attaching_an_advisory_queue(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a dedicated connection is lost, so the link must not wait for the broker to reconnect."""
     tables = PostgresTables(database, leased=False).create()
     tables.add(b"a")
     broker = tables.broker()
@@ -203,14 +209,16 @@ async def test_while_an_advisory_queue_is_attached(database: str, monkeypatch: p
         assert broker.lives == 1
 
 
-async def test_while_a_dead_letter_is_looked_up(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 4: its life is over by then, and the next one has never stood: the link waits for one that does."""
+async def test_broker_restart_while_resolving_the_dead_letter_table(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first reconnect fails, and the link waits for one that succeeds."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
-    namesake = SqlBroker("postgresql://elsewhere/db").publisher(tables.table())  # is it the same one? It is asked
+    namesake = SqlBroker("postgresql://elsewhere/db").publisher(tables.table())  # Triggers `is_one_with`.
     first, ended = trio.CancelScope(), trio.Event()
 
-    async def life(*, task_status: trio.TaskStatus[None]) -> None:
+    async def run_broker(*, task_status: trio.TaskStatus[None]) -> None:
         with first:
             await queue.broker.run(task_status=task_status)
         ended.set()
@@ -218,7 +226,7 @@ async def test_while_a_dead_letter_is_looked_up(database: str, monkeypatch: pyte
     async def fails(_: PostgresDialect) -> TrioConnection:
         raise ConnectionBroken("not now")
 
-    async def weather() -> None:
+    async def stop_and_fail_to_reconnect() -> None:
         first.cancel()
         await ended.wait()
         with monkeypatch.context() as outage:
@@ -226,14 +234,14 @@ async def test_while_a_dead_letter_is_looked_up(database: str, monkeypatch: pyte
             with pytest.raises(ConnectionBroken, match="not now"):
                 await queue.broker.run()
 
-    monkeypatch.setattr(PostgresDialect, "is_one_with", lambda *_: trio.from_thread.run(weather))
+    monkeypatch.setattr(PostgresDialect, "is_one_with", lambda *_: trio.from_thread.run(stop_and_fail_to_reconnect))
     with trio.fail_after(20), queue.broker.opened():
         async with trio.open_nursery() as nursery:
-            await nursery.start(life)
+            await nursery.start(run_broker)
 
             async def later() -> None:
                 await ended.wait()
-                await trio.testing.wait_all_tasks_blocked(0.2)  # the link is at it
+                await trio.testing.wait_all_tasks_blocked(0.2)  # Let the link start waiting.
                 await queue.broker.run()
 
             nursery.start_soon(later)
@@ -242,16 +250,16 @@ async def test_while_a_dead_letter_is_looked_up(database: str, monkeypatch: pyte
             nursery.cancel_scope.cancel()
 
 
-async def test_a_look_that_breaks_when_the_life_is_over(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 4: whatever comes together, attaching ends in weather: a `OperationFailed` would be a bug to the
-    runtime.
-    """
+async def test_a_failed_schema_check_during_disconnect_raises_link_broken(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The runtime would treat `OperationFailed` from `attach` as a bug."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
 
     async def attach() -> None:
         async with queue.broker.connect():
-            queues: Any = broker_of(queue).life.queues
+            queues: Any = broker_of(queue).connection.queues
 
             async def carry_out(job: Job) -> None:
                 await trio.lowlevel.checkpoint()
@@ -268,8 +276,9 @@ async def test_a_look_that_breaks_when_the_life_is_over(database: str, monkeypat
         await attach()
 
 
-async def test_no_other_connection_comes(postgres: str, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The life is over then: its links break, and what is held comes back when its lease ends."""
+async def test_the_broker_fails_if_it_cannot_reconnect(
+    postgres: str, database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(writer, "RECONNECT", 0.5)
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
@@ -296,8 +305,9 @@ async def test_no_other_connection_comes(postgres: str, database: str, monkeypat
         ({"path": "no_such_database"}, 'database "no_such_database" does not exist'),
     ],
 )
-async def test_a_server_that_says_no(database: str, change: dict[str, str], why: str) -> None:
-    """DESIGN 4: at start-up that is a refusal, with the server's own words and no password."""
+async def test_a_rejected_login_is_refused_without_leaking_the_password(
+    database: str, change: dict[str, str], why: str
+) -> None:
     parts = conninfo_to_dict(database)
     user, path = change.get("user", parts["user"]), change.get("path", parts["dbname"])
     url = f"postgresql://{user}:secret@{parts['host']}:{parts['port']}/{path}"
@@ -308,8 +318,7 @@ async def test_a_server_that_says_no(database: str, change: dict[str, str], why:
     assert "secret" not in f"{caught.value}{broker!r}"
 
 
-async def test_a_server_that_takes_no_writes(database: str) -> None:
-    """DESIGN 4: a standby is refused at start-up, with the way out."""
+async def test_a_read_only_server_is_refused_at_startup(database: str) -> None:
     tables = PostgresTables(database).create()
     name = conninfo_to_dict(database)["dbname"]
     tables.run(f'ALTER DATABASE "{name}" SET default_transaction_read_only = on')
@@ -318,8 +327,7 @@ async def test_a_server_that_takes_no_writes(database: str) -> None:
             pass
 
 
-async def test_nobody_listens_there() -> None:
-    """DESIGN 4: an outage is weather, also at start-up; the error names where it was."""
+async def test_an_unreachable_server_is_a_transient_failure() -> None:
     broker = SqlBroker("postgresql://me:secret@127.0.0.1:1/db")
     with pytest.raises(ConnectionBroken, match=r"127\.0\.0\.1:1/db") as caught:
         async with broker.connect():
@@ -327,8 +335,8 @@ async def test_nobody_listens_there() -> None:
     assert "secret" not in str(caught.value)
 
 
-class Mute:
-    """A connection whose server answers so many statements, and no more. No server is in it."""
+class UnresponsiveConnection:
+    """A fake connection that answers `answers` statements and then hangs."""
 
     info = SimpleNamespace(server_version=160000)
 
@@ -349,13 +357,13 @@ class Mute:
         self.finished += 1
 
 
-async def test_a_server_that_is_mute_behind_the_login(
+async def test_connecting_times_out_if_the_server_hangs_after_login(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """DESIGN 4: that is weather, and tried again; else all that use the broker would wait for ever."""
-    connection = Mute(0)
+    """Without a timeout, every user of the broker would wait forever."""
+    connection = UnresponsiveConnection(0)
 
-    async def opened(_: str) -> Mute:
+    async def opened(_: str) -> UnresponsiveConnection:
         return connection
 
     monkeypatch.setattr(TrioConnection, "open", opened)
@@ -365,45 +373,43 @@ async def test_a_server_that_is_mute_behind_the_login(
 
 
 @pytest.mark.parametrize("answers", [0, 1, 2])
-async def test_a_server_that_is_mute_when_it_is_an_outboxs_turn(autojump_clock: MockClock, answers: int) -> None:
-    """DESIGN 4: the same, before there is the lock or behind it: `Outbox.run` goes on, and tries it anew."""
-    connection: Any = Mute(answers)
+async def test_the_outbox_mutex_times_out_if_the_server_hangs(autojump_clock: MockClock, answers: int) -> None:
+    """The timeout applies before and after the lock is acquired, so that `Outbox.run` can retry."""
+    connection: Any = UnresponsiveConnection(answers)
 
     async def connect() -> Any:
         return connection
 
-    turn = PostgresTurn(connect, "outbox")
+    mutex = PostgresTurn(connect, "outbox")
     with trio.fail_after(60):
         if answers < 2:
             with pytest.raises(ConnectionBroken, match="timed out"):
-                await turn.tried()
+                await mutex.tried()
         else:
-            assert await turn.tried()
-            assert not await turn.holds()
+            assert await mutex.tried()
+            assert not await mutex.holds()
     assert connection.finished == 1
 
 
-async def test_a_statement_that_hangs_ends_by_itself(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A claim that waits for a lock of the whole table is cancelled on the server, and the next one finds the row."""
+async def test_a_blocked_claim_times_out(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The statement is cancelled on the server, and the next claim finds the row."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a")
     async with open_link(queue) as link:
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
-            with monkeypatch.context() as hasty:
-                hasty.setattr(writer, "STATEMENT", 0.5)
+            with monkeypatch.context() as patch:
+                patch.setattr(writer, "STATEMENT", 0.5)
                 with pytest.raises(OperationFailed, match="did not respond within"):
                     await link.receive(1)
         with trio.fail_after(10):
             assert bodies(await link.receive(1)) == [b"a"]
-        assert tables.run(f"SELECT count(*) {OURS}") == [(2,)]
+        assert tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(2,)]
 
 
-async def test_a_publish_that_gets_no_answer_may_be_there_or_not(
-    database: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """DESIGN 2: a statement that was cancelled took effect or not, so nobody says that it was not accepted."""
+async def test_a_publish_that_times_out_has_an_unknown_result(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cancelled statement may have taken effect, so `PublishNotAccepted` would be wrong."""
     tables = PostgresTables(database).create()
     broker = tables.broker()
     async with broker.connect():
@@ -411,8 +417,8 @@ async def test_a_publish_that_gets_no_answer_may_be_there_or_not(
         await publisher.publish(b"a")
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
-            with monkeypatch.context() as hasty:
-                hasty.setattr(writer, "STATEMENT", 0.5)
+            with monkeypatch.context() as patch:
+                patch.setattr(writer, "STATEMENT", 0.5)
                 with pytest.raises(LinkBroken, match="may or may not have been committed"):
                     await publisher.publish(b"b")
         await publisher.publish(b"c")

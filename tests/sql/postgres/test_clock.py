@@ -1,4 +1,4 @@
-"""Clocks that disagree: time is the server's, so neither a client's clock nor a session's time zone moves a row."""
+"""Due times and leases use the server's clock, regardless of the client's clock or the session's time zone."""
 
 from __future__ import annotations
 
@@ -23,25 +23,24 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 AHEAD = 600.0
 
 
-async def one_that_is_ahead(child: Child, report_measurement: Callable[[str], None]) -> None:
-    """Is its clock what the test says?"""
+async def assert_clock_ahead(child: Child, report_measurement: Callable[[str], None]) -> None:
+    """Check that the child process's clock is ahead."""
     _, by_time, by_datetime, _ = await child.until("ready")
     assert by_time - time.time() > AHEAD - 60
     if FAKETIME.exists():
         assert by_datetime - time.time() > AHEAD - 60
     else:
-        report_measurement("libfaketime is not installed: the clock of Python's time module alone was ahead")
+        report_measurement("libfaketime is not installed, so only Python's time module was shifted")
 
 
 @pytest.mark.parametrize("lease", [30.0, None], ids=["lease", "row lock"])
 async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
     lease: float | None, database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
-    """DESIGN 6, SQL: due times and leases are compared by the server's clock."""
     tables = PostgresTables(database, leased=lease is not None).create()
     later = "INSERT INTO jobs (payload, retry_after) VALUES (%s, clock_timestamp() + interval '0.5 s')"
     async with a_child(tmp_path, ahead=AHEAD, lease=lease, url=database, concurrency=4) as child:
-        await one_that_is_ahead(child, report_measurement)
+        await assert_clock_ahead(child, report_measurement)
         began = time.monotonic()
         tables.run(later, message("later"))
         tables.add(message("now"), message("delayed", outcomes=("after",)))
@@ -50,21 +49,20 @@ async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
         *_, at = child.said("began", "later")[0]
         assert at - began >= 0.5
         assert len(child.said("ended", "now")) == 1
-        (books,) = await child.books()
-        assert (books["acked"], books["delayed"]) == (3, 1)
+        (ledger,) = await child.books()
+        assert (ledger["acked"], ledger["delayed"]) == (3, 1)
 
 
 async def test_a_clock_ten_minutes_ahead_steals_no_lease(
     database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
-    """A lease that ends within these ten minutes by the server's clock has not ended."""
     tables = PostgresTables(database).create()
     tables.add(message("ours"))
     queue = tables.broker(0.02).queue(tables.table(), claim=Lease(60.0))
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
         async with a_child(tmp_path, ahead=AHEAD, lease=30.0, url=database, concurrency=4) as child:
-            await one_that_is_ahead(child, report_measurement)
+            await assert_clock_ahead(child, report_measurement)
             tables.add(message("theirs"))
             await child.until("ended", "theirs")
             assert await link.extend([received]) == []
@@ -72,18 +70,18 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
             await child.until("ended", "theirs too")
             assert child.said("began", "ours") == []
             assert list(await link.settle(finish([received]))) == [None]
-            (books,) = await child.books()
-            assert (books["acked"], books["superseded"]) == (2, 0)
+            (ledger,) = await child.books()
+            assert (ledger["acked"], ledger["superseded"]) == (2, 0)
 
 
-async def test_one_that_is_ahead_keeps_its_lease(
+async def test_a_consumer_with_a_clock_ahead_keeps_its_lease(
     database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
-    """The other way round: it renews by its own clock, which counts seconds as any other, and writes the server's."""
+    """The consumer schedules renewals by elapsed time, and the server computes the expiry."""
     tables = PostgresTables(database).create()
     tables.add(message("theirs", hold=3600.0))
     async with a_child(tmp_path, ahead=AHEAD, lease=6.0, url=database) as child:
-        await one_that_is_ahead(child, report_measurement)
+        await assert_clock_ahead(child, report_measurement)
         await child.until("began", "theirs")
         first = tables.row()["locked_until"]
         await until(lambda: tables.row()["locked_until"] != first, 30)
@@ -93,7 +91,7 @@ async def test_one_that_is_ahead_keeps_its_lease(
 
 
 ZONES = ["Pacific/Kiritimati", "America/St_Johns", "UTC+12", "<-0330>+03:30"]
-"""14 h ahead of UTC, 3.5 h behind it with a summer time, and what POSIX writes with the other sign."""
+"""UTC+14, UTC-3:30 with daylight saving time, and two POSIX zones, whose sign is inverted."""
 
 
 @asynccontextmanager
@@ -104,7 +102,7 @@ async def linked(queue: SqlQueue[bytes]) -> AsyncGenerator[Link[bytes], None]:
 
 @pytest.fixture
 def role(postgres: str, database: str) -> Generator[str, None, None]:
-    """A user who may do all with every table."""
+    """Create a temporary superuser role."""
     name, server = f"u_{database.rpartition('_')[2]}", PostgresTables(postgres)
     server.run(f"CREATE ROLE {name} LOGIN SUPERUSER")
     yield name
@@ -114,8 +112,7 @@ def role(postgres: str, database: str) -> Generator[str, None, None]:
 @pytest.mark.parametrize("by", ["the URL", "the role"])
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
-async def test_a_session_in_another_time_zone(leased: bool, zone: str, by: str, database: str, role: str) -> None:
-    """K-86: a due time is a moment and a token is the server's: nothing comes early, nothing is stolen or lost."""
+async def test_session_time_zone_is_irrelevant(leased: bool, zone: str, by: str, database: str, role: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     url = database
     if by == "the URL":

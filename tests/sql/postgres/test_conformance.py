@@ -1,4 +1,4 @@
-"""The conformance suite of `links.testing` on queue tables of PostgreSQL."""
+"""Run the `links.testing` conformance suite on PostgreSQL queue tables."""
 
 from __future__ import annotations
 

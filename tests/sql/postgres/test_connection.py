@@ -1,4 +1,4 @@
-"""psycopg on trio: what a connection does, and what a cancellation leaves of it. On a real server."""
+"""psycopg on trio, against a real server: queries, cancellation and connection loss."""
 
 from __future__ import annotations
 
@@ -34,33 +34,31 @@ async def opened(url: str, **parameters: Any) -> AsyncGenerator[TrioConnection, 
         connection.finish()
 
 
-async def one(connection: TrioConnection, query: str, *values: Any) -> Any:
-    """The first value of the first row."""
+async def fetch_value(connection: TrioConnection, query: str, *values: Any) -> Any:
+    """Return the first value of the first row."""
     row = await (await connection.execute(query.encode(), values)).fetchone()
     assert row is not None
     return row[0]
 
 
 async def backend(connection: TrioConnection) -> int:
-    return int(await one(connection, "SELECT pg_backend_pid()"))
+    return int(await fetch_value(connection, "SELECT pg_backend_pid()"))
 
 
-async def cut_off(connection: TrioConnection, query: str, after: float) -> None:
+async def run_and_cancel(connection: TrioConnection, query: str, after: float) -> None:
     """Run a query, and cancel it."""
     with trio.move_on_after(after) as scope:
         await connection.execute(query.encode())
     assert scope.cancelled_caught
 
 
-async def test_a_query(database: str) -> None:
-    """In autocommit: no transaction stays open."""
+async def test_queries_run_in_autocommit_mode(database: str) -> None:
     async with opened(database) as connection:
-        assert await one(connection, "SELECT %s::int + 1", 41) == 42
+        assert await fetch_value(connection, "SELECT %s::int + 1", 41) == 42
         assert connection.pgconn.transaction_status == TransactionStatus.IDLE
 
 
-async def test_other_tasks_run_meanwhile(database: str) -> None:
-    """A query that takes long stops nobody."""
+async def test_a_slow_query_does_not_block_other_tasks(database: str) -> None:
     async with opened(database) as connection, trio.open_nursery() as nursery:
         nursery.start_soon(connection.execute, b"SELECT pg_sleep(3600)")
         for _ in range(10):
@@ -68,8 +66,8 @@ async def test_other_tasks_run_meanwhile(database: str) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_name_is_looked_up_without_blocking(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By trio's resolver: each address in turn, until one answers."""
+async def test_host_names_are_resolved_by_trio(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each address is tried until one connects."""
     port = urlsplit(database).port
     asked: list[object] = []
 
@@ -85,26 +83,23 @@ async def test_a_name_is_looked_up_without_blocking(database: str, monkeypatch: 
     assert asked == ["some-name"]
 
 
-async def test_hosts_are_tried_in_turn(database: str) -> None:
-    """A list of hosts, as libpq has it: the first one that answers."""
+async def test_hosts_are_tried_in_order(database: str) -> None:
     port = urlsplit(database).port
     async with opened(database, host="127.0.0.1,127.0.0.1", port=f"1,{port}") as connection:
-        assert await one(connection, "SELECT 1") == 1
+        assert await fetch_value(connection, "SELECT 1") == 1
     with pytest.raises(psycopg.ProgrammingError, match=r"port has 3 value\(s\), but there are 2 hosts"):
         await TrioConnection.open(database, host="127.0.0.1,127.0.0.1", port="1,2,3")
 
 
-async def test_a_connection_that_is_refused(database: str) -> None:
-    """An `OperationalError`, without the password that was given."""
+async def test_a_refused_connection_does_not_leak_the_password(database: str) -> None:
     with pytest.raises(psycopg.OperationalError) as refused:
-        await TrioConnection.open(database, port=1, password="secret")  # noqa: S106 -- not one
+        await TrioConnection.open(database, port=1, password="secret")  # noqa: S106 -- a dummy password
     assert "secret" not in str(refused.value)
 
 
-async def test_a_server_that_does_not_answer(autojump_clock: trio.abc.Clock) -> None:
-    """`connect_timeout` counts; a cancellation is heard at once."""
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        url = f"postgresql://postgres@127.0.0.1:{mute.getsockname()[1]}/x"
+async def test_connecting_can_time_out_or_be_cancelled(autojump_clock: trio.abc.Clock) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        url = f"postgresql://postgres@127.0.0.1:{silent_server.getsockname()[1]}/x"
         with pytest.raises(psycopg.OperationalError, match="connection timed out after 2 s"):
             await TrioConnection.open(url, connect_timeout=2)
         with trio.move_on_after(0.1) as scope:
@@ -115,8 +110,8 @@ async def test_a_server_that_does_not_answer(autojump_clock: trio.abc.Clock) -> 
 @pytest.mark.parametrize(("parameter", "variable", "seconds"), [(None, "7", 7), ("1", "7", 2), ("0", "7", 130)])
 async def test_connect_timeout_follows_libpq(parameter, variable, seconds, autojump_clock, monkeypatch) -> None:
     monkeypatch.setenv("PGCONNECT_TIMEOUT", variable)
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        url = f"postgresql://postgres@127.0.0.1:{mute.getsockname()[1]}/x"
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        url = f"postgresql://postgres@127.0.0.1:{silent_server.getsockname()[1]}/x"
         with pytest.raises(psycopg.OperationalError, match=f"timed out after {seconds} s"):
             await TrioConnection.open(url, connect_timeout=parameter)
         with pytest.raises(psycopg.ProgrammingError, match="connect_timeout"):
@@ -132,8 +127,8 @@ async def test_a_closed_connection_is_not_broken(database: str) -> None:
         assert (closed.broken, lost.broken) == (False, True)
 
 
-async def test_several_statements_in_one_message(database: str) -> None:
-    """Rows, errors and notifications, without a cursor. The message is larger than a socket's buffer."""
+async def test_several_statements_in_one_round_trip(database: str) -> None:
+    """Covers rows, errors and notifications. The query is larger than a socket buffer."""
     async with opened(database) as connection:
         channels: list[str] = []
         connection.add_notify_handler(lambda notification: channels.append(notification.channel))
@@ -154,47 +149,43 @@ def test_flushing_reads_while_the_server_does_not() -> None:
 
 
 async def test_a_cancelled_query_leaves_the_connection_usable(database: str) -> None:
-    """The same backend, idle: the server has ended the query."""
     async with opened(database) as connection:
         pid = await backend(connection)
-        await cut_off(connection, "SELECT pg_sleep(3600)", 0.2)
+        await run_and_cancel(connection, "SELECT pg_sleep(3600)", 0.2)
         assert await backend(connection) == pid
 
 
 async def test_a_cancellation_before_the_query_sends_nothing(database: str) -> None:
-    """Nothing was done."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
         with trio.CancelScope() as scope:
             scope.cancel()
             await connection.execute(b"INSERT INTO t VALUES (1)")
         assert scope.cancelled_caught
-        assert await one(connection, "SELECT count(*) FROM t") == 0
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 0
 
 
-async def test_many_cancellations_at_random(database: str) -> None:
-    """No connection lost, no answer of another query."""
-    chance = random.Random(7)  # noqa: S311 -- a test's
+async def test_random_cancellations_keep_the_connection_in_sync(database: str) -> None:
+    rng = random.Random(7)  # noqa: S311 -- not used for security
     async with opened(database) as connection:
         pid = await backend(connection)
         for number in range(sized(fast=30, full=30, long=300)):
-            with trio.move_on_after(chance.uniform(0, 0.004)):
-                assert await one(connection, "SELECT %s::int FROM pg_sleep(0.002)", number) == number
-            assert await one(connection, "SELECT %s::int", -number) == -number
+            with trio.move_on_after(rng.uniform(0, 0.004)):
+                assert await fetch_value(connection, "SELECT %s::int FROM pg_sleep(0.002)", number) == number
+            assert await fetch_value(connection, "SELECT %s::int", -number) == -number
         assert await backend(connection) == pid
 
 
-async def test_a_cancellation_amid_a_large_result(database: str) -> None:
-    """What is still on its way is thrown away."""
+async def test_cancellation_discards_the_rest_of_a_large_result(database: str) -> None:
     async with opened(database) as connection:
         with trio.move_on_after(0.1) as scope:
             await connection.execute(b"SELECT repeat('x', 1000) FROM (SELECT generate_series(1, 3000000)) rows")
         assert scope.cancelled_caught
-        assert await one(connection, "SELECT 1") == 1
+        assert await fetch_value(connection, "SELECT 1") == 1
 
 
-async def test_a_cancellation_amid_a_transaction_rolls_it_back(database: str) -> None:
-    """Also where it comes between two statements, and where everything around is cancelled."""
+async def test_cancellation_rolls_back_the_transaction(database: str) -> None:
+    """Covers cancellation during a statement and between statements."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
         for query in (b"SELECT pg_sleep(3600)", None):
@@ -206,18 +197,17 @@ async def test_a_cancellation_amid_a_transaction_rolls_it_back(database: str) ->
                     await connection.execute(query)
             assert scope.cancelled_caught
             assert connection.pgconn.transaction_status == TransactionStatus.IDLE
-        assert await one(connection, "SELECT count(*) FROM t") == 0
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 0
 
 
-async def test_a_transaction_ends_in_spite_of_a_cancellation(database: str) -> None:
-    """A COMMIT that has begun is heard to its end: it took effect, or did not."""
+async def test_commit_is_shielded_from_cancellation(database: str) -> None:
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
         with trio.CancelScope() as scope:
             async with connection.transaction():
                 await connection.execute(b"INSERT INTO t VALUES (1)")
                 scope.cancel()
-        assert await one(connection, "SELECT count(*) FROM t") == 1
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 1
 
 
 async def _fails(connection: TrioConnection) -> None:
@@ -227,28 +217,27 @@ async def _fails(connection: TrioConnection) -> None:
 
 
 async def test_transactions_nest(database: str) -> None:
-    """A failure inside goes back to its savepoint."""
+    """A failure in the inner transaction rolls back to its savepoint."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
         async with connection.transaction():
             await connection.execute(b"INSERT INTO t VALUES (1)")
             with pytest.raises(psycopg.errors.DivisionByZero):
                 await _fails(connection)
-        assert await one(connection, "SELECT sum(n) FROM t") == 1
+        assert await fetch_value(connection, "SELECT sum(n) FROM t") == 1
 
 
-async def test_a_statement_that_does_not_end_closes_the_connection(
+async def test_a_statement_that_cannot_be_cancelled_closes_the_connection(
     database: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The shield has a deadline: what cannot be cancelled is given up."""
     monkeypatch.setattr(trio_connection, "LANDING", 0.3)
 
-    async def unheard(_: TrioConnection, **__: object) -> None:
+    async def ignore_cancel(_: TrioConnection, **__: object) -> None:
         await trio.lowlevel.checkpoint()
 
-    monkeypatch.setattr(TrioConnection, "cancel_safe", unheard)
+    monkeypatch.setattr(TrioConnection, "cancel_safe", ignore_cancel)
     async with opened(database) as connection:
-        await cut_off(connection, "SELECT pg_sleep(3600)", 0.1)
+        await run_and_cancel(connection, "SELECT pg_sleep(3600)", 0.1)
         assert connection.closed
         with pytest.raises(psycopg.OperationalError):
             await connection.execute(b"SELECT 1")
@@ -256,19 +245,17 @@ async def test_a_statement_that_does_not_end_closes_the_connection(
 
 
 async def test_fifty_tasks_share_a_connection(database: str) -> None:
-    """One after the other, each gets its own answer."""
     async with opened(database) as connection:
 
         async def ask(number: int) -> None:
-            assert await one(connection, "SELECT %s::int", number) == number
+            assert await fetch_value(connection, "SELECT %s::int", number) == number
 
         async with trio.open_nursery() as nursery:
             for number in range(50):
                 nursery.start_soon(ask, number)
 
 
-async def test_notifications(database: str) -> None:
-    """Each is heard once; a wait that was cancelled takes none, and leaves the connection usable."""
+async def test_a_cancelled_wait_loses_no_notification(database: str) -> None:
     async with opened(database) as listener, opened(database) as other:
         await listener.execute(b"LISTEN jobs")
         with trio.move_on_after(0.1) as scope:
@@ -277,11 +264,11 @@ async def test_notifications(database: str) -> None:
         await other.execute(b"NOTIFY jobs")
         with trio.fail_after(5):
             assert await listener.until_notified() == ["jobs"]
-        assert await one(listener, "SELECT 1") == 1
+        assert await fetch_value(listener, "SELECT 1") == 1
 
 
-async def test_a_backend_that_is_killed(database: str) -> None:
-    """Amid a query, and while it listens: an `OperationalError`, at once."""
+async def test_a_terminated_backend_raises_operational_error(database: str) -> None:
+    """Covers a running query and a wait for notifications."""
     async with opened(database) as victim, opened(database) as other:
         pid = await backend(victim)
         with trio.fail_after(10):
@@ -303,10 +290,10 @@ async def test_a_backend_that_is_killed(database: str) -> None:
                 await victim.until_notified()
 
 
-async def test_a_server_that_says_goodbye_and_does_not_hang_up(database: str) -> None:
-    """What it said last is heard while the connection is idle: nothing is said on one that has ended."""
+async def test_termination_is_detected_while_the_socket_stays_open(database: str) -> None:
+    """The idle connection reads the server's final error and closes, so no statement is sent on it."""
 
-    async def pass_on(here: trio.SocketStream, there: trio.SocketStream) -> None:
+    async def forward(here: trio.SocketStream, there: trio.SocketStream) -> None:
         async for data in here:
             await there.send_all(data)
         await trio.sleep_forever()
@@ -314,8 +301,8 @@ async def test_a_server_that_says_goodbye_and_does_not_hang_up(database: str) ->
     async def relay(client: trio.SocketStream) -> None:
         server = await trio.open_tcp_stream(url.hostname or "localhost", url.port or 5432)
         async with server, trio.open_nursery() as nursery:
-            nursery.start_soon(pass_on, client, server)
-            nursery.start_soon(pass_on, server, client)
+            nursery.start_soon(forward, client, server)
+            nursery.start_soon(forward, server, client)
 
     url = urlsplit(database)
     async with trio.open_nursery() as nursery:
@@ -331,8 +318,7 @@ async def test_a_server_that_says_goodbye_and_does_not_hang_up(database: str) ->
         nursery.cancel_scope.cancel()
 
 
-async def test_closed_while_somebody_waits(database: str) -> None:
-    """Who waits hears of it."""
+async def test_closing_the_connection_wakes_a_waiting_task(database: str) -> None:
     async with opened(database) as connection:
         await connection.execute(b"LISTEN jobs")
         async with trio.open_nursery() as nursery:
@@ -347,17 +333,17 @@ async def test_closed_while_somebody_waits(database: str) -> None:
 
 
 async def test_pipelines(database: str) -> None:
-    """Many statements in one go; an error in one is that one's; a cancelled pipeline closes the connection."""
+    """An error leaves the connection usable, but cancellation closes it."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int PRIMARY KEY)")
         async with connection.pipeline():
             for number in range(200):
                 await connection.execute(b"INSERT INTO t VALUES (%s)", [number])
-        assert await one(connection, "SELECT count(*) FROM t") == 200
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 200
         with pytest.raises(psycopg.errors.UniqueViolation):
             async with connection.pipeline():
                 await connection.execute(b"INSERT INTO t VALUES (1)")
-        assert await one(connection, "SELECT count(*) FROM t") == 200
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 200
         with trio.CancelScope() as scope:
             async with connection.pipeline():
                 scope.deadline = trio.current_time() + 0.1
@@ -366,8 +352,8 @@ async def test_pipelines(database: str) -> None:
         assert connection.closed
 
 
-async def test_a_pipeline_that_fails_at_its_end(database: str) -> None:
-    """By a deferred constraint, which no statement of it tells of: the next statement gets its own answer."""
+async def test_a_pipeline_that_fails_at_commit_does_not_affect_later_queries(database: str) -> None:
+    """A deferred constraint fails after every statement has succeeded."""
     connection = await TrioConnection.open(database)
     await connection.execute("CREATE TABLE jobs (id int PRIMARY KEY)")
     await connection.execute("CREATE TABLE notes (job int REFERENCES jobs DEFERRABLE INITIALLY DEFERRED)")
@@ -382,7 +368,7 @@ async def test_a_pipeline_that_fails_at_its_end(database: str) -> None:
     for number in range(8):  # so that statements are prepared, too
         with pytest.raises(psycopg.Error):
             await both()
-        if connection.closed:  # its end had not come yet
+        if connection.closed:  # The error arrived before the end of the pipeline.
             connection = await TrioConnection.open(database)
         assert await (await connection.execute("SELECT %s::int", [number])).fetchone() == (number,)
         assert await (await connection.execute("SELECT id FROM jobs")).fetchall() == [(1,)]
@@ -390,14 +376,14 @@ async def test_a_pipeline_that_fails_at_its_end(database: str) -> None:
 
 
 async def test_copy(database: str) -> None:
-    """In and out; a long one lets others run; a cancelled one leaves the connection usable."""
+    """COPY works in both directions, and cancelling it leaves the connection usable."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int, body text)")
         cursor = connection.cursor()
         async with cursor.copy(b"COPY t FROM STDIN") as copy:
             for number in range(1000):
                 await copy.write_row((number, "x" * 100))
-        assert await one(connection, "SELECT count(*) FROM t") == 1000
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 1000
         async with cursor.copy(b"COPY t TO STDOUT") as copy:
             assert len([row async for row in copy.rows()]) == 1000
         written = 0
@@ -410,29 +396,28 @@ async def test_copy(database: str) -> None:
                         scope.cancel()
         assert scope.cancelled_caught
         assert written
-        assert await one(connection, "SELECT count(*) FROM t") == 1000
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 1000
 
 
-async def test_prepared_and_many(database: str) -> None:
-    """What comes again is prepared by psycopg, which sends many values in a pipeline of its own."""
+async def test_unprepare_and_executemany(database: str) -> None:
+    """Repeated statements are prepared automatically, and `executemany` uses a pipeline."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
         for number in range(10):
-            assert await one(connection, "SELECT %s::int", number) == number
+            assert await fetch_value(connection, "SELECT %s::int", number) == number
         connection.unprepare()
-        await one(connection, "SELECT 1")
-        assert await one(connection, "SELECT count(*) FROM pg_prepared_statements") == 0
+        await fetch_value(connection, "SELECT 1")
+        assert await fetch_value(connection, "SELECT count(*) FROM pg_prepared_statements") == 0
         cursor = connection.cursor()
         await cursor.executemany(b"INSERT INTO t VALUES (%s) RETURNING n", [(n,) for n in range(500)], returning=True)
-        assert await one(connection, "SELECT count(*) FROM t") == 500
+        assert await fetch_value(connection, "SELECT count(*) FROM t") == 500
 
 
 async def test_server_cursors_and_streams(database: str) -> None:
-    """Rows as they come."""
     async with opened(database) as connection:
         async with connection.transaction(), connection.cursor("rows") as cursor:
             await cursor.execute(b"SELECT generate_series(1, 1000)")
             assert len([row async for row in cursor]) == 1000
         stream = connection.cursor().stream(b"SELECT generate_series(1, 1000)")
         assert len([row async for row in stream]) == 1000
-        assert await one(connection, "SELECT 1") == 1
+        assert await fetch_value(connection, "SELECT 1") == 1

@@ -1,4 +1,4 @@
-"""The advisory form with statements of the user's own for lock and unlock."""
+"""The advisory-lock claim strategy with custom `lock` and `unlock` statements."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ KEYS = "SELECT array_agg(objid ORDER BY objid) FROM pg_locks WHERE locktype = 'a
 
 @attrs.define
 class Shop:
-    """A queue of orders of customers; `told` is what a link says is degraded."""
+    """A queue of orders keyed by customer. `reports` collects the link's reports of degraded operations."""
 
     tables: PostgresTables
-    told: list[str] = attrs.Factory(list[str])
+    reports: list[str] = attrs.Factory(list[str])
 
     def add(self, *lanes: str) -> None:
         for lane in lanes:
@@ -45,14 +45,14 @@ class Shop:
 
     @asynccontextmanager
     async def linked(self, queue: SqlQueue[Any], limit: int = 1, size: int = 1) -> AsyncGenerator[Link[Any], None]:
-        def told(what: str, why: str | None) -> None:
-            self.told += [f"{what}: {why}"] if why is not None else []
+        def on_degraded(what: str, why: str | None) -> None:
+            self.reports += [f"{what}: {why}"] if why is not None else []
 
-        def lost(received: Received[Any], line: FinalStatus) -> None:
-            raise AssertionError(f"{received} was lost: {line}")
+        def lost(received: Received[Any], status: FinalStatus) -> None:
+            raise AssertionError(f"{received} was lost: {status}")
 
         async with queue.broker.connect(), queue.attach("test", lost, 5.0, limit=limit, size=size) as link:
-            link.degraded = told
+            link.degraded = on_degraded
             yield link
 
     @property
@@ -65,14 +65,14 @@ def shop(database: str) -> Shop:
     return Shop(PostgresTables(database, leased=False).create())
 
 
-async def one(link: Link[Any]) -> Received[Any]:
+async def receive_one(link: Link[Any]) -> Received[Any]:
     with trio.fail_after(10):
         (received,) = await link.receive(1)
     return received
 
 
-async def until_told(shop: Shop, link: Link[Any], what: str) -> None:
-    """Claim, and get nothing, until the link has told this."""
+async def until_reported(shop: Shop, link: Link[Any], what: str) -> None:
+    """Wait until the link reports `what`, and fail if it delivers a message first."""
     with trio.fail_after(10), trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
 
@@ -80,21 +80,21 @@ async def until_told(shop: Shop, link: Link[Any], what: str) -> None:
                 raise AssertionError(f"received {bodies(await link.receive(1))}")
 
             nursery.start_soon(receive)
-            await until(lambda: any(what in line for line in shop.told))
+            await until(lambda: any(what in line for line in shop.reports))
             scope.cancel()
 
 
-async def test_a_row_is_in_work_under_that_lock(shop: Shop) -> None:
-    """S-10.1: the key is the template's text; it is free when the claim has ended, and the attempt is counted."""
+async def test_the_custom_lock_is_held_while_the_row_is_in_flight(shop: Shop) -> None:
+    """`:key` is the rendered key template."""
     shop.add("Ada")
     queue = shop.queue()
     async with shop.linked(queue) as link:
-        received = await one(link)
+        received = await receive_one(link)
         assert received.delivery.attempt == 1
         with psycopg.connect(shop.tables.url) as other:
             assert other.execute("SELECT pg_try_advisory_lock(hashtext('of-Ada'))").fetchone() == (False,)
             assert list(await link.settle([order(queue, received, Retry())])) == [None]
-            received = await one(link)
+            received = await receive_one(link)
             assert received.delivery.attempt == 2
             link.stop()
             assert list(await link.settle([order(queue, received, Ack())])) == [None]
@@ -102,24 +102,23 @@ async def test_a_row_is_in_work_under_that_lock(shop: Shop) -> None:
     assert shop.tables.rows() == []
 
 
-async def test_a_key_that_somebody_else_has(shop: Shop) -> None:
-    """Its rows are passed over, however many there are in front; and it is waited for."""
+async def test_rows_of_locked_keys_are_skipped_until_unlocked(shop: Shop) -> None:
     shop.add(*["Ada"] * 40, *[f"customer {number}" for number in range(30)], "Grace")
     with psycopg.connect(shop.tables.url, autocommit=True) as other:
         other.execute("SELECT pg_advisory_lock(hashtext('of-' || lane)) FROM jobs WHERE lane <> 'Grace' GROUP BY lane")
         queue = shop.queue()
         async with shop.linked(queue) as link:
-            received = await one(link)
+            received = await receive_one(link)
             assert received.delivery.key == "Grace"
             assert list(await link.settle([order(queue, received, Ack())])) == [None]
             other.execute("SELECT pg_advisory_unlock(hashtext('of-Ada'))")
-            assert (await one(link)).delivery.key == "Ada"
+            assert (await receive_one(link)).delivery.key == "Ada"
             link.stop()
-    assert shop.told == []
+    assert shop.reports == []
 
 
-async def test_one_of_a_key_at_once(shop: Shop) -> None:
-    """In a runtime of several places, and a batch."""
+async def test_only_one_row_per_key_is_in_flight(shop: Shop) -> None:
+    """Covers concurrent handlers and batches."""
     shop.add(*["Ada", "Grace"] * 10)
     working: list[str | None] = []
     most = 0
@@ -149,11 +148,10 @@ async def test_one_of_a_key_at_once(shop: Shop) -> None:
     assert not shop.locked
 
 
-async def test_what_was_not_begun_is_given_back(shop: Shop) -> None:
-    """S-13.1: the lock is free, the attempt as it was."""
+async def test_releasing_an_unstarted_row_unlocks_it_and_restores_its_attempt(shop: Shop) -> None:
     shop.add("Ada")
     async with shop.linked(shop.queue()) as link:
-        received = await one(link)
+        received = await receive_one(link)
         assert shop.locked
         link.stop()
         await link.give_back([received])
@@ -161,16 +159,15 @@ async def test_what_was_not_begun_is_given_back(shop: Shop) -> None:
     assert [row["attempt"] for row in shop.tables.rows()] == [1]
 
 
-async def test_the_goodbye_frees_it(shop: Shop) -> None:
+async def test_closing_the_link_releases_the_lock(shop: Shop) -> None:
     shop.add("Ada")
     async with shop.linked(shop.queue()) as link:
-        await one(link)
+        await receive_one(link)
         assert shop.locked
     assert not shop.locked
 
 
-async def test_in_a_table_of_locks(shop: Shop) -> None:
-    """A lock may be anything that answers true or false, such as a row."""
+async def test_locks_can_be_rows_in_a_table(shop: Shop) -> None:
     shop.tables.run("CREATE TABLE locks (key text PRIMARY KEY)")
     lock = (
         "WITH mine AS (INSERT INTO locks VALUES (:key) ON CONFLICT DO NOTHING RETURNING 1) "
@@ -181,7 +178,7 @@ async def test_in_a_table_of_locks(shop: Shop) -> None:
     shop.tables.run("INSERT INTO locks VALUES ('of-Ada')")
     queue = shop.queue({"lock": lock, "unlock": unlock})
     async with shop.linked(queue) as link:
-        received = await one(link)
+        received = await receive_one(link)
         assert received.delivery.key == "Grace"
         assert shop.tables.run("SELECT key FROM locks ORDER BY key") == [("of-Ada",), ("of-Grace",)]
         link.stop()
@@ -208,21 +205,19 @@ async def test_in_a_table_of_locks(shop: Shop) -> None:
         ("SELECT 1 / (length(:key) - 6) = 1", "the custom 'lock' statement failed: division by zero"),
     ],
 )
-async def test_a_lock_that_does_not_answer(shop: Shop, lock: str, why: str) -> None:
-    """The claim fails and says so; nothing is claimed, and nothing stays locked."""
+async def test_a_faulty_lock_statement_is_reported_and_claims_nothing(shop: Shop, lock: str, why: str) -> None:
     shop.add("Ada")
     async with shop.linked(shop.queue({"lock": lock})) as link:
-        await until_told(shop, link, why)
+        await until_reported(shop, link, why)
         await until(lambda: not shop.locked)
     assert [row["attempt"] for row in shop.tables.rows()] == [1]
 
 
-async def test_what_was_locked_before_one_that_fails_is_free(shop: Shop) -> None:
-    """In a batch: the claim is one."""
+async def test_a_failed_lock_releases_the_earlier_locks_of_its_batch(shop: Shop) -> None:
     shop.add("Ada", "Eve", "Grace")
     lock = "SELECT pg_try_advisory_lock(hashtext(:key)) AND 1 / (length(:key) - 8) < 9"
     async with shop.linked(shop.queue({"lock": lock}), limit=3, size=3) as link:
-        await until_told(shop, link, "the custom 'lock' statement failed: division by zero")
+        await until_reported(shop, link, "the custom 'lock' statement failed: division by zero")
         await until(lambda: not shop.locked)
 
 
@@ -237,13 +232,15 @@ async def test_what_was_locked_before_one_that_fails_is_free(shop: Shop) -> None
         ("SELECT 1 / (length(:key) - 6) = 1", "the custom 'unlock' statement failed: division by zero"),
     ],
 )
-async def test_an_unlock_that_fails(shop: Shop, caplog: pytest.LogCaptureFixture, unlock: str, why: str) -> None:
-    """S-3.3: what was settled is settled; the connection is closed, so the lock ends; and another one goes on."""
+async def test_a_failed_unlock_closes_the_connection(
+    shop: Shop, caplog: pytest.LogCaptureFixture, unlock: str, why: str
+) -> None:
+    """The settlement persists, closing releases the lock, and a new connection takes over."""
     shop.add("Ada", "Ada")
     queue = shop.queue({"unlock": unlock})
     async with shop.linked(queue) as link:
         for _ in range(2):
-            received = await one(link)
+            received = await receive_one(link)
             with caplog.at_level(logging.WARNING):
                 assert list(await link.settle([order(queue, received, Ack())])) == [None]
         link.stop()
@@ -255,8 +252,7 @@ async def test_an_unlock_that_fails(shop: Shop, caplog: pytest.LogCaptureFixture
     )
 
 
-async def test_a_row_that_is_gone_when_its_key_is_locked(shop: Shop) -> None:
-    """It is passed over, and its key free again."""
+async def test_a_row_deleted_during_locking_is_skipped_and_unlocked(shop: Shop) -> None:
     shop.add("Ada", "Grace")
     shop.tables.run(
         "CREATE FUNCTION locked(key text) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN "
@@ -264,13 +260,13 @@ async def test_a_row_that_is_gone_when_its_key_is_locked(shop: Shop) -> None:
         "RETURN pg_try_advisory_lock(hashtext(key)); END $$"
     )
     async with shop.linked(shop.queue({"lock": "SELECT locked(:key)"})) as link:
-        assert (await one(link)).delivery.key == "Grace"
+        assert (await receive_one(link)).delivery.key == "Grace"
         assert shop.tables.run(KEYS) == shop.tables.run("SELECT ARRAY[hashtext('of-Grace')::oid]")
-    assert shop.told == []
+    assert shop.reports == []
 
 
-async def test_nothing_is_worked_on_whose_lock_has_ended(shop: Shop) -> None:
-    """A key that is not unlocked amid a claim closes the connection: what was won by then is won anew."""
+async def test_rows_are_claimed_again_if_an_unlock_fails_during_the_claim(shop: Shop) -> None:
+    """The failure closes the connection, which releases the locks that the claim had already acquired."""
     shop.add("Ada", "Grace")
     shop.tables.run(
         "CREATE FUNCTION locked(key text) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN "
@@ -279,30 +275,28 @@ async def test_nothing_is_worked_on_whose_lock_has_ended(shop: Shop) -> None:
     )
     unlock = "SELECT :key <> 'of-Grace' AND pg_advisory_unlock(hashtext(:key))"
     async with shop.linked(shop.queue({"lock": "SELECT locked(:key)", "unlock": unlock}), limit=2, size=2) as link:
-        received = await one(link)
+        received = await receive_one(link)
         assert (received.delivery.key, received.delivery.attempt) == ("Ada", 2)
         ada = shop.tables.run("SELECT ARRAY[hashtext('of-Ada')::oid]")
-        await until(lambda: shop.tables.run(KEYS) == ada)  # a session that ends frees one after the other
+        await until(lambda: shop.tables.run(KEYS) == ada)  # An exiting backend releases its locks one by one.
     assert any(
         "the custom 'unlock' statement did not release a key, so the connection was closed" in line
-        for line in shop.told
+        for line in shop.reports
     )
 
 
-async def test_a_row_that_cannot_be_counted(shop: Shop) -> None:
-    """It is passed over and named, its key is free, and the others go on."""
+async def test_a_row_whose_attempt_cannot_be_counted_is_skipped_and_unlocked(shop: Shop) -> None:
     shop.add("Ada", "Grace")
     shop.tables.run("ALTER TABLE jobs ADD CHECK (lane <> 'Ada' OR attempt < 2)")
     async with shop.linked(shop.queue()) as link:
-        assert (await one(link)).delivery.key == "Grace"
-        assert any("row 1 skipped: " in line for line in shop.told)
+        assert (await receive_one(link)).delivery.key == "Grace"
+        assert any("row 1 skipped: " in line for line in shop.reports)
         with psycopg.connect(shop.tables.url) as other:
             assert other.execute("SELECT pg_try_advisory_lock(hashtext('of-Ada'))").fetchone() == (True,)
 
 
 @pytest.mark.parametrize("alter", ["lane TYPE int USING lane::int", "id TYPE int"])
-async def test_a_table_that_is_altered_meanwhile(shop: Shop, alter: str) -> None:
-    """What was prepared for other columns is prepared anew."""
+async def test_statements_are_prepared_again_after_a_schema_change(shop: Shop, alter: str) -> None:
     table: Table[Any] = Table("jobs", id="id", attempt="attempt")
     queue = shop.tables.broker(0.02).queue(
         table, claim=AdvisoryLock("of-{lane}"), custom={"lock": LOCK, "unlock": UNLOCK}
@@ -310,17 +304,16 @@ async def test_a_table_that_is_altered_meanwhile(shop: Shop, alter: str) -> None
     shop.add(*["1"] * 9)
     async with shop.linked(queue) as link:
         for _ in range(9):
-            received = await one(link)
+            received = await receive_one(link)
             assert received.delivery.message["lane"] == "1"
             assert list(await link.settle([order(queue, received, Ack())])) == [None]
         await trio.to_thread.run_sync(shop.tables.run, f"ALTER TABLE jobs ALTER COLUMN {alter}")
         shop.tables.run("INSERT INTO jobs (payload, lane) VALUES ('a', '2')")
-        assert (await one(link)).delivery.message["lane"] in {2, "2"}
-    assert shop.told == []
+        assert (await receive_one(link)).delivery.message["lane"] in {2, "2"}
+    assert shop.reports == []
 
 
-async def test_one_that_cannot_be_prepared(shop: Shop) -> None:
-    """S-12.3."""
+async def test_a_statement_that_cannot_be_prepared_is_refused(shop: Shop) -> None:
     with pytest.raises(LinkRefused, match=r"custom\['unlock'\] cannot be prepared: .*nothing"):
         async with shop.linked(shop.queue({"unlock": "SELECT nothing(:key)"})):
             pass

@@ -1,7 +1,6 @@
-"""What a claim and a settlement read does not grow with the table: PostgreSQL itself counts the pages.
+"""The number of pages that a claim or settlement reads does not grow with the table.
 
-The statements are those that the library runs, explained in a transaction that is rolled back. Seconds prove nothing on
-a busy machine; how many pages were looked at does. Autovacuum is off, so that nothing is tidied up but by the test.
+The tests EXPLAIN the library's statements, because timings are unreliable on a busy machine. Autovacuum is off.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from tests.support.postgres_tables import PostgresTables
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
 MANY = pytest.mark.parametrize("many", [20_000, pytest.param(1_000_000, marks=pytest.mark.long)])
-FORMS = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
+STRATEGIES = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
 FEW = 1_000
-ROOM = 100
-"""So many rows by one claim of the lease form; a row lock has one."""
+CLAIM_LIMIT = 100
+"""Rows per lease claim. A row-lock claim takes one row."""
 
 
 def table(*, leased: bool, marks: bool = True) -> Table[bytes]:
@@ -41,18 +40,18 @@ def table(*, leased: bool, marks: bool = True) -> Table[bytes]:
 
 
 def fill(tables: PostgresTables, rows: int, **columns: str) -> None:
-    """So many rows more, ready if nothing else is said."""
+    """Insert `rows` rows, which are due unless `columns` overrides that."""
     given = {"payload": "'a'", "due": "now() - interval '1 h' + n * interval '1 us'", **columns}
     names, values = ", ".join(given), ", ".join(given.values())
     tables.run(f"INSERT INTO jobs ({names}) SELECT {values} FROM generate_series(1, {rows}) n")  # noqa: S608
 
 
-def tidy(tables: PostgresTables) -> None:
+def vacuum(tables: PostgresTables) -> None:
     tables.run("VACUUM ANALYZE jobs")
 
 
-def made(database: str, queue: Table[bytes]) -> PostgresTables:
-    """The table as the library recommends it."""
+def create_tables(database: str, queue: Table[bytes]) -> PostgresTables:
+    """Create the table from the library's recommended DDL."""
     tables = PostgresTables(database)
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(queue.ddl("postgresql").encode())
@@ -61,9 +60,9 @@ def made(database: str, queue: Table[bytes]) -> PostgresTables:
 
 
 def pages(database: str, statement: str, values: dict[str, Any]) -> int:
-    """How many pages this statement looks at; what it does is undone.
+    """Return the number of pages that the statement reads, and roll it back.
 
-    Planned as for a large table, so that a small one is not read whole, and the two can be compared.
+    Index scans are forced so that the counts for small and large tables are comparable.
     """
     with psycopg.connect(database) as connection:
         for way in ("seqscan", "bitmapscan", "hashjoin", "mergejoin"):
@@ -76,10 +75,10 @@ def pages(database: str, statement: str, values: dict[str, Any]) -> int:
     return int(plan["Shared Hit Blocks"] + plan["Shared Read Blocks"])
 
 
-async def measured(database: str, queue: Table[bytes]) -> dict[str, int]:
-    """Pages for a claim of one row and of many, and for the settlement of what a claim of many has."""
+async def page_counts(database: str, queue: Table[bytes]) -> dict[str, int]:
+    """Return the page counts for claims, settlements and lease renewal."""
     connection = await TrioConnection.open(database)
-    passing = Passing((), frozenset())
+    skipped = Passing((), frozenset())
     if queue.locked_until is None:
         lock = PostgresRowLock(
             queue, None, RowLock(), subscription="test", connect=lambda: TrioConnection.open(database)
@@ -96,9 +95,10 @@ async def measured(database: str, queue: Table[bytes]) -> dict[str, int]:
         )
         await lease.look(connection)
         found = {
-            f"claim of {room}": pages(database, lease.texts.claim, lease._wanted(room, passing)) for room in (1, ROOM)
+            f"claim of {limit}": pages(database, lease.texts.claim, lease._wanted(limit, skipped))
+            for limit in (1, CLAIM_LIMIT)
         }
-        rows = await lease.claim(connection, ROOM, passing)
+        rows = await lease.claim(connection, CLAIM_LIMIT, skipped)
         tokens = [(row[0], row[1], row[2]) for row in rows]
         for name, text in (("finish", lease.texts.finish), ("extend", lease.texts.extend)):
             found[name] = pages(database, text, {**lease._bound(tokens), "lease": 60.0})
@@ -108,53 +108,49 @@ async def measured(database: str, queue: Table[bytes]) -> dict[str, int]:
 
 
 def assert_bounded(small: dict[str, int], large: dict[str, int]) -> None:
-    """Within twice of the smallest, each."""
+    """Check that no page count has more than doubled."""
     assert small.keys() == large.keys()
     assert {name: (small[name], count) for name, count in large.items() if count > 2 * small[name]} == {}
 
 
-@FORMS
+@STRATEGIES
 @MANY
-async def test_ready_finished_and_delayed_rows(
+async def test_page_counts_do_not_grow_with_ready_finished_or_delayed_rows(
     many: int, leased: bool, database: str, report_measurement: Callable[[str], None]
 ) -> None:
-    """A thousand ready rows, then many more; and beside those as many that are finished, and that are not due yet."""
     queue = table(leased=leased)
-    tables = made(database, queue)
+    tables = create_tables(database, queue)
     fill(tables, FEW)
-    tidy(tables)
-    small = await measured(database, queue)
+    vacuum(tables)
+    small = await page_counts(database, queue)
     for name, columns in (
         ("ready", {}),
         ("finished", {"done": "now()"}),
         ("delayed", {"due": "now() + interval '1 day' + n * interval '1 s'"}),
     ):
         fill(tables, many, **columns)
-        tidy(tables)
-        large = await measured(database, queue)
+        vacuum(tables)
+        large = await page_counts(database, queue)
         report_measurement(f"{many:,} {name} more: pages {small} -> {large}")
         assert_bounded(small, large)
 
 
-@FORMS
+@STRATEGIES
 @MANY
-async def test_deletions_without_a_vacuum(
+async def test_only_the_first_claim_reads_unvacuumed_rows(
     many: int, leased: bool, database: str, report_measurement: Callable[[str], None]
 ) -> None:
-    """Dead rows stand at the head of the queue: the first claim meets them all and marks them, the next does not.
-
-    The first reads so many pages of the index, and told is how many; after a VACUUM all is as it was.
-    """
+    """The first claim marks the index entries of deleted rows as dead. VACUUM restores the original cost."""
     queue = table(leased=leased, marks=False)
-    tables = made(database, queue)
+    tables = create_tables(database, queue)
     fill(tables, many + FEW)
-    tidy(tables)
-    small = await measured(database, queue)
+    vacuum(tables)
+    small = await page_counts(database, queue)
     tables.run("DELETE FROM jobs WHERE id <= %s", many)
-    first = await measured(database, queue)
-    second = await measured(database, queue)
+    first = await page_counts(database, queue)
+    second = await page_counts(database, queue)
     report_measurement(f"after {many:,} deletions: pages {small} -> {first}, then {second}")
     assert first["claim of 1"] > second["claim of 1"]
-    assert second["claim of 1"] < many / 100, "an entry of the index that is marked costs no row"
-    tidy(tables)
-    assert_bounded(small, await measured(database, queue))
+    assert second["claim of 1"] < many / 100, "dead index entries should not cause heap reads"
+    vacuum(tables)
+    assert_bounded(small, await page_counts(database, queue))

@@ -1,4 +1,4 @@
-"""The lease form on PostgreSQL: a first look at what `links.sql.sqlite` has tests of, on the real server."""
+"""Basic tests of the lease claim strategy on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 
-async def test_published_claimed_and_settled(database: str) -> None:
-    """S-11.1, S-2.4, S-3.2: in order of publishing; finished rows are deleted, a retry counts at the next claim."""
+async def test_rows_are_claimed_in_publish_order_and_settled(database: str) -> None:
+    """Acked rows are deleted, and a retry is counted by the next claim."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
@@ -34,8 +34,7 @@ async def test_published_claimed_and_settled(database: str) -> None:
     assert tables.row()["locked_until"] is None
 
 
-async def test_at_the_cap_a_row_moves(database: str) -> None:
-    """S-4.5, S-3.9: in one statement, with its attempt and an empty lease."""
+async def test_retry_limit_moves_the_row_to_the_dead_letter_table(database: str) -> None:
     tables = PostgresTables(database).create()
     policy = Policy(max_attempts=1, dead_letter="dead")
     queue = tables.broker().queue(tables.table())
@@ -48,8 +47,7 @@ async def test_at_the_cap_a_row_moves(database: str) -> None:
     assert (dead["payload"], dead["attempt"], dead["locked_until"]) == (b"a", 2, None)
 
 
-async def test_a_row_that_another_one_claimed_is_left_alone(database: str) -> None:
-    """S-5.7: the late holder's settlement is refused, and changes nothing."""
+async def test_settlement_does_not_change_a_row_claimed_by_another_consumer(database: str) -> None:
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a")
@@ -62,8 +60,7 @@ async def test_a_row_that_another_one_claimed_is_left_alone(database: str) -> No
         assert tables.row() == before
 
 
-async def test_what_nobody_began_goes_back_uncounted(database: str) -> None:
-    """The goodbye lets go what is held."""
+async def test_closing_releases_rows_and_counts_only_started_attempts(database: str) -> None:
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a", b"b")

@@ -1,4 +1,4 @@
-"""Transactional mode beside a lease: what a handler writes commits with its row by the token that holds it then."""
+"""Handler transactions with leases: the handler's writes commit with the Ack, provided the lease is still held."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ async def write(delivery: Delivery[Any]) -> None:
         await connection.execute(NOTE, [delivery.body])
 
 
-# --- the lease beside it
+# --- lease renewal and loss
 
 
-async def test_the_lease_is_renewed_beside_it_and_the_ack_takes_the_token_as_it_is_then(tables: PostgresTables) -> None:
-    """S-8.3, S-5.5: no renewal waits for the transaction, none is in its way."""
+async def test_the_lease_is_renewed_during_the_transaction(tables: PostgresTables) -> None:
+    """Neither blocks the other, and the Ack uses the renewed token."""
     expiries: list[Any] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -81,7 +81,6 @@ async def test_the_lease_is_renewed_beside_it_and_the_ack_takes_the_token_as_it_
 
 
 async def test_a_lost_lease_cancels_the_handler_and_nothing_is_written(tables: PostgresTables) -> None:
-    """K-96, S-8.3: somebody else has the row; what the handler wrote is rolled back, the row is theirs."""
     cancelled: list[bool] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -98,12 +97,11 @@ async def test_a_lost_lease_cancels_the_handler_and_nothing_is_written(tables: P
     async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
         await until(lambda: runtime.ledger("jobs").superseded, 15)
         await until(lambda: not backends(tables, "state = 'idle in transaction'"))
-    assert cancelled == [False], "it was cancelled before its connection was closed"
+    assert cancelled == [False], "the handler should be cancelled before its connection closes"
     assert (notes(tables), tables.row()["attempt"]) == ([], 9)
 
 
-async def test_a_lease_that_was_lost_unseen_is_found_out_by_the_ack(tables: PostgresTables) -> None:
-    """S-8.3: 0 rows were touched: everything is rolled back, the row is as somebody else has left it."""
+async def test_ack_detects_a_lost_lease_and_rolls_back(tables: PostgresTables) -> None:
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         await write(received.delivery)
@@ -113,29 +111,28 @@ async def test_a_lease_that_was_lost_unseen_is_found_out_by_the_ack(tables: Post
         assert (notes(tables), tables.row()["attempt"]) == ([], 9)
 
 
-async def test_what_an_ack_ends_and_what_not_are_settled_by_one_call(tables: PostgresTables) -> None:
-    """S-8.1, S-8.2: one with a transaction is acked, another put back, a third has none; each has its own verdict."""
+async def test_one_call_settles_deliveries_with_and_without_transactions(tables: PostgresTables) -> None:
     tables.add(b"b", b"c")
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
         received = await link.receive(3)
         for each in received[:2]:
             await write(each.delivery)
-        orders = finish(received)
+        settlements = finish(received)
         outcomes: list[Outcome] = [Ack(), Retry(), Drop()]
-        for each, outcome in zip(orders, outcomes, strict=True):
+        for each, outcome in zip(settlements, outcomes, strict=True):
             each.plan = queue.decide(outcome, each.received.delivery, Policy())
-        assert list(await link.settle(orders)) == [None, None, None]
+        assert list(await link.settle(settlements)) == [None, None, None]
         assert notes(tables) == [b"a"]
         assert [(row["payload"], row["locked_until"]) for row in tables.rows()] == [(b"b", None)]
 
 
-# --- what the Ack cannot do
+# --- failures of the Ack
 
 
 @pytest.mark.parametrize("returns", ["RETURN NULL", "RAISE 'closed'"])
-async def test_a_verb_that_is_not_applied_waits_with_the_writes(tables: PostgresTables, returns: str) -> None:
-    """DESIGN 3.8: it is said again in the same transaction, the lease kept, the handler not called again."""
+async def test_a_failed_ack_is_retried_in_the_same_transaction(tables: PostgresTables, returns: str) -> None:
+    """The lease is renewed meanwhile, and the handler is not called again."""
     calls = 0
     tables.run(f"CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {returns}; END $$")
     tables.run("CREATE TRIGGER no BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION no()")
@@ -151,16 +148,15 @@ async def test_a_verb_that_is_not_applied_waits_with_the_writes(tables: Postgres
         before = tables.row()["locked_until"]
         await until(lambda: tables.row()["locked_until"] > before)
         assert notes(tables) == []
-        # it waits for a verb that is being said again
+        # Use a thread, because DROP TRIGGER waits for any settlement retry in progress.
         await trio.to_thread.run_sync(tables.run, "DROP TRIGGER no ON jobs")
         await until(lambda: runtime.ledger("jobs").acked, 15)
     assert (calls, notes(tables), tables.rows()) == (1, [b"a"], [])
 
 
-async def test_a_row_that_another_transaction_has_locked_is_waited_for_by_saying_it_again(
+async def test_ack_of_a_locked_row_does_not_block_and_can_be_retried(
     tables: PostgresTables,
 ) -> None:
-    """S-8.3: nothing waits for a lock; then the same transaction finishes it."""
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         await write(received.delivery)
@@ -173,10 +169,10 @@ async def test_a_row_that_another_transaction_has_locked_is_waited_for_by_saying
         assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
-async def test_a_lock_that_is_left_at_once_costs_nothing(
+async def test_ack_of_a_briefly_locked_row_is_retried_within_the_call(
     tables: PostgresTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-8.3: another's claim has the row for its own length; the ack is said again within the call."""
+    """Another consumer's claim can lock the row for the duration of one statement."""
     holds = PostgresLease.holds
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
@@ -184,8 +180,8 @@ async def test_a_lock_that_is_left_at_once_costs_nothing(
         with psycopg.connect(tables.url) as other:
             other.execute("SELECT FROM jobs FOR UPDATE")
 
-            async def held(form: PostgresLease, connection: Any, tokens: Sequence[Any]) -> set[int]:
-                ours = await holds(form, connection, tokens)
+            async def held(prepared: PostgresLease, connection: Any, tokens: Sequence[Any]) -> set[int]:
+                ours = await holds(prepared, connection, tokens)
                 other.rollback()
                 return ours
 
@@ -194,8 +190,8 @@ async def test_a_lock_that_is_left_at_once_costs_nothing(
     assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
-async def test_a_constraint_that_fails_at_commit_rolls_both_back(tables: PostgresTables) -> None:
-    """S-8.3: the row comes back when its lease ends, and the handler writes what fits."""
+async def test_a_failed_commit_rolls_back_the_writes_and_the_ack(tables: PostgresTables) -> None:
+    """The row is redelivered when its lease expires."""
     tables.run("ALTER TABLE notes ADD UNIQUE (body) DEFERRABLE INITIALLY DEFERRED")
     tables.run(NOTE, b"a")
     calls = 0
@@ -213,8 +209,7 @@ async def test_a_constraint_that_fails_at_commit_rolls_both_back(tables: Postgre
     assert (notes(tables), tables.rows()) == ([b"a", b"b"], [])
 
 
-async def test_what_a_handler_has_set_is_not_what_its_row_is_settled_by(tables: PostgresTables) -> None:
-    """S-8.1: a role without rights, and a path to another table of that name, are the handler's own."""
+async def test_the_handlers_role_and_search_path_do_not_affect_settlement(tables: PostgresTables) -> None:
     tables.run("DO $$ BEGIN CREATE ROLE nobody_at_all; EXCEPTION WHEN duplicate_object THEN NULL; END $$")
     tables.run("CREATE SCHEMA other")
     tables.run("CREATE TABLE other.jobs (LIKE jobs)")
@@ -229,11 +224,10 @@ async def test_what_a_handler_has_set_is_not_what_its_row_is_settled_by(tables: 
         assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
-# --- a connection that breaks
+# --- connection loss
 
 
-async def test_a_backend_that_was_terminated_behind_the_block_has_written_nothing(tables: PostgresTables) -> None:
-    """S-8.3: the Ack finds nothing to commit; the row is not finished, and is handled again."""
+async def test_connection_loss_after_the_block_rolls_back_and_redelivers(tables: PostgresTables) -> None:
     calls = 0
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -250,8 +244,8 @@ async def test_a_backend_that_was_terminated_behind_the_block_has_written_nothin
     assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
-async def test_a_backend_that_is_terminated_within_the_block_is_the_handlers_to_see(tables: PostgresTables) -> None:
-    """Its error is a failure as any other, and the row is settled by the policy at once."""
+async def test_connection_loss_inside_the_block_raises_in_the_handler(tables: PostgresTables) -> None:
+    """The policy treats the failure like any other handler error."""
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
@@ -267,20 +261,20 @@ async def test_a_backend_that_is_terminated_within_the_block_is_the_handlers_to_
     assert (notes(tables), tables.rows()) == ([], [])
 
 
-SLOWLY = (
+SLOW_COMMIT = (
     "CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(1); RETURN NULL; END $$",
     (
         "CREATE CONSTRAINT TRIGGER slowly AFTER INSERT ON notes DEFERRABLE INITIALLY DEFERRED "
         "FOR EACH ROW EXECUTE FUNCTION slowly()"
     ),
 )
-"""COMMIT takes a second, so that a test can act amid it."""
+"""Makes COMMIT take a second, so that a test can act while it runs."""
 
 
 @pytest.mark.parametrize("cut", [True, False], ids=["answer_lost", "terminated"])
-async def test_a_commit_whose_answer_is_lost_is_unknown(tables: PostgresTables, *, cut: bool) -> None:
-    """S-8.3, OQ-S7: both stand or neither; which of it, the verdict does not say."""
-    for statement in SLOWLY:
+async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, cut: bool) -> None:
+    """The writes and the Ack either both persist or both roll back."""
+    for statement in SLOW_COMMIT:
         tables.run(statement.replace("pg_sleep(1)", "pg_advisory_xact_lock(7)"))
     parts = urlsplit(tables.url)
     async with faulty_network(parts.hostname or "", parts.port or 5432) as network:
@@ -303,13 +297,12 @@ async def test_a_commit_whose_answer_is_lost_is_unknown(tables: PostgresTables, 
                 assert isinstance(verdict, SettlementUnknown)
                 gate.close()
                 await until(lambda: not backends(tables, "query = 'COMMIT'"))
-                stands = [b"a"] if cut else []
-                assert (notes(tables), len(tables.rows())) == (stands, 1 - len(stands))
+                committed = [b"a"] if cut else []
+                assert (notes(tables), len(tables.rows())) == (committed, 1 - len(committed))
 
 
-async def test_a_commit_that_takes_longer_than_the_goodbye_is_unknown(tables: PostgresTables) -> None:
-    """DESIGN 4: the shield has an end; the connection is closed."""
-    for statement in SLOWLY:
+async def test_a_commit_that_exceeds_the_close_timeout_is_unknown(tables: PostgresTables) -> None:
+    for statement in SLOW_COMMIT:
         tables.run(statement.replace("pg_sleep(1)", "pg_sleep(60)"))
     queue = tables.broker().queue(tables.table())
     async with queue.broker.connect(), queue.attach("test", lambda *_: None, 2.0) as link:
@@ -322,9 +315,8 @@ async def test_a_commit_that_takes_longer_than_the_goodbye_is_unknown(tables: Po
         assert (notes(tables), len(tables.rows())) == ([], 1)
 
 
-async def test_a_cancellation_amid_the_commit_says_what_became_of_it(tables: PostgresTables) -> None:
-    """DESIGN 4: shielded for a goodbye, so the verdict is true."""
-    for statement in SLOWLY:
+async def test_commit_is_shielded_from_cancellation(tables: PostgresTables) -> None:
+    for statement in SLOW_COMMIT:
         tables.run(statement.replace("pg_sleep(1)", "pg_sleep(0.3)"))
     verdicts: list[Any] = []
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -339,8 +331,7 @@ async def test_a_cancellation_amid_the_commit_says_what_became_of_it(tables: Pos
 # --- connections
 
 
-async def test_two_deliveries_in_work_have_two_connections(tables: PostgresTables) -> None:
-    """S-8.5: neither sees what the other one has written, and each commits by itself."""
+async def test_concurrent_deliveries_use_separate_connections(tables: PostgresTables) -> None:
     tables.add(b"b")
     pids: list[int] = []
     met = trio.Event()
@@ -364,8 +355,7 @@ async def test_two_deliveries_in_work_have_two_connections(tables: PostgresTable
     assert notes(tables) == [b"a"]
 
 
-async def test_each_delivery_of_a_batch_has_its_own(tables: PostgresTables) -> None:
-    """S-6.3: each settles alone, so each has its own transaction and its own outcome."""
+async def test_each_delivery_of_a_batch_has_its_own_transaction(tables: PostgresTables) -> None:
     tables.add(b"b", b"c")
 
     async def handler(batch: Sequence[Delivery[bytes]]) -> list[Outcome]:
@@ -380,8 +370,7 @@ async def test_each_delivery_of_a_batch_has_its_own(tables: PostgresTables) -> N
     assert notes(tables) == [b"a", b"c"]
 
 
-async def test_the_next_delivery_gets_the_connection_as_if_it_were_new(tables: PostgresTables) -> None:
-    """S-8.5: one after the other needs one; what a handler has set, locked, made or prepared is not the next one's."""
+async def test_a_connection_is_reset_before_reuse(tables: PostgresTables) -> None:
     tables.add(b"b", b"c")
     pids: list[int] = []
     fresh: list[Any] = []
@@ -414,8 +403,8 @@ async def test_the_next_delivery_gets_the_connection_as_if_it_were_new(tables: P
     }
 
 
-async def test_an_isolation_that_cannot_see_a_renewal_is_not_taken(tables: PostgresTables) -> None:
-    """S-8.6: READ COMMITTED whatever the database says; so the Ack sees the lease as it was renewed."""
+async def test_the_transaction_ignores_the_default_isolation_level(tables: PostgresTables) -> None:
+    """The Ack needs READ COMMITTED to see the renewed lease."""
     name = urlsplit(tables.url).path.lstrip("/")
     tables.run(f'ALTER DATABASE "{name}" SET default_transaction_isolation = serializable')
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -426,10 +415,10 @@ async def test_an_isolation_that_cannot_see_a_renewal_is_not_taken(tables: Postg
     assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
-async def test_where_the_server_has_no_connection_left_the_handler_is_told(
+async def test_reaching_the_connection_limit_raises_in_the_handler(
     tables: PostgresTables, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S-8.5: a clear error, answered by the policy; with a free connection the next try goes well."""
+    """The policy retries the delivery, which succeeds once a connection is available."""
     tables.run("DO $$ BEGIN CREATE ROLE few LOGIN PASSWORD 'few'; EXCEPTION WHEN duplicate_object THEN NULL; END $$")
     tables.run("GRANT ALL ON ALL TABLES IN SCHEMA public TO few")
     tables.run("ALTER ROLE few CONNECTION LIMIT 2")
@@ -442,7 +431,7 @@ async def test_where_the_server_has_no_connection_left_the_handler_is_told(
             await write(delivery)
         except OperationFailed as error:
             errors.append(error)
-            tables.run("ALTER ROLE few CONNECTION LIMIT 4")  # one that was refused may count for a while
+            tables.run("ALTER ROLE few CONNECTION LIMIT 4")  # A refused connection may briefly count too.
             raise
 
     queue = SqlBroker(url, poll_interval=0.05).queue(tables.table())
@@ -458,19 +447,19 @@ async def test_where_the_server_has_no_connection_left_the_handler_is_told(
 
 
 async def test_no_connection_outlives_the_link(tables: PostgresTables) -> None:
-    """S-8.5: neither one that is free, nor one that is still lent."""
+    """Both idle connections and those in use by a handler are closed."""
     tables.add(b"b", b"c")
     queue = tables.broker().queue(tables.table())
     async with queue.broker.connect():
         async with queue.attach("test", lambda *_: None, 5.0) as link:
             first, second, third = await link.receive(3)
-            async with transaction(first.delivery) as free:  # it is held here, so that it is not closed by itself
+            async with transaction(first.delivery) as free:  # The reference prevents garbage collection.
                 await free.execute(NOTE, [b"a"])
             assert list(await link.settle(finish([first]))) == [None]
-            lent = transaction(second.delivery)
-            connection = await lent.__aenter__()
+            context = transaction(second.delivery)
+            connection = await context.__aenter__()
             await connection.execute(NOTE, [b"b"])
-            assert connection.info.backend_pid == free.info.backend_pid, "one was free"
+            assert connection.info.backend_pid == free.info.backend_pid, "the idle connection should be reused"
             async with transaction(third.delivery) as third_one:
                 assert third_one.info.backend_pid != free.info.backend_pid
             assert list(await link.settle(finish([third]))) == [None]
@@ -478,14 +467,13 @@ async def test_no_connection_outlives_the_link(tables: PostgresTables) -> None:
         await until(lambda: backends(tables) == 2)
         with pytest.raises((TransactionUsageError, psycopg.OperationalError)):
             await connection.execute("SELECT 1")
-        await lent.__aexit__(None, None, None)
+        await context.__aexit__(None, None, None)
     assert (notes(tables), tables.row()["locked_until"]) == ([b"a"], None)
 
 
-async def test_what_is_forgotten_while_it_is_begun_is_not_lent(
+async def test_opening_a_transaction_fails_if_the_delivery_is_settled_meanwhile(
     tables: PostgresTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S-8.4: the delivery was settled before its connection was there."""
     execute: Any = TrioConnection.execute
     begins, settled = trio.Event(), trio.Event()
 
@@ -512,12 +500,11 @@ async def test_what_is_forgotten_while_it_is_begun_is_not_lent(
     await until(lambda: backends(tables) == 0)
 
 
-# --- weather
+# --- fault injection
 
 
-async def test_every_row_is_handled_and_written_once_whatever_breaks(tables: PostgresTables) -> None:
-    """S-8.1: row and note change together, so in any weather each row has one note: not none, not two."""
-    dice = random.Random(7)  # noqa: S311 -- weather, not secrecy
+async def test_each_row_is_written_exactly_once_under_random_faults(tables: PostgresTables) -> None:
+    rng = random.Random(7)  # noqa: S311 -- not used for security
     tables.run("DELETE FROM jobs")
     bodies = [b"%03d" % number for number in range(sized(fast=40, full=40, long=80))]
     tables.add(*bodies)
@@ -525,23 +512,23 @@ async def test_every_row_is_handled_and_written_once_whatever_breaks(tables: Pos
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         async with transaction(delivery) as connection:
             await connection.execute(NOTE, [delivery.body])
-            await trio.sleep(dice.uniform(0, 0.03))
-        if dice.random() < 0.2:
+            await trio.sleep(rng.uniform(0, 0.03))
+        if rng.random() < 0.2:
             raise ValueError("bad luck")
-        return Retry() if dice.random() < 0.2 else Ack()
+        return Retry() if rng.random() < 0.2 else Ack()
 
     for _ in range(sized(fast=4, full=4, long=12)):
         queue = tables.broker().queue(tables.table(), claim=Lease(0.8))
-        told = Subscription(queue, handler, policy=Policy(on_error=Retry()), concurrency=4)
+        subscription = Subscription(queue, handler, policy=Policy(on_error=Retry()), concurrency=4)
         broken = 0
         with trio.fail_after(60), trio.CancelScope() as scope:
-            async with open_runtime(told, close_timeout=2.0):
+            async with open_runtime(subscription, close_timeout=2.0):
                 while True:
-                    await trio.sleep(dice.uniform(0.02, 0.2))
-                    which = dice.choice(["state = 'idle in transaction'", "state = 'active'", "state = 'idle'"])
+                    await trio.sleep(rng.uniform(0.02, 0.2))
+                    which = rng.choice(["state = 'idle in transaction'", "state = 'active'", "state = 'idle'"])
                     broken += bool(terminate(tables, which))
-                    if broken >= 3:  # cancel amid anything
-                        scope.deadline = min(scope.deadline, trio.current_time() + dice.uniform(0, 0.2))
+                    if broken >= 3:  # Cancel at an arbitrary point.
+                        scope.deadline = min(scope.deadline, trio.current_time() + rng.uniform(0, 0.2))
         both = tables.run("SELECT body FROM notes UNION ALL SELECT payload FROM jobs ORDER BY 1")
         assert [body for (body,) in both] == bodies
     queue = tables.broker().queue(tables.table(), claim=Lease(0.8))

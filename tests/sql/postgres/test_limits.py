@@ -1,4 +1,4 @@
-"""Both forms where something is in their way: a time limit of the server, a lock, a table that is gone, size."""
+"""Leases and row locks under server timeouts, competing locks, dropped tables and large payloads."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.support.sqlite_fixtures import broker_of, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-FORMS = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
+STRATEGIES = pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
 
 
-def limited(database: str, setting: str) -> None:
-    """For every session that begins from now on."""
+def set_default(database: str, setting: str) -> None:
+    """Apply a setting to all future sessions of the database."""
     PostgresTables(database).run(f'ALTER DATABASE "{database.rpartition("/")[2]}" SET {setting}')
 
 
@@ -27,11 +27,13 @@ def queue_of(tables: PostgresTables, lease: float = 30.0) -> SqlQueue[bytes]:
     return tables.broker(0.05).queue(tables.table(), claim=Lease(lease) if tables.leased else None)
 
 
-@FORMS
-async def test_a_statement_timeout_kills_a_claim(leased: bool, database: str, caplog: pytest.LogCaptureFixture) -> None:
-    """S-2.10: it is told with the server's words, the row is as it was, and when there is time again it is claimed."""
+@STRATEGIES
+async def test_a_claim_is_retried_after_a_statement_timeout(
+    leased: bool, database: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The server's error is logged, and no attempt is counted."""
     tables = PostgresTables(database, leased=leased).create()
-    limited(database, "statement_timeout = '2s'")
+    set_default(database, "statement_timeout = '2s'")
     calls: list[int] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -39,7 +41,7 @@ async def test_a_statement_timeout_kills_a_claim(leased: bool, database: str, ca
 
     async with open_runtime(Subscription(queue_of(tables), handler, name="billing")) as runtime:
         with psycopg.connect(database) as other:
-            # it waits for a claim that is under way
+            # Use a thread, because LOCK TABLE waits for any claim in progress.
             await trio.to_thread.run_sync(other.execute, b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             other.execute(b"INSERT INTO jobs (payload) VALUES ('a')")
             await until(lambda: "due to statement timeout" in caplog.text, 15)
@@ -50,12 +52,13 @@ async def test_a_statement_timeout_kills_a_claim(leased: bool, database: str, ca
     assert tables.rows() == []
 
 
-async def test_a_transaction_that_is_idle_too_long_is_told(database: str, caplog: pytest.LogCaptureFixture) -> None:
-    """idle_in_transaction_session_timeout: the handler is cancelled at once, the log says why, the row is as it was."""
+async def test_an_idle_in_transaction_timeout_cancels_the_handler(
+    database: str, caplog: pytest.LogCaptureFixture
+) -> None:
     tables = PostgresTables(database, leased=False).create()
     tables.add(b"a")
     before = tables.row()
-    limited(database, "idle_in_transaction_session_timeout = '2s'")  # the second try has to be done within it
+    set_default(database, "idle_in_transaction_session_timeout = '2s'")  # The second attempt must finish in this time.
     ends: list[str] = []
 
     async def handler(_: Delivery[bytes]) -> None:
@@ -73,9 +76,8 @@ async def test_a_transaction_that_is_idle_too_long_is_told(database: str, caplog
     assert "idle-in-transaction timeout" in caplog.text
 
 
-@FORMS
-async def test_a_table_that_is_dropped_and_made_again(leased: bool, database: str) -> None:
-    """DESIGN 6, SQL: the refusal names it; made again, its rows are handled, and what was in hand is nobody's now."""
+@STRATEGIES
+async def test_consuming_resumes_after_the_table_is_recreated(leased: bool, database: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     seen: list[bytes] = []
 
@@ -85,7 +87,7 @@ async def test_a_table_that_is_dropped_and_made_again(leased: bool, database: st
     async with open_runtime(Subscription(queue_of(tables), handler)) as runtime:
         tables.add(b"before")
         await until(lambda: runtime.ledger("jobs").acked == 1, 20)
-        await trio.to_thread.run_sync(tables.run, "DROP TABLE jobs, dead")  # it waits for a claim that is under way
+        await trio.to_thread.run_sync(tables.run, "DROP TABLE jobs, dead")  # Waits for any claim in progress.
         await until(lambda: "there is no such table" in str(runtime.statistics()["jobs"]), 20)
         tables.create()
         tables.add(b"after")
@@ -94,29 +96,28 @@ async def test_a_table_that_is_dropped_and_made_again(leased: bool, database: st
     assert tables.rows() == []
 
 
-@FORMS
-async def test_megabytes_from_publishing_to_the_dead_letter(leased: bool, database: str) -> None:
-    """Whole, through the runtime: published, handled twice and moved, beside small ones."""
+@STRATEGIES
+async def test_a_large_payload_is_delivered_and_dead_lettered_intact(leased: bool, database: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     body = bytes(range(256)) * (sized(fast=4, full=4, long=50) * 4096)
-    whole: list[bool] = []
+    intact: list[bool] = []
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         if len(delivery.body) < 10:
             return Ack()
-        whole.append(delivery.body == body)
+        intact.append(delivery.body == body)
         return Retry()
 
     queue = queue_of(tables)
     policy = Policy(max_attempts=2, dead_letter="dead")
     subscription = Subscription(queue, handler, policy=policy, concurrency=2)
-    async with open_runtime(subscription, close_timeout=30.0) as runtime:  # for a settlement that moves so much
+    async with open_runtime(subscription, close_timeout=30.0) as runtime:  # Moving the large row is slow.
         publisher = broker_of(queue).publisher(tables.table())
         with trio.fail_after(60):
             await publisher.publish_many([b"small", body, b"small too"])
         await until(lambda: runtime.ledger("jobs").dead_lettered == 1, 60)
         await until(lambda: runtime.ledger("jobs").acked == 2, 10)
-    assert (whole, tables.rows()) == ([True, True], [])
+    assert (intact, tables.rows()) == ([True, True], [])
     ((moved,),) = tables.run("SELECT payload FROM dead")
     assert moved == body
 
@@ -128,10 +129,10 @@ LOCKS = {
 
 
 @pytest.mark.parametrize("lock", LOCKS)
-async def test_one_locked_row_keeps_no_other_lease_from_being_renewed(lock: str, database: str) -> None:
-    """DESIGN 6, SQL: a handler locks its own row on a connection of its own, while leases are renewed.
+async def test_a_locked_row_does_not_block_the_renewal_of_other_leases(lock: str, database: str) -> None:
+    """A handler locks its row from a separate connection.
 
-    What an insert needs does not conflict with a renewal; what a FOR UPDATE has is skipped, and costs its own lease.
+    A foreign-key lock does not conflict with renewal. A row locked FOR UPDATE is skipped and loses its lease.
     """
     tables = PostgresTables(database).create()
     tables.run("CREATE TABLE notes (job bigint REFERENCES jobs ON DELETE CASCADE)")

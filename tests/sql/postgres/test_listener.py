@@ -1,4 +1,4 @@
-"""Wake-ups by LISTEN and NOTIFY: what another process publishes is there at once, and nothing hangs on it."""
+"""LISTEN/NOTIFY wakes consumers in other processes, and delivery continues if it fails."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, o
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-LEGAL = "postgresql://me:secret@host/db"
+VALID_URL = "postgresql://me:secret@host/db"
 NEVER = 600.0
-"""Seconds between two polls: what comes within a test was not found by one."""
+"""A poll interval so long that no test can find a row by polling."""
 LISTENERS = "FROM pg_stat_activity WHERE query LIKE 'LISTEN%' AND state = 'idle' AND datname = current_database()"
 
 
@@ -38,8 +38,8 @@ def broker(tables: PostgresTables, **given: Any) -> SqlBroker:
     return SqlBroker(tables.url, poll_interval=NEVER, listen_notify=True, **given)
 
 
-async def arrives(link: Any, *expected: bytes) -> None:
-    """These come, in this order, and are settled."""
+async def assert_receives(link: Any, *expected: bytes) -> None:
+    """Receive and settle the expected bodies, in order."""
     with trio.fail_after(10):
         for body in expected:
             received = await link.receive(1)
@@ -48,12 +48,12 @@ async def arrives(link: Any, *expected: bytes) -> None:
 
 
 async def listening(tables: PostgresTables, count: int = 1) -> None:
-    """Wait until so many sessions of ours listen."""
+    """Wait until `count` sessions are listening."""
     await until(lambda: tables.run(f"SELECT count(*) {LISTENERS}") == [(count,)], within=10)
 
 
-async def idle(link: Any) -> None:
-    """It has looked, and waits."""
+async def assert_idle(link: Any) -> None:
+    """Let the link poll, and check that it delivers nothing."""
     with trio.move_on_after(0.15) as scope:
         await link.receive(1)
     assert scope.cancelled_caught
@@ -61,106 +61,103 @@ async def idle(link: Any) -> None:
 
 @asynccontextmanager
 async def notified(url: str, channel: str, least: int = 0) -> AsyncGenerator[list[str], None]:
-    """What somebody else hears on a channel during the block, and behind it until there are so many, and a moment."""
-    heard: list[str] = []
+    """Collect the payloads sent on `channel`. On exit, wait for `least` of them and briefly for any more."""
+    payloads: list[str] = []
 
-    def hear() -> None:
+    def collect() -> None:
         end = time.monotonic() + 10
         while True:
-            heard.extend(each.payload for each in connection.notifies(timeout=0.5))
-            if len(heard) >= least or time.monotonic() > end:
+            payloads.extend(each.payload for each in connection.notifies(timeout=0.5))
+            if len(payloads) >= least or time.monotonic() > end:
                 return
 
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(f'LISTEN "{channel}"'.encode())
-        yield heard
-        await trio.to_thread.run_sync(hear)
+        yield payloads
+        await trio.to_thread.run_sync(collect)
 
 
 # --- from process to process
 
 
 @pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
-async def test_what_another_process_publishes_is_there_at_once(database: str, leased: bool) -> None:
-    """S-9.2, S-9.3: one by one, and many at once; nobody polls."""
+async def test_a_publish_by_another_broker_wakes_the_consumer(database: str, leased: bool) -> None:
     tables = PostgresTables(database, leased=leased).create()
-    elsewhere = broker(tables)
-    async with open_link(broker(tables).queue(tables.table())) as link, elsewhere.connect():
+    producer = broker(tables)
+    async with open_link(broker(tables).queue(tables.table())) as link, producer.connect():
         await listening(tables)
-        await idle(link)
-        publisher = elsewhere.publisher(tables.table())
+        await assert_idle(link)
+        publisher = producer.publisher(tables.table())
         for body in (b"a", b"b"):
             await publisher.publish(body)
-            await arrives(link, body)
+            await assert_receives(link, body)
         await publisher.publish_many([b"c", b"d"])
-        await arrives(link, b"c", b"d")
+        await assert_receives(link, b"c", b"d")
 
 
-async def test_a_group_is_told_apart_and_nothing_means_all(database: str) -> None:
-    """S-9.2: the payload is the group; an empty one wakes every group of the table."""
+async def test_a_notification_wakes_its_group_or_all_groups_if_empty(database: str) -> None:
     tables = PostgresTables(database, grouped=True).create()
-    service, elsewhere = broker(tables), broker(tables)
+    service, producer = broker(tables), broker(tables)
     queues = [service.queue(tables.table(), group=name) for name in ("one", "two")]
-    async with service.connect(), elsewhere.connect(), attached(queues[0]) as one, attached(queues[1]) as two:
+    async with service.connect(), producer.connect(), attached(queues[0]) as one, attached(queues[1]) as two:
         await listening(tables)
-        await idle(one)
-        await idle(two)
+        await assert_idle(one)
+        await assert_idle(two)
         tables.add(b"unheard", group="two")
-        await elsewhere.publisher(tables.table(), group="one").publish(b"a")
-        await arrives(one, b"a")
-        await idle(two)
+        await producer.publisher(tables.table(), group="one").publish(b"a")
+        await assert_receives(one, b"a")
+        await assert_idle(two)
         tables.add(b"b", group="one")
         tables.run("SELECT pg_notify('jobs', '')")
-        await arrives(one, b"b")
-        await arrives(two, b"unheard")
+        await assert_receives(one, b"b")
+        await assert_receives(two, b"unheard")
 
 
 async def test_a_schema_is_part_of_the_channel(database: str) -> None:
-    """S-9.2: the qualified name, in which `public` is left out; quotes, dots and percent signs are no matter."""
+    """The channel is the qualified table name without `public`, and may contain special characters."""
     tables = PostgresTables(database).create()
     name = 'odd "%s" schema.Jobs%'
     tables.run('CREATE SCHEMA "odd ""%s"" schema"')
     tables.run('CREATE TABLE "odd ""%s"" schema"."Jobs%" (LIKE jobs INCLUDING ALL)')
-    service, elsewhere = broker(tables), broker(tables)
-    async with service.connect(), elsewhere.connect():
+    service, producer = broker(tables), broker(tables)
+    async with service.connect(), producer.connect():
         for here, there in ((name, name), ("jobs", "public.jobs")):
             async with attached(service.queue(tables.table(here))) as link:
-                await idle(link)
-                await elsewhere.publisher(tables.table(there)).publish(b"a")
-                await arrives(link, b"a")
+                await assert_idle(link)
+                await producer.publisher(tables.table(there)).publish(b"a")
+                await assert_receives(link, b"a")
 
 
-async def test_a_queue_that_attaches_later_is_heard_of_too(database: str) -> None:
-    """Each table's channel is listened to from its attaching on; what came before it is found by the first look."""
+async def test_a_queue_attached_later_receives_notifications(database: str) -> None:
     tables = PostgresTables(database).create()
-    service, elsewhere = broker(tables), broker(tables)
-    async with service.connect(), elsewhere.connect(), attached(service.queue(tables.table())) as first:
+    service, producer = broker(tables), broker(tables)
+    async with service.connect(), producer.connect(), attached(service.queue(tables.table())) as first:
         await listening(tables)
-        for _ in range(2):  # a second attaching, too
+        for _ in range(2):  # Cover reattaching too.
             async with attached(service.queue(tables.table("dead"))) as second:
-                await idle(second)
-                await elsewhere.publisher(tables.table("dead")).publish(b"a")
-                await arrives(second, b"a")
-        await elsewhere.publisher(tables.table()).publish(b"b")
-        await arrives(first, b"b")
-        assert tables.run(f"SELECT count(*) {LISTENERS}") == [(1,)]  # one connection for all
+                await assert_idle(second)
+                await producer.publisher(tables.table("dead")).publish(b"a")
+                await assert_receives(second, b"a")
+        await producer.publisher(tables.table()).publish(b"b")
+        await assert_receives(first, b"b")
+        assert tables.run(f"SELECT count(*) {LISTENERS}") == [(1,)]  # All channels share one connection.
 
 
 async def test_one_notification_for_many_rows(database: str) -> None:
-    """Once for `publish_many`; and what is published side by side is told together, the last row not before it."""
+    """`publish_many` notifies once, and concurrent publishes share notifications without leaving a row unannounced."""
     tables = PostgresTables(database).create()
-    elsewhere = broker(tables)
-    async with elsewhere.connect(), open_link(broker(tables).queue(tables.table())) as link:
+    producer = broker(tables)
+    async with producer.connect(), open_link(broker(tables).queue(tables.table())) as link:
         await listening(tables)
-        await idle(link)
-        publisher = elsewhere.publisher(tables.table())
-        async with notified(database, "jobs", 1) as heard:
+        await assert_idle(link)
+        publisher = producer.publisher(tables.table())
+        async with notified(database, "jobs", 1) as payloads:
             await publisher.publish_many([b"%d" % number for number in range(100)])
-        assert heard == [""]
-        async with notified(database, "jobs", 1) as heard, trio.open_nursery() as nursery:
+        assert payloads == [""]
+        async with notified(database, "jobs", 1) as payloads, trio.open_nursery() as nursery:
             for number in range(100, 200):
                 nursery.start_soon(publisher.publish, b"%d" % number)
-        assert 1 <= len(heard) <= 3
+        assert 1 <= len(payloads) <= 3
         found: list[bytes] = []
         with trio.fail_after(10):
             while len(found) < 200:
@@ -170,35 +167,34 @@ async def test_one_notification_for_many_rows(database: str) -> None:
     assert sorted(map(int, found)) == list(range(200))
 
 
-async def test_what_a_row_becomes_later_is_not_told(database: str) -> None:
-    """A retry, a delay or a move wakes this process alone: others find it by polling."""
+async def test_settlement_sends_no_notification(database: str) -> None:
+    """A retry, delay or move wakes only this process. Other processes find the row by polling."""
     tables = PostgresTables(database).create()
     queue = broker(tables).queue(tables.table())
     tables.add(b"a")
-    async with open_link(queue) as link, notified(database, "jobs") as heard:
+    async with open_link(queue) as link, notified(database, "jobs") as payloads:
         (received,) = await link.receive(1)
         await link.settle([order(queue, received, RetryAfter(0.1))])
-        await arrives(link, b"a")
-    assert heard == []
+        await assert_receives(link, b"a")
+    assert payloads == []
 
 
-async def test_without_it_nobody_is_told(database: str) -> None:
-    """S-9.5: that is the default; there are two connections then, and no NOTIFY."""
+async def test_notifications_are_off_by_default(database: str) -> None:
     tables = PostgresTables(database).create()
     queue = SqlBroker(database, poll_interval=NEVER).queue(tables.table())
-    async with open_link(queue), notified(database, "jobs") as heard:
+    async with open_link(queue), notified(database, "jobs") as payloads:
         await broker_of(queue).publisher(tables.table()).publish(b"a")
         ours = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
         assert tables.run(f"SELECT count(*) {ours}") == [(2,)]
-    assert heard == []
+    assert payloads == []
 
 
-# --- what fails
+# --- failures
 
 
 @pytest.fixture
 def restricted(database: str) -> Generator[str, None, None]:
-    """The URL of a user who may do anything with the tables, and may not notify."""
+    """Yield the URL of a role that can use the tables but cannot call `pg_notify`."""
     name = f"test_{uuid.uuid4().hex[:12]}"
     run = PostgresTables(database).create().run
     run(f"CREATE ROLE {name} LOGIN")
@@ -210,14 +206,14 @@ def restricted(database: str) -> Generator[str, None, None]:
     run(f"DROP ROLE {name}")
 
 
-async def test_a_notification_that_fails_is_no_publish_that_fails(
+async def test_a_failed_notification_does_not_fail_the_publish(
     database: str, restricted: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S-9.3: one warning, the row is there; and one line when it works again."""
+    """The failure and the recovery are each logged once."""
     tables = PostgresTables(database)
-    elsewhere = broker(PostgresTables(restricted))
-    async with elsewhere.connect():
-        publisher = elsewhere.publisher(tables.table())
+    producer = broker(PostgresTables(restricted))
+    async with producer.connect():
+        publisher = producer.publisher(tables.table())
         for body in (b"a", b"b"):
             await publisher.publish(body)
         await until(lambda: caplog.messages)
@@ -232,27 +228,28 @@ async def test_a_notification_that_fails_is_no_publish_that_fails(
     assert again.endswith("can send notifications (NOTIFY) again")
 
 
-async def test_the_listener_is_ended(
+async def test_a_terminated_listener_reconnects_and_triggers_a_poll(
     database: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S-9.4: it connects again, and then every queue looks once: what came meanwhile, unheard, is found."""
+    """The poll finds rows inserted while the listener was disconnected."""
     monkeypatch.setattr(listener, "PAUSE", (0.2, 0.4))
     tables = PostgresTables(database).create()
     async with open_link(broker(tables).queue(tables.table())) as link:
         for _ in range(2):
             await listening(tables)
-            await idle(link)
+            await assert_idle(link)
             assert len(tables.run(f"SELECT pg_terminate_backend(pid) {LISTENERS}")) == 1
-            tables.add(b"a")  # tells nobody
-            await arrives(link, b"a")
+            tables.add(b"a")  # Sends no notification.
+            await assert_receives(link, b"a")
     ended, again, *more = caplog.messages
     assert "cannot receive notifications (LISTEN)" in ended
     assert again.endswith("can receive notifications (LISTEN) again")
     assert len(more) == 2
 
 
-async def test_the_listener_is_ended_again_and_again(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It pauses, longer each time, and the links go on."""
+async def test_the_listener_backs_off_after_repeated_terminations(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener, "PAUSE", (0.1, 3600.0))
     tables = PostgresTables(database).create()
     queue = SqlBroker(database, poll_interval=0.1, listen_notify=True).queue(tables.table())
@@ -262,19 +259,18 @@ async def test_the_listener_is_ended_again_and_again(database: str, monkeypatch:
         began = trio.current_time()
         with psycopg.connect(database, autocommit=True) as connection:
 
-            def end_it() -> int:
+            def terminate_listener() -> int:
                 rows = connection.execute(f"SELECT pid, pg_terminate_backend(pid) {LISTENERS}".encode()).fetchall()
                 ended.update(row[0] for row in rows)
                 return len(ended)
 
-            await until(lambda: end_it() >= 4, within=60)
+            await until(lambda: terminate_listener() >= 4, within=60)
             assert trio.current_time() - began >= 0.8 * (0.1 + 0.2 + 0.4)  # each pause has 20% of jitter
         tables.add(b"a")
-        await arrives(link, b"a")
+        await assert_receives(link, b"a")
 
 
-async def test_the_listener_is_cut_off_in_silence(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A network that swallows all tells nothing: the server is asked from time to time, and another way is found."""
+async def test_the_heartbeat_detects_a_frozen_connection(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "PAUSE", (0.1, 0.2))
     monkeypatch.setattr(listener, "HEARTBEAT", 0.2)
     monkeypatch.setattr(listener, "ANSWER", 2.0)
@@ -283,39 +279,40 @@ async def test_the_listener_is_cut_off_in_silence(database: str, monkeypatch: py
     async with faulty_network(parts.hostname or "", parts.port or 5432) as network:
         queue = broker(tables, direct_url=network.url(database)).queue(tables.table())
         async with open_link(queue) as link:
-            await idle(link)
+            await assert_idle(link)
             tables.add(b"heard")
             tables.run("SELECT pg_notify('jobs', '')")
-            await arrives(link, b"heard")
+            await assert_receives(link, b"heard")
             network.freeze()
             tables.add(b"a")
             tables.run("SELECT pg_notify('jobs', '')")
             before = network.connections
             await until(lambda: network.connections > before, within=10)
             network.thaw()
-            await arrives(link, b"a")
+            await assert_receives(link, b"a")
 
 
-async def test_the_life_ends_with_its_writers(postgres: str, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The listener holds nobody up: where the other connections are not to be had, the life is over."""
+async def test_the_listener_does_not_keep_a_failed_broker_running(
+    postgres: str, database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(writer, "RECONNECT", 0.5)
     name, server = urlsplit(database).path.lstrip("/"), PostgresTables(postgres)
-    elsewhere = broker(PostgresTables(database).create())
+    producer = broker(PostgresTables(database).create())
 
     async def out_of_reach() -> None:
-        async with elsewhere.connect():
+        async with producer.connect():
             server.run(f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS off')
             server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", name)
             while True:
                 with contextlib.suppress(LinkBroken):
-                    await elsewhere.publisher(PostgresTables(database).table()).publish(b"a")
+                    await producer.publisher(PostgresTables(database).table()).publish(b"a")
 
     with trio.fail_after(20), pytest.raises(ConnectionBroken, match="reconnecting failed"):
         await out_of_reach()
 
 
-async def test_a_later_life_does_not_wait_for_it(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start-up needs it; after weather the queues go on without, by polling, until it hears again."""
+async def test_only_the_first_connect_requires_the_listener(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a reconnect, the queues poll until the listener recovers."""
     monkeypatch.setattr(listener, "PAUSE", (0.1, 0.2))
     tables = PostgresTables(database).create()
     parts = urlsplit(database)
@@ -330,19 +327,19 @@ async def test_a_later_life_does_not_wait_for_it(database: str, monkeypatch: pyt
             await listening(tables)
         network.refuse()
         async with open_link(queue) as link:
-            await idle(link)
+            await assert_idle(link)
             await broker_of(queue).publisher(tables.table()).publish(b"a")
-            await arrives(link, b"a")
+            await assert_receives(link, b"a")
             network.admit()
             await listening(tables)
-            await idle(link)
+            await assert_idle(link)
             tables.run("INSERT INTO jobs (payload) VALUES ('b')")
             tables.run("SELECT pg_notify('jobs', '')")
-            await arrives(link, b"b")
+            await assert_receives(link, b"b")
 
 
-async def test_a_payload_that_cannot_be_read(postgres: str) -> None:
-    """In a database without an encoding anybody may notify bytes that are none: who listens is ended, and goes on."""
+async def test_the_listener_recovers_from_an_undecodable_payload(postgres: str) -> None:
+    """In a SQL_ASCII database, any session can send invalid UTF-8, which breaks the listening connection."""
     name = f"test_{uuid.uuid4().hex[:12]}"
     server = PostgresTables(postgres)
     server.run(f"CREATE DATABASE {name} ENCODING 'SQL_ASCII' TEMPLATE template0")
@@ -350,16 +347,17 @@ async def test_a_payload_that_cannot_be_read(postgres: str) -> None:
         tables = PostgresTables(urlunsplit(urlsplit(postgres)._replace(path=f"/{name}"))).create()
         async with open_link(broker(tables).queue(tables.table())) as link:
             await listening(tables)
-            await idle(link)
+            await assert_idle(link)
             tables.add(b"a")
             tables.run("SELECT pg_notify('jobs', convert_from('\\xff', 'SQL_ASCII'))")
-            await arrives(link, b"a")
+            await assert_receives(link, b"a")
     finally:
         server.run(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-async def test_nothing_is_left_behind(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every connection is closed: at the end of a life, of a start that was cancelled, and of one that was refused."""
+async def test_connections_close_on_exit_and_on_cancelled_startup(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tables = PostgresTables(database).create()
     ours = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
     queue = broker(tables).queue(tables.table())
@@ -380,8 +378,8 @@ async def test_nothing_is_left_behind(database: str, monkeypatch: pytest.MonkeyP
 # --- start-up
 
 
-async def test_another_database_hears_nothing(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`direct_url` that names another one, with the right tables perhaps: refused, and not silently deaf."""
+async def test_a_direct_url_to_another_database_is_refused(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the listener would silently receive nothing."""
     monkeypatch.setattr(listener, "HEARING", 0.5)
     tables = PostgresTables(database).create()
     other = urlunsplit(urlsplit(database)._replace(path="/postgres"))
@@ -390,17 +388,18 @@ async def test_another_database_hears_nothing(database: str, monkeypatch: pytest
             pass
 
 
-async def test_a_server_that_is_mute_at_the_start(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DESIGN 4: that is weather, and no bug."""
+async def test_a_listen_timeout_at_startup_is_a_transient_failure(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener, "ANSWER", 0.1)
     execute: Any = TrioConnection.execute
 
-    async def mute(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
+    async def hang_on_listen(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
         if query.startswith(b"LISTEN"):
             await trio.sleep_forever()
         return await execute(connection, query, *arguments, **options)
 
-    monkeypatch.setattr(TrioConnection, "execute", mute)
+    monkeypatch.setattr(TrioConnection, "execute", hang_on_listen)
     tables = PostgresTables(database).create()
     with pytest.raises(ConnectionBroken, match="timed out"):
         async with broker(tables, direct_url=database).connect():
@@ -408,31 +407,29 @@ async def test_a_server_that_is_mute_at_the_start(database: str, monkeypatch: py
 
 
 @pytest.mark.parametrize("direct", [False, True])
-async def test_a_server_that_is_mute_when_it_is_first_asked(autojump_clock: MockClock, *, direct: bool) -> None:
-    """DESIGN 4: the same, whichever answer does not come. No server is in it."""
-    said: list[bytes] = []
+async def test_a_probe_timeout_at_startup_is_a_transient_failure(autojump_clock: MockClock, *, direct: bool) -> None:
+    calls: list[bytes] = []
 
-    class Mute:
+    class UnresponsiveConnection:
         async def execute(self, statement: bytes, *_: Any, **__: Any) -> None:
-            said.append(statement)
+            calls.append(statement)
             if not statement.startswith(b"LISTEN"):
                 await trio.sleep_forever()
 
         def finish(self) -> None:
-            said.append(b"finish")
+            calls.append(b"finish")
 
     async def connect() -> Any:
         await trio.lowlevel.checkpoint()
-        return Mute()
+        return UnresponsiveConnection()
 
-    news: Any = (connect if direct else None, NotImplemented, lambda *_: None)
+    arguments: Any = (connect if direct else None, NotImplemented, lambda *_: None)
     with trio.fail_after(60), pytest.raises(ConnectionBroken, match="db: timed out"):
-        await listener.Listener("db", connect, *news, first=True).open()
-    assert said.count(b"finish") == 1 + direct
+        await listener.Listener("db", connect, *arguments, first=True).open()
+    assert calls.count(b"finish") == 1 + direct
 
 
-async def test_nobody_is_at_direct_url(database: str) -> None:
-    """That is weather, and names where; never a password."""
+async def test_an_unreachable_direct_url_is_a_transient_failure(database: str) -> None:
     tables = PostgresTables(database).create()
     with pytest.raises(ConnectionBroken, match=r"127\.0\.0\.1:1/db") as caught:
         async with broker(tables, direct_url="postgresql://me:secret@127.0.0.1:1/db").connect():
@@ -440,29 +437,31 @@ async def test_nobody_is_at_direct_url(database: str) -> None:
     assert "secret" not in str(caught.value)
 
 
-async def test_behind_a_pooler(database: str, pooled: str, postgres: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refused with the way out; heard by the server's own URL, and by that of a pooler in session mode."""
+async def test_listening_through_a_pooler_requires_direct_url(
+    database: str, pooled: str, postgres: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`direct_url` may point to the server or to a pooler in session mode."""
     tables = PostgresTables(pooled).create()
     with pytest.raises(LinkRefused, match=r"points to a connection pooler; pass .* SqlBroker.* direct_url=…"):
         async with broker(tables).connect():
             pass
-    with monkeypatch.context() as hasty:
-        hasty.setattr(listener, "HEARING", 2.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(listener, "HEARING", 2.0)
         with pytest.raises(LinkRefused, match="directly or through a pooler in session mode"):
             async with broker(tables, direct_url=pooled).connect():
                 pass
     with pgbouncer(postgres, pool_mode="session") as url:
         for direct in (database, urlunsplit(urlsplit(database)._replace(netloc=urlsplit(url).netloc))):
-            elsewhere = broker(tables, direct_url=direct)
+            producer = broker(tables, direct_url=direct)
             queue = broker(tables, direct_url=direct).queue(tables.table())
-            async with open_link(queue) as link, elsewhere.connect():
-                await idle(link)
-                await elsewhere.publisher(tables.table()).publish(b"a")
-                await arrives(link, b"a")
+            async with open_link(queue) as link, producer.connect():
+                await assert_idle(link)
+                await producer.publisher(tables.table()).publish(b"a")
+                await assert_receives(link, b"a")
 
 
-async def test_a_name_that_is_too_long_for_a_channel(database: str) -> None:
-    """S-9.2: 63 bytes with the schema; refused when the queue attaches, by name."""
+async def test_a_table_name_too_long_for_a_channel_is_refused(database: str) -> None:
+    """The limit is 63 bytes, including the schema."""
     tables = PostgresTables(database).create()
     fits, long = f"{'s' * 31}.{'t' * 31}", f"{'s' * 31}.{'t' * 32}"
     tables.run(f"CREATE SCHEMA {'s' * 31}")
@@ -471,9 +470,9 @@ async def test_a_name_that_is_too_long_for_a_channel(database: str) -> None:
     service = broker(tables)
     async with service.connect():
         async with attached(service.queue(tables.table(fits))) as link:
-            await idle(link)
+            await assert_idle(link)
             await service.publisher(tables.table(fits)).publish(b"a")
-            await arrives(link, b"a")
+            await assert_receives(link, b"a")
         with pytest.raises(LinkRefused, match=f"subscription 'test', table '{long}': .* 63 bytes"):
             async with attached(service.queue(tables.table(long))):
                 pass
@@ -488,20 +487,19 @@ async def test_a_name_that_is_too_long_for_a_channel(database: str) -> None:
         ("sqlite:///q.db", {"listen_notify": True}, "listen_notify must be False for SQLite.*poll_interval"),
         ("sqlite:///q.db", {"direct_url": "sqlite:///q.db"}, "direct_url must be None for SQLite"),
         (
-            LEGAL,
+            VALID_URL,
             {"direct_url": "mysql://me:secret@host/db"},
             "direct_url must be 'postgresql",
         ),
         (
-            LEGAL,
+            VALID_URL,
             {"direct_url": "postgresql://me:secret@host"},
             "direct_url must .* database name is missing",
         ),
-        (LEGAL, {"direct_url": "postgresql://secret:%zz@host/db"}, "direct_url must be"),
+        (VALID_URL, {"direct_url": "postgresql://secret:%zz@host/db"}, "direct_url must be"),
     ],
 )
-def test_what_has_no_meaning(url: str, given: dict[str, Any], why: str) -> None:
-    """Refused when the broker is made, with what is legal, and never a password."""
+def test_invalid_options_are_rejected_without_leaking_the_password(url: str, given: dict[str, Any], why: str) -> None:
     with pytest.raises(ValueError, match=why) as caught:
         SqlBroker(url, **given)
     assert "secret" not in str(caught.value)
@@ -511,6 +509,6 @@ def test_what_has_no_meaning(url: str, given: dict[str, Any], why: str) -> None:
     ("group", "expected"),
     [(None, ""), ("", ""), ("mail", "mail"), ("ö" * 3999, "ö" * 3999), ("ö" * 4000, ""), ("x" * 7999, "x" * 7999)],
 )
-def test_a_group_as_a_payload(group: str | None, expected: str) -> None:
-    """PostgreSQL takes less than 8000 bytes; a longer name wakes all."""
+def test_the_payload_is_the_group_name_if_it_fits(group: str | None, expected: str) -> None:
+    """A payload must be shorter than 8000 bytes. For longer names it is empty, which wakes every group."""
     assert payload(group) == expected

@@ -1,4 +1,4 @@
-"""Eight claimers in two processes and four producers on one table, in good weather and while connections are ended."""
+"""Eight consumers in two processes and four producers share one table, with and without connection loss."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
 SECONDS = [1.0, pytest.param(60.0, marks=pytest.mark.long)]
 IDS = ["lease", "row lock", "advisory"]
-FORMS = pytest.mark.parametrize("lease", [2.0, None, "{id}"], ids=IDS)
-CALM = pytest.mark.parametrize("lease", [20.0, None, "{id}"], ids=IDS)
-"""Where nothing breaks no lease has to end, and none must because the machine is busy."""
+STRATEGIES = pytest.mark.parametrize("lease", [2.0, None, "{id}"], ids=IDS)
+STRATEGIES_WITH_LONG_LEASE = pytest.mark.parametrize("lease", [20.0, None, "{id}"], ids=IDS)
+"""Without faults no lease needs to expire, so the lease is long enough to survive a busy machine."""
 HELD = {
     float: "SELECT count(*) FROM jobs WHERE locked_until > clock_timestamp()",
     NoneType: "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
@@ -30,10 +30,10 @@ HELD = {
     str: "SELECT count(*) FROM pg_locks l JOIN pg_database d ON d.oid = l.database "
     "WHERE datname = current_database() AND locktype = 'advisory' AND granted",
 }
-"""As the server sees it: how many rows are held."""
+"""Queries that count the claimed rows on the server, keyed by the type of `lease`."""
 
 
-@CALM
+@STRATEGIES_WITH_LONG_LEASE
 @pytest.mark.parametrize("seconds", SECONDS)
 async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     seconds: float,
@@ -43,7 +43,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     caplog: pytest.LogCaptureFixture,
     report_measurement: Callable[[str], None],
 ) -> None:
-    """S-2.11: no row is in work twice, rows in = rows out, and nobody hears of a deadlock or the like."""
+    """Every row is handled, never by two consumers at once, and no deadlock or other error is logged."""
     tables = PostgresTables(database, leased=isinstance(lease, float)).create()
     sent, holding = Sent(), list[str]()
 
@@ -59,22 +59,22 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     async with claimers(tmp_path, database, lease) as children:
         await until(all_hold_a_row, 60)
         async with trio.open_nursery() as nursery:
-            for who in range(4):
-                nursery.start_soon(produce, tables, who, seconds, sent)
+            for producer in range(4):
+                nursery.start_soon(produce, tables, producer, seconds, sent)
             while nursery.child_tasks:
                 await until(lambda: held() <= CLAIMERS, 30)  # a claim briefly holds locks that it does not need
                 await trio.sleep(0.05)
         await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
-        books = [each for child in children for each in await child.books()]
-        complaints = caplog.text + "".join(child.errors for child in children)
+        ledgers = [each for child in children for each in await child.books()]
+        logs = caplog.text + "".join(child.errors for child in children)
         counts = handled(children)
         assert overlaps(children) == []
 
-    # a claim keeps a row locked to its end that it found taken when it had locked it: such a verb is said again
-    passing = ("another transaction has locked the row", "settling works again")
-    assert [line for line in complaints.splitlines() if not any(each in line for each in passing)] == []
-    assert all(each["balanced"] for each in books)
-    total = {name: sum(each[name] for each in books) for name in ("received", "acked", "superseded", "unknown")}
+    # A claim briefly locks rows that turn out to be taken, which can make their settlement retry.
+    harmless = ("another transaction has locked the row", "settling works again")
+    assert [line for line in logs.splitlines() if not any(each in line for each in harmless)] == []
+    assert all(each["balanced"] for each in ledgers)
+    total = {name: sum(each[name] for each in ledgers) for name in ("received", "acked", "superseded", "unknown")}
     names = {*sent.confirmed, *holding}
     assert names <= {*counts} <= {*names, *sent.unknown}
     assert counts == {name: 1 + len(asked(name)) for name in counts}
@@ -82,12 +82,11 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
     report_measurement(f"{len(counts)} rows by {CLAIMERS} claimers, {total['received']} deliveries")
 
 
-@FORMS
+@STRATEGIES
 @pytest.mark.parametrize("seconds", SECONDS)
-async def test_connections_are_ended_in_turn_under_load(
+async def test_no_message_is_lost_when_connections_are_terminated_under_load(
     seconds: float, lease: float | str | None, database: str, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:
-    """DESIGN 4: a claimer's, the writer's, a publisher's: each is had again, nothing is lost, and the books balance."""
     tables = PostgresTables(database, leased=isinstance(lease, float)).create()
     sent = Sent()
     ours = "application_name = 'trio-settlement' AND datname = current_database()"
@@ -110,21 +109,21 @@ async def test_connections_are_ended_in_turn_under_load(
 
     async with claimers(tmp_path, database, lease) as children:
         async with trio.open_nursery() as nursery:
-            for who in range(4):
-                await nursery.start(partial(produce, tables, who, seconds, sent, enough=done.is_set))
+            for producer in range(4):
+                await nursery.start(partial(produce, tables, producer, seconds, sent, enough=done.is_set))
             for victim in [*victims] * round(2 * seconds):
                 await until(partial(terminate, victim), 60)
                 await until(lambda least=len(sent.confirmed) + 10: len(sent.confirmed) >= least, 60)
             done.set()
         await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
-        books = [each for child in children for each in await child.books()]
+        ledgers = [each for child in children for each in await child.books()]
         counts = handled(children)
-        complaints = "".join(child.errors for child in children)
+        logs = "".join(child.errors for child in children)
 
-    assert all(each["balanced"] for each in books)
-    assert sent.confirmed <= {*counts} <= {*sent.confirmed, *sent.unknown}, "what was confirmed was handled"
-    assert "Traceback" not in complaints
-    assert "deadlock" not in complaints
+    assert all(each["balanced"] for each in ledgers)
+    assert sent.confirmed <= {*counts} <= {*sent.confirmed, *sent.unknown}, "every confirmed row should be handled"
+    assert "Traceback" not in logs
+    assert "deadlock" not in logs
     report_measurement(
-        f"{len(counts)} rows, {sum(ended.values())} connections ended, {len(sent.unknown)} publishings unknown"
+        f"{len(counts)} rows, {sum(ended.values())} connections terminated, {len(sent.unknown)} publishes unconfirmed"
     )

@@ -1,4 +1,4 @@
-"""A connection that breaks amid a statement: what was done is done once, and *unknown* where nobody can tell."""
+"""Connection loss during a statement: nothing is applied twice, and an uncertain result is reported as unknown."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, 
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-VERBS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
+ACTIONS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
 
 
 @pytest.fixture
@@ -28,37 +28,38 @@ def faults(database: str) -> Generator[Faults, None, None]:
         yield faults
 
 
-@pytest.mark.parametrize("verb", VERBS[:-1], ids=lambda each: type(each).__name__)
-async def test_what_was_said_and_not_answered_is_unknown(verb: Any, faults: Faults, database: str) -> None:
-    """It was done, once; said again on another connection it touches nothing, and that is *unknown*, never lost."""
+@pytest.mark.parametrize("action", ACTIONS[:-1], ids=lambda each: type(each).__name__)
+async def test_a_settlement_with_a_lost_reply_is_unknown(action: Any, faults: Faults, database: str) -> None:
+    """The retry on a new connection affects no row, which must not be reported as a lost lease."""
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         faults.order("lose_answer")
-        (verdict,) = await link.settle([settlement_for(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, action)])
         assert isinstance(verdict, SettlementUnknown)
     assert faults.happened == ["lose_answer"]
     left = [row["locked_until"] for name in ("jobs", "dead") for row in tables.rows(name)]
-    assert left == [None] * (not isinstance(verb, Finish))
+    assert left == [None] * (not isinstance(action, Finish))
 
 
-@pytest.mark.parametrize("verb", [PutBack(count=False), Delay(0.2, count=False)], ids=lambda each: type(each).__name__)
-async def test_what_may_have_been_put_back_needs_no_poll(verb: Any, faults: Faults, database: str) -> None:
-    """S-2.9: it is *unknown*, and the row is free: this link looks as if it had been told so."""
+@pytest.mark.parametrize(
+    "action", [PutBack(count=False), Delay(0.2, count=False)], ids=lambda each: type(each).__name__
+)
+async def test_a_requeue_with_a_lost_reply_wakes_the_link(action: Any, faults: Faults, database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker(poll_interval=3600.0).queue(tables.table())) as link:
         (received,) = await link.receive(2)
         faults.order("lose_answer")
-        (verdict,) = await link.settle([settlement_for(received, verb)])
+        (verdict,) = await link.settle([settlement_for(received, action)])
         assert isinstance(verdict, SettlementUnknown)
         with trio.fail_after(20):
             assert bodies(await link.receive(2)) == [b"a"]
 
 
-async def test_a_move_that_was_not_committed_was_not_done(faults: Faults, database: str) -> None:
-    """It is a transaction of several statements: an answer that is lost within it leaves the row where it was."""
+async def test_a_move_interrupted_before_commit_is_retried(faults: Faults, database: str) -> None:
+    """A move is a transaction of several statements, so losing a reply partway rolls it back."""
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -69,20 +70,18 @@ async def test_a_move_that_was_not_committed_was_not_done(faults: Faults, databa
     assert (tables.rows(), [row["locked_until"] for row in tables.rows("dead")]) == ([], [None])
 
 
-@pytest.mark.parametrize("verb", VERBS, ids=lambda each: type(each).__name__)
-async def test_what_was_not_said_is_said_on_another_connection(verb: Any, faults: Faults, database: str) -> None:
-    """The lease holds, and the verdict is that it was done."""
+@pytest.mark.parametrize("action", ACTIONS, ids=lambda each: type(each).__name__)
+async def test_an_unsent_settlement_is_retried_on_a_new_connection(action: Any, faults: Faults, database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         faults.order("sever")
-        assert list(await link.settle([settlement_for(received, verb)])) == [None]
+        assert list(await link.settle([settlement_for(received, action)])) == [None]
     assert faults.happened == ["sever"]
 
 
-async def test_of_several_statements_only_one_is_unknown(faults: Faults, database: str) -> None:
-    """One settlement, two statements: the answer of the first is lost; what the second says is known."""
+async def test_only_the_statement_with_the_lost_reply_is_unknown(faults: Faults, database: str) -> None:
     tables = PostgresTables(database).create()
     tables.add(b"a", b"b", b"lost")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -101,8 +100,8 @@ async def test_of_several_statements_only_one_is_unknown(faults: Faults, databas
 
 
 @pytest.mark.parametrize("fault", ["lose_answer", "sever"])
-async def test_an_extension_that_broke_loses_no_lease(fault: str, faults: Faults, database: str) -> None:
-    """DESIGN 6: the tokens are read back by id and attempt; what another one has claimed meanwhile is lost."""
+async def test_an_interrupted_renewal_keeps_the_lease(fault: str, faults: Faults, database: str) -> None:
+    """Tokens are read back by id and attempt. Only the row that another consumer has claimed is lost."""
     tables = PostgresTables(database).create()
     tables.add(b"a", b"taken")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -114,10 +113,8 @@ async def test_an_extension_that_broke_loses_no_lease(fault: str, faults: Faults
     assert faults.happened == [fault]
 
 
-async def test_a_claim_whose_answer_was_lost_comes_back_with_its_lease(faults: Faults, database: str) -> None:
-    """One `OperationFailed`; the rows are known to nobody, until their lease ends; the attempt that it cost is
-    counted.
-    """
+async def test_a_claim_with_a_lost_reply_is_redelivered_after_its_lease(faults: Faults, database: str) -> None:
+    """The lost claim counts as an attempt."""
     tables = PostgresTables(database).create()
     tables.add(b"a", b"b")
     queue = tables.broker().queue(tables.table(), claim=Lease(0.5))
@@ -128,16 +125,15 @@ async def test_a_claim_whose_answer_was_lost_comes_back_with_its_lease(faults: F
         assert [row["attempt"] for row in tables.rows()] == [2, 2]
         received: list[Received[Any]] = []
         with trio.fail_after(5):
-            while len(received) < 2:  # each lease has an end of its own
+            while len(received) < 2:  # The leases expire at different times.
                 received += await link.receive(5)
         assert [each.delivery.attempt for each in received] == [2, 2]
         assert list(await link.settle(finish(received))) == [None, None]
 
 
-async def test_what_was_let_go_and_not_answered_is_let_go(
+async def test_a_release_with_a_lost_reply_restores_the_attempt_count_once(
     faults: Faults, database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The goodbye ends well: it finds that nothing is held any more, and takes no attempt back twice."""
     tables = PostgresTables(database).create()
     tables.add(b"a")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -147,8 +143,7 @@ async def test_what_was_let_go_and_not_answered_is_let_go(
     assert "could not release" not in caplog.text
 
 
-async def test_a_terminated_backend_costs_a_publisher_one_call(database: str) -> None:
-    """The connection that lay idle was ended: what is published next arrives, or says that nobody knows."""
+async def test_publishing_recovers_after_an_idle_connection_is_terminated(database: str) -> None:
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     async with queue.broker.connect():
@@ -162,5 +157,5 @@ async def test_a_terminated_backend_costs_a_publisher_one_call(database: str) ->
                     await publisher.publish(b"b")
                     sent = True
                 except LinkBroken:
-                    assert tables.run("SELECT count(*) FROM jobs WHERE payload = 'b'") == [(0,)], "it was not sent"
+                    assert tables.run("SELECT count(*) FROM jobs WHERE payload = 'b'") == [(0,)], "unexpected row"
     assert sorted(row["payload"] for row in tables.rows()) == [b"a", b"b"]

@@ -1,4 +1,4 @@
-"""The server goes away and comes back, or takes no writes for a while: a service waits, and goes on with every row."""
+"""A consumer waits out a server restart or a read-only period, and then handles every row."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from tests.support.sqlite_fixtures import until
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
 DOWN = [1.0, pytest.param(120.0, marks=pytest.mark.long)]
-"""Seconds for which the outage lasts after the service has logged it; longer than its `reconnect`."""
-FORMS = pytest.mark.parametrize("lease", [2.0, None, "{id}"], ids=["lease", "row lock", "advisory"])
-BACK = 45.0
-"""Seconds after which it goes on at the latest: tries are 30 s apart at most, and a lease ends."""
+"""Seconds that the outage lasts after the consumer logs it. Longer than the consumer's `reconnect`."""
+STRATEGIES = pytest.mark.parametrize("lease", [2.0, None, "{id}"], ids=["lease", "row lock", "advisory"])
+RECOVERY_TIMEOUT = 45.0
+"""Seconds allowed for recovery: up to 30 s between reconnects, plus lease expiry."""
 
 
 @pytest.fixture(scope="module")
-def own() -> Generator[Server, None, None]:
-    """A server that nobody else uses."""
-    with running_server(max_connections="50", fsync="off", full_page_writes="off") as made:
-        yield made
+def private_server() -> Generator[Server, None, None]:
+    """Run a server that only this module uses."""
+    with running_server(max_connections="50", fsync="off", full_page_writes="off") as instance:
+        yield instance
 
 
 @pytest.fixture
-def tables(own: Server, lease: float | str | None) -> Generator[PostgresTables, None, None]:
-    made = PostgresTables(own.url, leased=isinstance(lease, float)).create()
-    yield made
-    made.run("DROP TABLE jobs, dead")
+def tables(private_server: Server, lease: float | str | None) -> Generator[PostgresTables, None, None]:
+    tables = PostgresTables(private_server.url, leased=isinstance(lease, float)).create()
+    yield tables
+    tables.run("DROP TABLE jobs, dead")
 
 
 def publish(tables: PostgresTables, *names: str) -> None:
@@ -43,57 +43,57 @@ def publish(tables: PostgresTables, *names: str) -> None:
 
 
 async def all_are_done(tables: PostgresTables, child: Child, names: set[str], within: float) -> None:
-    """Every row is gone, and its handler was called."""
+    """Wait until the table is empty, and check that every message was handled."""
     await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], within)
-    with trio.move_on_after(5):  # what it has said may not have been read yet
+    with trio.move_on_after(5):  # Some of the child's output may still be unread.
         await until(lambda: {line[1] for line in child.said("ended")} >= names)
     assert {line[1] for line in child.said("ended")} == names, f"{child.told} {child.errors}"
 
 
-@FORMS
+@STRATEGIES
 @pytest.mark.parametrize("crash", [False, True], ids=["is stopped", "crashes"])
 @pytest.mark.parametrize("down", DOWN)
-async def test_a_server_that_goes_away(  # noqa: PLR0917 -- parameters
+async def test_a_consumer_survives_a_server_restart(  # noqa: PLR0917 -- parameters
     down: float,
     crash: bool,
     lease: float | str | None,
-    own: Server,
+    private_server: Server,
     tables: PostgresTables,
     tmp_path: Path,
     report_measurement: Callable[[str], None],
 ) -> None:
-    """DESIGN 4, Weather: it waits without spending the machine, and goes on with what was there and what is new."""
+    """The consumer uses little CPU while it waits, and then handles both old and new rows."""
     before = {f"before {number}" for number in range(20)}
-    async with a_child(tmp_path, url=own.url, lease=lease, concurrency=4, reconnect=0.3) as child:
+    async with a_child(tmp_path, url=private_server.url, lease=lease, concurrency=4, reconnect=0.3) as child:
         tables.add(*[message(name, hold=1.0) for name in ("held", "held too")])
         publish(tables, *before)
         await child.until("began", "held")
-        own.stop(crash=crash)
+        private_server.stop(crash=crash)
         try:
-            await until(lambda: child.errors, BACK)
+            await until(lambda: child.errors, RECOVERY_TIMEOUT)
             spent = child.seconds
             await trio.sleep(down)
             spent = child.seconds - spent
         finally:
-            own.start()
+            private_server.start()
         publish(tables, "after")
-        await all_are_done(tables, child, {*before, "held", "held too", "after"}, BACK)
-        (books,) = await child.books()
-    assert books["balanced"]
+        await all_are_done(tables, child, {*before, "held", "held too", "after"}, RECOVERY_TIMEOUT)
+        (ledger,) = await child.books()
+    assert ledger["balanced"]
     assert spent < 0.1 + 0.1 * down, "seconds of CPU"
     report_measurement(f"{spent / down:.1%} of a CPU in {down:g} s without a server")
 
 
-@FORMS
+@STRATEGIES
 @pytest.mark.parametrize("ended", [False, True], ids=["connections stay", "connections are ended"])
-async def test_a_server_that_takes_no_writes_for_a_while(
-    ended: bool, lease: float | str | None, own: Server, tables: PostgresTables, tmp_path: Path
+async def test_a_consumer_survives_a_read_only_period(
+    ended: bool, lease: float | str | None, private_server: Server, tables: PostgresTables, tmp_path: Path
 ) -> None:
-    """DESIGN 4: after start-up a refusal is weather; what is in hand then is settled, or comes again.
+    """After startup, a read-only server is a transient failure. Deliveries in flight are settled or redelivered.
 
-    A row lock whose transaction had begun before is sound, though no other connection may claim.
+    A row-lock transaction that began earlier can still commit.
     """
-    async with a_child(tmp_path, url=own.url, lease=lease, concurrency=4, reconnect=0.3) as child:
+    async with a_child(tmp_path, url=private_server.url, lease=lease, concurrency=4, reconnect=0.3) as child:
         tables.add(message("held", hold=1.0))
         publish(tables, "before")
         await child.until("ended", "before")
@@ -102,23 +102,27 @@ async def test_a_server_that_takes_no_writes_for_a_while(
         try:
             tables.run("SELECT pg_reload_conf()")
             await until(lambda: tables.run("SHOW default_transaction_read_only") == [("on",)])
-            with psycopg.connect(own.url, autocommit=True, options="-c default_transaction_read_only=off") as admin:
+            with psycopg.connect(
+                private_server.url, autocommit=True, options="-c default_transaction_read_only=off"
+            ) as admin:
                 admin.execute(b"INSERT INTO jobs (payload) VALUES (%s)", [message("meanwhile")])
                 if ended:
                     ours = b"FROM pg_stat_activity WHERE application_name = 'trio-settlement'"
                     admin.execute(b"SELECT pg_terminate_backend(pid) " + ours)
-            await until(lambda: re.search("read-only|reconnecting failed", child.errors), BACK)
-            await until(lambda: child.said("ended", "held") or child.said("cancelled", "held"), BACK)
+            await until(lambda: re.search("read-only|reconnecting failed", child.errors), RECOVERY_TIMEOUT)
+            await until(lambda: child.said("ended", "held") or child.said("cancelled", "held"), RECOVERY_TIMEOUT)
             assert child.said("began", "meanwhile") == []
         finally:
-            with psycopg.connect(own.url, autocommit=True, options="-c default_transaction_read_only=off") as admin:
+            with psycopg.connect(
+                private_server.url, autocommit=True, options="-c default_transaction_read_only=off"
+            ) as admin:
                 admin.execute(b"ALTER SYSTEM RESET default_transaction_read_only")
                 admin.execute(b"SELECT pg_reload_conf()")
         await until(lambda: tables.run("SHOW default_transaction_read_only") == [("off",)])
         publish(tables, "after")
-        await all_are_done(tables, child, {"before", "held", "meanwhile", "after"}, BACK)
-        (books,) = await child.books()
-    assert books["balanced"]
+        await all_are_done(tables, child, {"before", "held", "meanwhile", "after"}, RECOVERY_TIMEOUT)
+        (ledger,) = await child.books()
+    assert ledger["balanced"]
     assert "Traceback" not in child.errors
-    if lease is None and not ended:  # its transaction had begun before
+    if lease is None and not ended:  # The transaction began while the server was writable.
         assert [line[2] for line in child.said("began", "held")] == [1]

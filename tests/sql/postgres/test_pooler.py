@@ -1,4 +1,4 @@
-"""Through a pooler in transaction mode: each transaction may be in another session, and each session is everybody's."""
+"""Connections through a pooler in transaction mode, where sessions are shared and can change between transactions."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 @pytest.fixture
 def database(postgres: str) -> Generator[str, None, None]:
-    """A database of a name of its own: a pooler remembers what the server has once said of one."""
+    """Create a uniquely named database, because the pooler caches server parameters by database name."""
     with a_database(postgres) as url:
         yield url
 
 
-MOST = 3 * 8
-"""psycopg prepares what it has run five times; and there are three sessions."""
+REPETITIONS = 3 * 8
+"""Enough for each of three sessions to pass psycopg's prepare threshold of five executions."""
 
 
 @asynccontextmanager
@@ -50,17 +50,17 @@ async def opened(url: str) -> AsyncGenerator[TrioConnection, None]:
         connection.finish()
 
 
-async def one(connection: TrioConnection, query: str) -> Any:
-    """The first value of the first row."""
+async def fetch_value(connection: TrioConnection, query: str) -> Any:
+    """Return the first value of the first row."""
     row = await (await connection.execute(query.encode(), prepare=False)).fetchone()
     assert row is not None
     return row[0]
 
 
 async def each_session(url: str, query: str, *before: str) -> dict[int, Any]:
-    """What a query gives in three of the pooler's sessions, by the server's process, behind other statements.
+    """Run `before` and then `query` in three pooled sessions, and return the results by backend PID.
 
-    Three transactions that are open at once are in three sessions: of one alone nobody knows which.
+    Keeping three transactions open forces the pooler to use three different sessions.
     """
     found: dict[int, Any] = {}
     with trio.fail_after(30):
@@ -68,16 +68,16 @@ async def each_session(url: str, query: str, *before: str) -> dict[int, Any]:
             for _ in range(3):
                 connection = await stack.enter_async_context(opened(url))
                 await stack.enter_async_context(connection.transaction())
-                process = await one(connection, "SELECT pg_backend_pid()")
+                process = await fetch_value(connection, "SELECT pg_backend_pid()")
                 for statement in before:
                     await connection.execute(statement.encode(), prepare=False)
-                found[process] = await one(connection, query)
+                found[process] = await fetch_value(connection, query)
     assert len(found) == 3
     return found
 
 
-async def test_a_pooler_is_told_from_a_server(database: str, pooled: str, postgres: str) -> None:
-    """Also one in session mode is a pooler: nothing tells it from the others."""
+async def test_a_pooler_is_detected(database: str, pooled: str, postgres: str) -> None:
+    """Session mode cannot be distinguished from the other modes."""
     async with opened(database) as connection:
         assert not await is_pooled(connection)
         assert connection.info.transaction_status == TransactionStatus.IDLE
@@ -92,22 +92,18 @@ async def test_a_pooler_is_told_from_a_server(database: str, pooled: str, postgr
 @pytest.mark.parametrize("check", [check for check in CHECKS if str(check).startswith("L-")], ids=str)
 @pytest.mark.parametrize("shape", ["tables", "row locks"])
 async def test_a_link_conforms(shape: str, check: Check, pooled: str) -> None:
-    """Both forms: to receive, to extend, to settle, to give back, and every cancellation of it."""
     await check(SHAPES[shape](pooled))
 
 
 async def test_nothing_is_prepared(pooled: str, caplog: pytest.LogCaptureFixture) -> None:
-    """A prepared statement is in one session, under a name that in another is somebody else's: there is none.
-
-    Others prepare other statements under psycopg's names in every session; ours are right all the same.
-    """
+    """Prepared statements belong to a session, where another client may already use psycopg's statement names."""
     tables = PostgresTables(pooled).create()
     taken = [f"PREPARE _pg3_{number} AS SELECT 1" for number in range(10)]
     await each_session(pooled, "SELECT 1", *taken)
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(tables.table())
-        for number in range(MOST):
+        for number in range(REPETITIONS):
             await publisher.publish(b"%d" % number)
             (received,) = await link.receive(1)
             assert (received.delivery.body, received.delivery.attempt) == (b"%d" % number, 1)
@@ -116,14 +112,15 @@ async def test_nothing_is_prepared(pooled: str, caplog: pytest.LogCaptureFixture
             (received,) = await link.receive(1)
             assert list(await link.settle([settlement_for(received, Finish())])) == [None]
         counts = await each_session(pooled, "SELECT count(*) FROM pg_prepared_statements")
-    assert {*counts.values()} <= {0, 10}  # 0: of a session that was made since
+    assert {*counts.values()} <= {0, 10}  # A newly opened session has none.
     assert tables.rows() == []
     assert [record.message for record in caplog.records] == []
 
 
 @pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
-async def test_a_service(pooled: str, leased: bool, caplog: pytest.LogCaptureFixture) -> None:
-    """Eight handlers, who publish in turn; in the row-lock form each writes in its row's own transaction."""
+async def test_concurrent_handlers_publish_and_write(
+    pooled: str, leased: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     tables = PostgresTables(pooled, leased=leased).create()
     tables.run("CREATE TABLE done (payload bytea)")
     tables.add(*[b"%d" % number for number in range(40)])
@@ -150,8 +147,7 @@ async def test_a_service(pooled: str, leased: bool, caplog: pytest.LogCaptureFix
     assert [record.message for record in caplog.records if record.levelname != "INFO"] == []
 
 
-async def test_the_server_ends_the_poolers_sessions(database: str, pooled: str) -> None:
-    """The call under way pays at most; leases live on."""
+async def test_leases_survive_the_termination_of_pooled_sessions(database: str, pooled: str) -> None:
     tables = PostgresTables(database).create()
     queue = PostgresTables(pooled).broker().queue(tables.table())
     tables.add(b"a")
@@ -167,15 +163,14 @@ async def test_the_server_ends_the_poolers_sessions(database: str, pooled: str) 
             with trio.fail_after(10):
                 assert list(await link.extend([received])) == []
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
-        # a publishing that one of them has when it ends is not made again
+        # Wait for the backends to exit, because an interrupted publish is not retried.
         await until(lambda: tables.run("SELECT 1 FROM pg_stat_activity WHERE pid = ANY(%s)", ended) == [])
         await broker_of(queue).publisher(tables.table()).publish(b"b")
         with trio.fail_after(10):
             assert bodies(await link.receive(1)) == [b"b"]
 
 
-async def test_the_server_ends_the_session_that_holds_a_row(database: str, pooled: str) -> None:
-    """The handler is cancelled while it runs, since the claim has ended; and the row comes again."""
+async def test_terminating_a_row_lock_session_cancels_the_handler_and_redelivers(database: str, pooled: str) -> None:
     tables = PostgresTables(database, leased=False).create()
     tables.add(b"a")
     ended: list[bool] = []
@@ -202,14 +197,14 @@ async def test_the_server_ends_the_session_that_holds_a_row(database: str, poole
 
 @pytest.fixture
 def setting(database: str) -> Callable[[str, str], None]:
-    """Have every session of the database begin with this setting."""
+    """Return a function that sets a default for new sessions of the database."""
     name = urlsplit(database).path.lstrip("/")
 
-    def set_it(setting: str, value: str) -> None:
+    def set_default(setting: str, value: str) -> None:
         with psycopg.connect(database, autocommit=True) as connection:
             connection.execute(f"ALTER DATABASE \"{name}\" SET {setting} = '{value}'".encode())
 
-    return set_it
+    return set_default
 
 
 @pytest.mark.parametrize(
@@ -221,21 +216,22 @@ def setting(database: str) -> Callable[[str, str], None]:
         ("extra_float_digits", "-3"),
     ],
 )
-async def test_a_setting_that_would_not_stay(setting: Any, database: str, pooled: str, name: str, value: str) -> None:
-    """It is refused by name, with the way out, behind a pooler; without one it is set for our sessions."""
+async def test_an_incompatible_setting_is_refused(
+    setting: Any, database: str, pooled: str, name: str, value: str
+) -> None:
+    """On a direct connection, the library overrides the setting instead."""
     setting(name, value)
     with pytest.raises(
         LinkRefused, match=f"{name} is '.*', and the connection pooler .*; run ALTER ROLE … SET {name} = "
-    ) as told:
+    ) as caught:
         async with PostgresTables(pooled).broker().connect():
             pass
-    assert urlsplit(pooled).netloc.rpartition("@")[2] in str(told.value)
+    assert urlsplit(pooled).netloc.rpartition("@")[2] in str(caught.value)
     async with PostgresTables(database).broker().connect():
         pass
 
 
-async def test_a_setting_that_serves(setting: Any, database: str, pooled: str) -> None:
-    """ISO with another order, and more digits than the default."""
+async def test_compatible_settings_are_accepted(setting: Any, database: str, pooled: str) -> None:
     setting("DateStyle", "ISO, DMY")
     setting("extra_float_digits", "2")
     tables = PostgresTables(pooled).create()
@@ -244,8 +240,7 @@ async def test_a_setting_that_serves(setting: Any, database: str, pooled: str) -
         assert bodies(await link.receive(1)) == [b"a"]
 
 
-async def test_the_sessions_of_others_stay_as_they_are(setting: Any, pooled: str) -> None:
-    """They are shared, so nothing is set in one."""
+async def test_the_settings_of_shared_sessions_are_not_changed(setting: Any, pooled: str) -> None:
     setting("extra_float_digits", "2")
     tables = PostgresTables(pooled).create()
     await each_session(pooled, "SELECT 1")
@@ -256,8 +251,7 @@ async def test_the_sessions_of_others_stay_as_they_are(setting: Any, pooled: str
     assert {*found.values()} == {"2"}
 
 
-async def test_advisory_locks_need_a_session(database: str, pooled: str) -> None:
-    """S-2.7, issue 8: behind a pooler refused at start-up, with the way out; by `direct_url` they work."""
+async def test_advisory_locks_require_direct_url(database: str, pooled: str) -> None:
     tables = PostgresTables(database, leased=False).create()
     tables.add(b"a")
     claim = AdvisoryLock("key {id}")

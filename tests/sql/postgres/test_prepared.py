@@ -1,4 +1,4 @@
-"""What psycopg has prepared: a statement that runs often keeps its plan, and no plan outlives what it was made for."""
+"""Prepared statements reuse their plans, and are prepared again after a schema change or deallocation."""
 
 from __future__ import annotations
 
@@ -18,29 +18,27 @@ from tests.support.sqlite_fixtures import broker_of, open_link, settlement_for, 
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-OFTEN = 8
-"""psycopg prepares what it has run five times."""
+REPETITIONS = 8
+"""More than psycopg's prepare threshold of five executions."""
 
 
-async def test_a_dead_letter_takes_no_prepared_statement_away(database: str) -> None:
-    """The second move after others were prepared, and all that comes behind it."""
+async def test_prepared_statements_keep_working_after_dead_lettering(database: str) -> None:
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
         for _ in range(3):
-            tables.add(b"dead", *[b"done"] * OFTEN)
-            for number in range(OFTEN + 1):
+            tables.add(b"dead", *[b"done"] * REPETITIONS)
+            for number in range(REPETITIONS + 1):
                 (received,) = await link.receive(1)
-                verb = Finish() if number else MoveToTable("dead")
+                action = Finish() if number else MoveToTable("dead")
                 assert list(await link.extend([received])) == []
-                assert list(await link.settle([settlement_for(received, verb)])) == [None]
+                assert list(await link.settle([settlement_for(received, action)])) == [None]
     assert tables.rows() == []
     assert len(tables.rows("dead")) == 3
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["payload", "row mode"])
-async def test_a_column_of_another_type_breaks_no_claim(whole: bool, database: str) -> None:
-    """DESIGN 6: the same text on other columns is planned anew, and the claim is right."""
+async def test_a_claim_is_prepared_again_after_a_column_type_changes(whole: bool, database: str) -> None:
     tables = PostgresTables(database).create()
     table: Any = tables.table()
     if whole:
@@ -49,7 +47,7 @@ async def test_a_column_of_another_type_breaks_no_claim(whole: bool, database: s
     tables.add(b"body")
     async with open_link(queue) as link:
         for kind in ("varchar(9)", "text", "bytea USING lane::bytea", "text USING 'k'"):
-            for _ in range(OFTEN):
+            for _ in range(REPETITIONS):
                 (received,) = await link.receive(1)
                 assert received.unreadable is None
                 assert list(await link.extend([received])) == []
@@ -59,44 +57,44 @@ async def test_a_column_of_another_type_breaks_no_claim(whole: bool, database: s
         assert received.delivery.key == "k"
 
 
-async def test_who_takes_prepared_statements_away_breaks_nothing(database: str) -> None:
-    """A pooler between us and the server may: the statement is sent again."""
+async def test_a_deallocated_statement_is_sent_again(database: str) -> None:
+    """A pooler may deallocate prepared statements."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(tables.table())
-        life: Any = broker_of(queue).life
+        connections: Any = broker_of(queue).connection
         for _ in range(2):
-            for number in range(OFTEN):
+            for number in range(REPETITIONS):
                 await publisher.publish(b"body")
                 (received,) = await link.receive(1)
                 assert list(await link.extend([received])) == []
                 assert list(await link.settle([settlement_for(received, Finish())])) == [None]
                 assert received.delivery.attempt == 1, number
-            for writer in (life.queues, life.publishing):
+            for writer in (connections.queues, connections.publishing):
                 writer._connection.pgconn.exec_(b"DEALLOCATE ALL")
     assert tables.rows() == []
 
 
 async def test_a_claim_is_not_planned_each_time(database: str) -> None:
-    """Planning reads the ends of an index, dead rows among them: with many of these it costs more than a claim."""
+    """Planning reads the ends of an index, which costs more than the claim itself if there are many dead rows."""
     tables = PostgresTables(database).create()
     tables.run("INSERT INTO jobs (payload) SELECT '' FROM generate_series(1, 5000)")
     tables.run("ANALYZE jobs")
     tables.run("DELETE FROM jobs WHERE id <= 4000")
     async with open_link(tables.broker().queue(tables.table())) as link:
-        for _ in range(2 * OFTEN):
+        for _ in range(2 * REPETITIONS):
             received = await link.receive(3)
             assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None] * 3
-        asked = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE statement LIKE '%due AS MAT%'"
+        query = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE statement LIKE '%due AS MAT%'"
         connection: TrioConnection = cast("Any", link)._writer._connection
-        ((anew, kept),) = await (await connection.execute(asked.encode())).fetchall()
-    assert anew == 5, "as PostgreSQL does for each prepared statement"
-    assert kept > 0
+        ((custom_plans, generic_plans),) = await (await connection.execute(query.encode())).fetchall()
+    assert custom_plans == 5, "PostgreSQL uses custom plans for the first five executions"
+    assert generic_plans > 0
 
 
-async def test_a_claim_of_a_row_lock_is_prepared_too(database: str) -> None:
-    """By hand, for it travels in a string with others: it is planned once, and found again when a handler lost it."""
+async def test_a_row_lock_claim_is_prepared(database: str) -> None:
+    """The claim is part of a multi-statement query, so it uses PREPARE, which is repeated after DEALLOCATE."""
     tables = PostgresTables(database, leased=False).create()
     calls: list[bytes] = []
     plans: list[Any] = []
@@ -104,8 +102,8 @@ async def test_a_claim_of_a_row_lock_is_prepared_too(database: str) -> None:
     async def handler(delivery: Delivery[bytes]) -> None:
         calls.append(delivery.body)
         async with links.sql.transaction(delivery) as connection:
-            asked = "SELECT sum(custom_plans), sum(generic_plans) FROM pg_prepared_statements"
-            plans.append(await (await connection.execute(asked)).fetchone())
+            query = "SELECT sum(custom_plans), sum(generic_plans) FROM pg_prepared_statements"
+            plans.append(await (await connection.execute(query)).fetchone())
             if len(calls) % 20 == 0:
                 await connection.execute("DEALLOCATE ALL")
 
@@ -114,17 +112,16 @@ async def test_a_claim_of_a_row_lock_is_prepared_too(database: str) -> None:
             tables.add(b"%d" % number)
             await until(lambda: runtime.ledger("jobs").acked == len(calls) == number + 1)  # noqa: B023 -- called now
             if number == 35:
-                # it waits for a claim that is under way
+                # Use a thread, because ALTER TABLE waits for any claim in progress.
                 await trio.to_thread.run_sync(tables.run, "ALTER TABLE jobs ALTER lane TYPE varchar(9)")
     assert calls == [b"%d" % number for number in range(50)]
     assert tables.rows() == []
-    assert max(anew for anew, _ in plans) == 5
-    assert max(kept for _, kept in plans) > 5
+    assert max(custom_plans for custom_plans, _ in plans) == 5
+    assert max(generic_plans for _, generic_plans in plans) > 5
 
 
 @pytest.mark.parametrize("grouped", [False, True])
-async def test_a_prepared_claim_is_that_of_its_values(grouped: bool, database: str) -> None:
-    """The group and the rows that are passed over are bound: a quote, a percent sign and a dollar among them."""
+async def test_a_prepared_claim_accepts_special_characters_in_the_group(grouped: bool, database: str) -> None:
     tables = PostgresTables(database, leased=False, grouped=grouped).create()
     group = """it's 100 %(room)s of $1 \\ "x" """ if grouped else None
     queue = tables.broker().queue(tables.table(), group=group)

@@ -1,4 +1,4 @@
-"""Publishing on a real PostgreSQL: when a letter is due, and many of them by few statements."""
+"""Publishing to PostgreSQL: due times and bulk inserts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 
 def count_statements(tables: PostgresTables, table: str = "jobs") -> None:
-    """From here on each INSERT into this table is one row of `calls`."""
+    """Record each later INSERT statement on `table` as a row in `calls`."""
     tables.run("CREATE TABLE calls (what text)")
     tables.run(
         "CREATE FUNCTION called() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO calls VALUES (TG_OP); "
@@ -29,11 +29,11 @@ def count_statements(tables: PostgresTables, table: str = "jobs") -> None:
     tables.run(f"CREATE TRIGGER calls AFTER INSERT ON {table} FOR EACH STATEMENT EXECUTE FUNCTION called()")
 
 
-# --- when it is due
+# --- due times
 
 
-async def test_a_letter_is_due_when_it_is_said(database: str) -> None:
-    """A delay is the server's, in seconds or as a `timedelta`; `due` is that instant, whatever its time zone."""
+async def test_delay_and_due_set_the_due_time(database: str) -> None:
+    """`delay` is relative to the server's clock. `due` is an instant in any time zone."""
     tables = PostgresTables(database).create()
     broker = tables.broker()
     instant = datetime(2031, 5, 6, 7, 8, 9, 123456, timezone(timedelta(hours=-7, minutes=-30)))
@@ -57,34 +57,33 @@ async def test_a_letter_is_due_when_it_is_said(database: str) -> None:
         assert bodies(await link.receive(9)) == [b"past"]
 
 
-WRONG: dict[str, dict[str, Any]] = {
+INVALID_TIMES: dict[str, dict[str, Any]] = {
     "both": {"delay": 1.0, "due": datetime(2031, 1, 1, tzinfo=UTC)},
     "a naive time": {"due": datetime(2031, 1, 1)},  # noqa: DTZ001 -- that is the point
-    "no time": {"due": 5.0},
-    "less than nothing": {"delay": -1.0},
+    "not a datetime": {"due": 5.0},
+    "a negative delay": {"delay": -1.0},
     "a timedelta below 0": {"delay": timedelta(seconds=-1)},
-    "no number": {"delay": float("nan")},
-    "a text": {"delay": "5"},
+    "not a number": {"delay": float("nan")},
+    "a string": {"delay": "5"},
 }
 
 
-@pytest.mark.parametrize("kind", WRONG)
-async def test_a_time_that_is_none_is_a_mistake(kind: str, database: str) -> None:
-    """`ValueError` that names the argument, with nothing written."""
+@pytest.mark.parametrize("kind", INVALID_TIMES)
+async def test_an_invalid_delay_or_due_time_raises_value_error(kind: str, database: str) -> None:
     tables = PostgresTables(database).create()
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
         with pytest.raises(ValueError, match=r"delay|due"):
-            await publisher.publish(b"x", **WRONG[kind])
+            await publisher.publish(b"x", **INVALID_TIMES[kind])
         with pytest.raises(ValueError, match=r"delay|due"):
-            await publisher.publish_once(1, b"x", **WRONG[kind])
+            await publisher.publish_once(1, b"x", **INVALID_TIMES[kind])
     assert tables.rows() == []
 
 
 @pytest.mark.parametrize("roles", [{"retry_after": None}, {"generated": ["id", "retry_after"]}])
 async def test_a_delay_that_the_table_cannot_hold_is_not_accepted(roles: dict[str, Any], database: str) -> None:
-    """No column for it, or one that is left out of inserts: not accepted, and not early."""
+    """The `retry_after` column is either missing or generated."""
     tables = PostgresTables(database).create()
     broker = tables.broker()
     async with broker.connect():
@@ -98,21 +97,21 @@ async def test_a_delay_that_the_table_cannot_hold_is_not_accepted(roles: dict[st
     assert tables.rows() == []
 
 
-# --- many
+# --- publish_many
 
 
-async def test_many_letters_are_few_statements(database: str) -> None:
-    """20,000 in their order, each as one alone would be written; letters of other columns begin another statement."""
+async def test_publish_many_keeps_the_order_and_uses_few_statements(database: str) -> None:
+    """A message that sets different columns starts a new statement."""
     tables = PostgresTables(database, grouped=True).create()
     count_statements(tables)
-    letters: list[OutgoingMessage | bytes] = [b"%d" % number for number in range(19_990)]
-    letters += [
+    messages: list[OutgoingMessage | bytes] = [b"%d" % number for number in range(19_990)]
+    messages += [
         OutgoingMessage(b"%d" % number, {"n": b"\xff%d" % number}, f"k{number}", 100.0)
         for number in range(19_990, 20_000)
     ]
     broker = tables.broker()
     async with broker.connect():
-        await broker.publisher(tables.table(), group="g'\"%s").publish_many(letters)
+        await broker.publisher(tables.table(), group="g'\"%s").publish_many(messages)
     rows = tables.rows()
     assert [row["payload"] for row in rows] == [b"%d" % number for number in range(20_000)]
     assert [row["id"] for row in rows] == sorted(row["id"] for row in rows)
@@ -126,8 +125,7 @@ async def test_many_letters_are_few_statements(database: str) -> None:
     assert late == 10
 
 
-async def test_letters_of_every_shape_in_turn(database: str) -> None:
-    """Headers or none, a key or none, a delay or none: each is what it was, in its place."""
+async def test_publish_many_mixes_headers_keys_and_delays(database: str) -> None:
     tables = PostgresTables(database).create()
     shapes = [
         OutgoingMessage(
@@ -141,12 +139,12 @@ async def test_letters_of_every_shape_in_turn(database: str) -> None:
     found = tables.run("SELECT payload, headers->>'n', lane, retry_after > now() FROM jobs ORDER BY id")
     assert found == [
         (
-            letter.body,
-            letter.headers["n"].decode() if letter.headers else None,
-            letter.key,
-            letter.deliver_after is not None,
+            message.body,
+            message.headers["n"].decode() if message.headers else None,
+            message.key,
+            message.deliver_after is not None,
         )
-        for letter in shapes
+        for message in shapes
     ]
 
 
@@ -176,18 +174,17 @@ ROWS = b"""{"name": "a%sb'", "short": "abc", "code": "x", "n": 1.239, "big": 900
 "uid": "0193c2a4-0000-7000-8000-000000000000", "bits": "101", "pair": "(1,x)"}"""
 
 
-async def test_a_row_of_many_is_a_row_of_one(database: str) -> None:
-    """Row mode, columns of seventeen types: what one INSERT writes of a value, an INSERT of many writes too."""
+async def test_bulk_and_single_inserts_store_the_same_values(database: str) -> None:
     tables = PostgresTables(database)
     tables.run("CREATE TYPE mood AS ENUM ('sad', 'happy')")
     tables.run("CREATE DOMAIN positive AS int CHECK (VALUE > 0)")
     tables.run("CREATE TYPE pair AS (a int, b text)")
     columns = ", ".join(f"{name} {kind}" for name, kind in COLUMNS.items())
     tables.run(f"CREATE TABLE jobs (id serial PRIMARY KEY, locked_until timestamptz, {columns})")
-    whole = Table("jobs", id="id", locked_until="locked_until", generated=["id"])
+    row_table = Table("jobs", id="id", locked_until="locked_until", generated=["id"])
     broker = tables.broker()
     async with broker.connect():
-        publisher = broker.publisher(whole)
+        publisher = broker.publisher(row_table)
         await publisher.publish(ROWS)
         await publisher.publish_many([ROWS, ROWS, b"{}", b'{"big": null}', b'{"big": 70000}', b'{"big": 1}', b"{}"])
     texts = ", ".join(f"{name}::text" for name in COLUMNS)
@@ -202,8 +199,8 @@ async def test_a_row_of_many_is_a_row_of_one(database: str) -> None:
 @pytest.mark.parametrize(
     "bad", [b'{"short": "abcd"}', b'{"positive": 0}', b'{"nope": 1}', b'{"yes": 1}', b'{"mood": "?"}']
 )
-async def test_a_value_that_one_row_cannot_have_many_cannot(bad: bytes, database: str) -> None:
-    """A cast to the column's type is not laxer than an assignment is: named, and nothing written."""
+async def test_bulk_and_single_inserts_reject_the_same_values(bad: bytes, database: str) -> None:
+    """The casts in a bulk insert must be as strict as an assignment."""
     tables = PostgresTables(database)
     tables.run("CREATE TYPE mood AS ENUM ('sad', 'happy')")
     tables.run("CREATE DOMAIN positive AS int CHECK (VALUE > 0)")
@@ -221,36 +218,34 @@ async def test_a_value_that_one_row_cannot_have_many_cannot(bad: bytes, database
     assert tables.rows() == []
 
 
-@pytest.mark.parametrize("place", [1, 1500, 2500])
-async def test_one_of_many_that_a_check_refuses_is_named(place: int, database: str) -> None:
-    """In the first statement, amid the second, at the end: its number, and nothing of the others."""
+@pytest.mark.parametrize("position", [1, 1500, 2500])
+async def test_a_check_violation_identifies_the_message(position: int, database: str) -> None:
+    """Covers the first statement, the middle of the second, and the end of the last."""
     tables = PostgresTables(database).create()
     tables.run("ALTER TABLE jobs ADD CHECK (payload <> 'bad')")
-    letters = [b"bad" if number == place else b"good" for number in range(1, 2501)]
+    messages = [b"bad" if number == position else b"good" for number in range(1, 2501)]
     broker = tables.broker()
     async with broker.connect():
         publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match=rf"'jobs', message {place} of 2500: .*violates check"):
-            await publisher.publish_many(letters)
+        with pytest.raises(PublishNotAccepted, match=rf"'jobs', message {position} of 2500: .*violates check"):
+            await publisher.publish_many(messages)
         assert tables.rows() == []
         await publisher.publish_many([b"good", b"better"])
     assert len(tables.rows()) == 2
 
 
-async def test_two_of_many_that_are_the_same(database: str) -> None:
-    """A unique index over the key: the second of them is named."""
+async def test_a_unique_violation_identifies_the_duplicate_message(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    letters = [OutgoingMessage(b"x", key=f"k{number % 30}") for number in range(40)]
+    messages = [OutgoingMessage(b"x", key=f"k{number % 30}") for number in range(40)]
     broker = tables.broker()
     async with broker.connect():
         with pytest.raises(PublishNotAccepted, match=r"message 31 of 40: .*duplicate key"):
-            await broker.publisher(tables.table()).publish_many(letters)
+            await broker.publisher(tables.table()).publish_many(messages)
     assert tables.rows() == []
 
 
-async def test_what_the_commit_refuses_is_no_one_letters(database: str) -> None:
-    """A deferred constraint: not accepted, none written, no letter named."""
+async def test_a_deferred_constraint_violation_identifies_no_message(database: str) -> None:
     tables = PostgresTables(database).create()
     tables.run("ALTER TABLE jobs ADD CONSTRAINT one UNIQUE (lane) DEFERRABLE INITIALLY DEFERRED")
     broker = tables.broker()
@@ -263,8 +258,8 @@ async def test_what_the_commit_refuses_is_no_one_letters(database: str) -> None:
     assert [row["payload"] for row in tables.rows()] == [b"y"]
 
 
-async def test_a_column_that_nothing_fills_is_not_accepted(database: str) -> None:
-    """One of the user's own, NOT NULL without a default: the error names it; a GENERATED ALWAYS id is no trouble."""
+async def test_a_required_column_without_a_default_fails_the_publish(database: str) -> None:
+    """The error names the column. GENERATED ALWAYS columns are supported."""
     tables = PostgresTables(database)
     tables.run(
         "CREATE TABLE jobs (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, payload bytea, "
@@ -280,8 +275,8 @@ async def test_a_column_that_nothing_fills_is_not_accepted(database: str) -> Non
         tables.run("ALTER TABLE jobs ALTER COLUMN shop SET DEFAULT 's'")
         await publisher.publish_many([b"x", b"y"])
         assert await publisher.publish_once(99, b"z")
-        whole = Table("jobs", id="id", locked_until="locked_until", partition_key='%s "x" :y')
-        await broker.publisher(whole).publish_many(
+        row_table = Table("jobs", id="id", locked_until="locked_until", partition_key='%s "x" :y')
+        await broker.publisher(row_table).publish_many(
             [b'{"id": 50, "%s \\"x\\" :y": 5}', b'{"id": 51, "%s \\"x\\" :y": 6}']
         )
     last = [row[:1] + row[-1:] for row in tables.run("SELECT * FROM jobs WHERE id >= 50 ORDER BY id")]
@@ -289,8 +284,7 @@ async def test_a_column_that_nothing_fills_is_not_accepted(database: str) -> Non
     assert tables.run("SELECT payload, shop, twice FROM jobs WHERE id < 50") == [(b"x", "s", "ss"), (b"y", "s", "ss")]
 
 
-async def test_many_into_a_table_with_odd_names(database: str) -> None:
-    """Quotes, percent signs, colons, reserved words, a schema: the names are themselves."""
+async def test_publish_many_quotes_unusual_identifiers(database: str) -> None:
     tables = PostgresTables(database)
     tables.run('CREATE SCHEMA "select"')
     tables.run(
@@ -311,8 +305,8 @@ async def test_many_into_a_table_with_odd_names(database: str) -> None:
     assert rows == [(n + 1, b"%d" % n, "g", None, {"%s": ":v0"}) for n in range(3)]
 
 
-async def test_a_trigger_that_ignores_one_of_many(database: str) -> None:
-    """Fewer rows than letters: the letter is named; what the trigger has written elsewhere is undone."""
+async def test_an_insert_suppressed_by_a_trigger_fails_the_whole_batch(database: str) -> None:
+    """The error identifies the message, and the trigger's writes are rolled back."""
     tables = PostgresTables(database).create()
     tables.run("CREATE TABLE audit (what bytea)")
     tables.run(
@@ -330,8 +324,7 @@ async def test_a_trigger_that_ignores_one_of_many(database: str) -> None:
     assert [row["payload"] for row in tables.rows()] == [b"known", b"already"]
 
 
-async def test_many_large_letters(database: str) -> None:
-    """Three that exceed the size of a batch, between small ones: each is a statement of its own, and all come."""
+async def test_publish_many_accepts_messages_larger_than_the_batch_size(database: str) -> None:
     tables = PostgresTables(database).create()
     large = bytes(range(256)) * (sized(fast=16, full=16, long=50) * 4096)
     broker = tables.broker()
@@ -344,8 +337,7 @@ async def test_many_large_letters(database: str) -> None:
     assert tables.run("SELECT count(*) FROM jobs") == [(6,)]
 
 
-async def test_a_table_that_is_altered_between_two_publishings(database: str) -> None:
-    """What is remembered of its columns is another table's by then: looked at again, and written."""
+async def test_publish_many_follows_schema_changes(database: str) -> None:
     tables = PostgresTables(database)
     tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, payload text, locked_until timestamptz)")
     table = Table("jobs", id="id", payload="payload", locked_until="locked_until", generated=["id"])
@@ -369,8 +361,8 @@ async def test_a_table_that_is_altered_between_two_publishings(database: str) ->
     assert [row["payload"] for row in tables.rows()] == [1, {}, [2]]
 
 
-async def test_one_letter_for_a_column_that_has_become_bytea(database: str) -> None:
-    """What was remembered as a text would be read by its backslashes: four bytes stay four bytes, and are no A."""
+async def test_backslashes_survive_a_change_from_text_to_bytea(database: str) -> None:
+    """If the payload were still sent as text, the server would read it as a bytea escape sequence."""
     tables = PostgresTables(database)
     tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, payload text, locked_until timestamptz)")
     table = Table("jobs", id="id", payload="payload", locked_until="locked_until", generated=["id"])
@@ -384,17 +376,17 @@ async def test_one_letter_for_a_column_that_has_become_bytea(database: str) -> N
 
 
 @pytest.mark.parametrize("ended", ["cancelled", "killed"])
-async def test_many_are_all_there_or_none(ended: str, database: str) -> None:
-    """While they wait for a lock in their midst: a cancellation leaves all of them, an end of the connection none."""
+async def test_publish_many_is_atomic(ended: str, database: str) -> None:
+    """While the insert waits for a lock, cancellation lets every row commit, and connection loss commits none."""
     tables = PostgresTables(database).create()
     tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    letters = [OutgoingMessage(b"x", key=f"k{number}") for number in range(3000)]
+    messages = [OutgoingMessage(b"x", key=f"k{number}") for number in range(3000)]
     broker = tables.broker()
     errors: list[LinkBroken] = []
 
     async def publish() -> None:
         try:
-            await broker.publisher(tables.table()).publish_many(letters)
+            await broker.publisher(tables.table()).publish_many(messages)
         except LinkBroken as error:
             errors.append(error)
 

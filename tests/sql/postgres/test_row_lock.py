@@ -1,4 +1,4 @@
-"""The row-lock form on PostgreSQL: a claim is an open transaction, its COMMIT the settlement."""
+"""The row-lock claim strategy on PostgreSQL: a claim opens a transaction, and settlement commits it."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from tests.support.sqlite_fixtures import bodies, broker_of, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-OURS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
+LIBRARY_SESSIONS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
 
 
 @attrs.define
 class Losses:
-    """What a link has told as lost."""
+    """Records the deliveries that a link reports as lost."""
 
-    told: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
+    reported: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
 
-    def __call__(self, received: Received[Any], line: FinalStatus) -> None:
-        self.told.append((received.delivery.body, line))
+    def __call__(self, received: Received[Any], status: FinalStatus) -> None:
+        self.reported.append((received.delivery.body, status))
 
 
-def locked(database: str, **shape: bool) -> PostgresTables:
+def create_tables(database: str, **shape: bool) -> PostgresTables:
     return PostgresTables(database, leased=False, **shape).create()
 
 
@@ -52,8 +52,8 @@ async def linked(
         yield link
 
 
-async def some(link: Link[Any], count: int) -> list[Received[Any]]:
-    """So many deliveries, in the order in which they were handed over."""
+async def receive_exactly(link: Link[Any], count: int) -> list[Received[Any]]:
+    """Receive `count` deliveries and return them in order."""
     found: list[Received[Any]] = []
     with trio.fail_after(10):
         while len(found) < count:
@@ -61,7 +61,7 @@ async def some(link: Link[Any], count: int) -> list[Received[Any]]:
     return found
 
 
-CAPPED = Policy(max_attempts=1, dead_letter="dead")
+ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 
 
 @pytest.mark.parametrize(
@@ -71,26 +71,26 @@ CAPPED = Policy(max_attempts=1, dead_letter="dead")
         (Drop(), Policy(), None, False),
         (Retry(), Policy(), {"attempt": 2}, False),
         (RetryAfter(3600.0), Policy(), {"attempt": 2}, False),
-        (Retry(), CAPPED, None, True),
-        (RetryAfter(9.0), CAPPED, None, True),
-        (DeadLetter(), CAPPED, None, True),
+        (Retry(), ONE_ATTEMPT, None, True),
+        (RetryAfter(9.0), ONE_ATTEMPT, None, True),
+        (DeadLetter(), ONE_ATTEMPT, None, True),
     ],
 )
 @pytest.mark.parametrize("marks", [False, True])
-async def test_every_cell(  # noqa: PLR0917 -- parameters
+async def test_row_state_after_each_outcome(  # noqa: PLR0917 -- parameters
     database: str, outcome: Ending, policy: Policy, left: dict[str, Any] | None, dead: bool, marks: bool
 ) -> None:
-    """S-3, row lock: what became of the row, column by column; the attempt counts in the statement that returns it."""
-    tables = locked(database, marks=marks)
+    """The attempt is counted by the statement that requeues the row."""
+    tables = create_tables(database, marks=marks)
     tables.add(b"a")
     before = tables.row()
     queue = queue_of(tables)
     async with linked(queue) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert (received.delivery.attempt, received.delivery.body) == (1, b"a")
         assert list(await link.settle([order(queue, received, outcome, policy)])) == [None]
     if dead:
-        assert (tables.rows(), tables.rows("dead")) == ([], [before])  # S-4.2: its attempt stays
+        assert (tables.rows(), tables.rows("dead")) == ([], [before])  # The attempt count is unchanged.
     elif left is None and marks:
         row = tables.row()
         assert row.pop("processed_at") is not None
@@ -107,59 +107,56 @@ async def test_every_cell(  # noqa: PLR0917 -- parameters
 
 
 async def test_without_an_attempt_column_a_retry_is_a_rollback(database: str) -> None:
-    """S-3: nothing is written; and the row is there again at once."""
-    tables = locked(database, counts=False)
+    tables = create_tables(database, counts=False)
     tables.add(b"a")
     before = tables.run("SELECT xmin::text, ctid::text FROM jobs")
     queue = queue_of(tables)
     async with linked(queue) as link:
         for _ in range(2):
-            (received,) = await some(link, 1)
+            (received,) = await receive_exactly(link, 1)
             assert received.delivery.attempt == 1
             assert list(await link.settle([order(queue, received, Retry())])) == [None]
             assert tables.run("SELECT xmin::text, ctid::text FROM jobs") == before
 
 
-async def test_the_cap_by_group(database: str) -> None:
-    """S-4.6: one UPDATE of the group; the other group's consumer is woken."""
-    tables = locked(database, grouped=True)
+async def test_retry_limit_moves_the_row_to_the_dead_letter_group(database: str) -> None:
+    tables = create_tables(database, grouped=True)
     tables.add(b"a", group="mail")
     queue = queue_of(tables, "mail")
     async with linked(queue) as link:
-        (received,) = await some(link, 1)
-        assert list(await link.settle([order(queue, received, Retry(), CAPPED)])) == [None]
+        (received,) = await receive_exactly(link, 1)
+        assert list(await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])) == [None]
     assert (tables.row()["grp"], tables.row()["attempt"]) == ("dead", 1)
 
 
-async def test_a_crash_spends_no_attempt(database: str) -> None:
-    """S-4.3, S-2.3: the transaction stays open with its connection; where that ends, the row is as it was."""
-    tables = locked(database)
+async def test_connection_loss_does_not_count_as_an_attempt(database: str) -> None:
+    tables = create_tables(database)
     tables.add(b"a")
     before = tables.row()
     losses = Losses()
     queue = queue_of(tables)
     async with linked(queue, losses, limit=1) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert tables.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED") == []
-        tables.run(f"SELECT pg_terminate_backend(pid) {OURS} AND state = 'idle in transaction'")
-        await until(lambda: losses.told)
-        assert losses.told == [(b"a", FinalStatus.UNSETTLED)]
+        tables.run(f"SELECT pg_terminate_backend(pid) {LIBRARY_SESSIONS} AND state = 'idle in transaction'")
+        await until(lambda: losses.reported)
+        assert losses.reported == [(b"a", FinalStatus.UNSETTLED)]
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, LeaseLost)
-        (again,) = await some(link, 1)
+        (again,) = await receive_exactly(link, 1)
         assert again.delivery.attempt == 1
     assert tables.row() == before
 
 
 async def test_the_handler_of_a_lost_claim_is_cancelled(database: str) -> None:
-    """DESIGN 6, SQL: the socket is watched while the handler runs."""
-    tables = locked(database)
+    """The link watches the socket while the handler runs."""
+    tables = create_tables(database)
     tables.add(b"a")
     ended: list[str] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         if not ended:
-            tables.run(f"SELECT pg_terminate_backend(pid) {OURS} AND state = 'idle in transaction'")
+            tables.run(f"SELECT pg_terminate_backend(pid) {LIBRARY_SESSIONS} AND state = 'idle in transaction'")
             try:
                 await trio.sleep(30)
             finally:
@@ -172,26 +169,24 @@ async def test_the_handler_of_a_lost_claim_is_cancelled(database: str) -> None:
         assert (runtime.ledger("jobs").unsettled, ended) == (1, ["cancelled", "handled"])
 
 
-async def test_the_server_shows_as_many_as_are_in_hand(database: str) -> None:
-    """S-2.12: a claim and a connection for each; with the queue empty one of them looks."""
-    tables = locked(database)
+async def test_each_delivery_in_flight_has_its_own_transaction(database: str) -> None:
+    tables = create_tables(database)
     tables.add(*[b"%d" % number for number in range(20)])
     queue = queue_of(tables)
     async with linked(queue, limit=8) as link:
-        received = await some(link, 8)
+        received = await receive_exactly(link, 8)
         assert {*bodies(received)} == {b"%d" % number for number in range(8)}
-        assert tables.run(f"SELECT count(*) {OURS} AND state = 'idle in transaction'") == [(8,)]
+        assert tables.run(f"SELECT count(*) {LIBRARY_SESSIONS} AND state = 'idle in transaction'") == [(8,)]
         with trio.move_on_after(0.3) as scope:
             await link.receive(1)
-        assert scope.cancelled_caught, "there are eight places"
+        assert scope.cancelled_caught, "all eight slots should be in use"
         await link.settle([order(queue, each, Ack()) for each in received])
-        assert len(await some(link, 8)) == 8
+        assert len(await receive_exactly(link, 8)) == 8
     assert len(tables.rows()) == 12
 
 
 async def test_two_claimers_never_have_the_same_row(database: str) -> None:
-    """S-2.11: 200 rows, two runtimes; nothing is left, nothing comes twice."""
-    tables = locked(database)
+    tables = create_tables(database)
     tables.add(*[b"%d" % number for number in range(200)])
     seen: list[bytes] = []
 
@@ -207,14 +202,14 @@ async def test_two_claimers_never_have_the_same_row(database: str) -> None:
     assert tables.rows() == []
 
 
-async def test_a_verb_that_fails_leaves_the_claim_alive(database: str) -> None:
-    """DESIGN 3.8: the row is locked again at once, so the handler is not called again for it."""
-    tables = locked(database)
+async def test_a_failed_settlement_keeps_the_claim(database: str) -> None:
+    """The row is relocked immediately, so it is not redelivered."""
+    tables = create_tables(database)
     tables.add(b"a")
     tables.run("ALTER TABLE jobs ADD CHECK (attempt < 2) NOT VALID")
     queue = queue_of(tables)
     async with linked(queue) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         (verdict,) = await link.settle([order(queue, received, Retry())])
         assert isinstance(verdict, NotApplied)
         assert tables.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED") == []
@@ -223,9 +218,9 @@ async def test_a_verb_that_fails_leaves_the_claim_alive(database: str) -> None:
 
 
 @pytest.mark.parametrize("action", ["RAISE 'no'", "RETURN NULL"])
-async def test_a_table_can_be_mended_while_a_row_is_tried_again(database: str, action: str) -> None:
-    """DESIGN 3.8: who alters the table has his turn at the next try; then the verb is said, with no second call."""
-    tables = locked(database)
+async def test_a_table_can_be_fixed_between_settlement_retries(database: str, action: str) -> None:
+    """Waiting DDL gets its lock at the next retry. The settlement then succeeds without a second handler call."""
+    tables = create_tables(database)
     tables.run(f"CREATE FUNCTION say() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {action}; END $$")
     tables.run("CREATE TRIGGER say BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION say()")
     tables.add(b"a")
@@ -239,78 +234,75 @@ async def test_a_table_can_be_mended_while_a_row_is_tried_again(database: str, a
         await until(lambda: runtime.ledger("jobs").in_flight == 1 and calls == 1)
         with trio.fail_after(20):
             await trio.to_thread.run_sync(tables.run, "DROP TRIGGER say ON jobs")
-        await until(lambda: runtime.ledger("jobs").acked == 1, 20)  # the tries are further apart each time
+        await until(lambda: runtime.ledger("jobs").acked == 1, 20)  # The retries back off.
     assert (calls, tables.rows()) == (1, [])
 
 
-async def test_a_commit_that_fails_passes_the_row_over(database: str) -> None:
-    """A deferred constraint: the transaction is gone; the row is as it was, and comes again after a pause."""
-    tables = locked(database)
+async def test_a_row_is_skipped_after_its_commit_fails(database: str) -> None:
+    tables = create_tables(database)
     tables.run("CREATE TABLE notes (job bigint REFERENCES jobs DEFERRABLE INITIALLY DEFERRED)")
     tables.add(b"a", b"b")
     tables.run("INSERT INTO notes SELECT min(id) FROM jobs")
     queue = queue_of(tables)
     async with linked(queue, limit=1) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, LeaseLost)
         assert "rolled back" in str(verdict)
-        assert bodies(await some(link, 1)) == [b"b"]
+        assert bodies(await receive_exactly(link, 1)) == [b"b"]
     assert [row["payload"] for row in tables.rows()] == [b"a", b"b"]
 
 
 @pytest.mark.parametrize("action", ["RETURN NULL", "RAISE 'no'"])
-async def test_a_trigger_has_its_say(database: str, action: str) -> None:
-    """DESIGN 3.8: a verb that touched nothing was not applied; the claim lives on."""
-    tables = locked(database)
+async def test_a_settlement_blocked_by_a_trigger_is_not_applied(database: str, action: str) -> None:
+    """The claim is kept, so another settlement can follow."""
+    tables = create_tables(database)
     tables.add(b"a")
     tables.run(f"CREATE FUNCTION say() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {action}; END $$")
     tables.run("CREATE TRIGGER say BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION say()")
     queue = queue_of(tables)
     async with linked(queue) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, NotApplied)
         assert list(await link.settle([order(queue, received, Retry())])) == [None]
     assert tables.row()["attempt"] == 2
 
 
-async def test_the_dead_letters_id_is_taken(database: str) -> None:
-    """DESIGN 6, SQL: the database gives another one, and nothing is lost."""
-    tables = locked(database)
+async def test_a_dead_letter_gets_a_new_id_if_its_id_is_taken(database: str) -> None:
+    tables = create_tables(database)
     tables.add(b"a")
     tables.run("INSERT INTO dead (id, payload) SELECT id, 'other' FROM jobs")
     queue = queue_of(tables)
     async with linked(queue) as link:
-        (received,) = await some(link, 1)
-        (verdict,) = await link.settle([order(queue, received, Retry(), CAPPED)])
+        (received,) = await receive_exactly(link, 1)
+        (verdict,) = await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])
         while isinstance(verdict, NotApplied):  # the identity begins at the same number
-            (verdict,) = await link.settle([order(queue, received, Retry(), CAPPED)])
+            (verdict,) = await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])
         assert verdict is None
     assert tables.rows() == []
     assert sorted(row["payload"] for row in tables.rows("dead")) == [b"a", b"other"]
 
 
-async def test_the_goodbye_lets_everything_go(database: str) -> None:
-    """S-13.1: handed over or not, each row is as it was; no connection of ours is left."""
-    tables = locked(database)
+async def test_closing_releases_all_rows_and_connections(database: str) -> None:
+    tables = create_tables(database)
     tables.add(b"a", b"b", b"c")
     before = tables.rows()
     async with linked(queue_of(tables), limit=3) as link:
-        await some(link, 1)
+        await receive_exactly(link, 1)
     assert tables.rows() == before
     assert len(tables.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED")) == 3
-    await until(lambda: tables.run(f"SELECT count(*) {OURS}") == [(0,)])
+    await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)])
 
 
-async def test_a_settlement_that_does_not_end_is_unknown(database: str) -> None:
-    """S-3, DESIGN 4: shielded for a goodbye; a row that another transaction refers to cannot be deleted meanwhile."""
-    tables = locked(database)
+async def test_a_settlement_that_exceeds_the_close_timeout_is_unknown(database: str) -> None:
+    """An uncommitted foreign-key reference blocks the DELETE."""
+    tables = create_tables(database)
     tables.run("CREATE TABLE notes (job bigint REFERENCES jobs)")
     tables.add(b"a")
     queue = queue_of(tables)
     async with linked(queue, close_timeout=0.5) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         with psycopg.connect(database) as other:
             other.execute(b"INSERT INTO notes SELECT id FROM jobs")
             with trio.fail_after(10):
@@ -319,9 +311,8 @@ async def test_a_settlement_that_does_not_end_is_unknown(database: str) -> None:
     assert len(tables.rows()) == 1
 
 
-async def test_publishing_wakes(database: str) -> None:
-    """S-9.1: the slot that looks is woken at once, however long the poll."""
-    tables = locked(database)
+async def test_publishing_wakes_the_link_without_a_poll(database: str) -> None:
+    tables = create_tables(database)
     queue = tables.broker(poll_interval=60.0).queue(tables.table())
     async with linked(queue) as link:
         with trio.move_on_after(0.3):
@@ -331,32 +322,30 @@ async def test_publishing_wakes(database: str) -> None:
             assert bodies(await link.receive(1)) == [b"a"]
 
 
-async def test_due_times_wake(database: str) -> None:
-    """S-9: the next due time sets the timer, below the poll."""
-    tables = locked(database)
+async def test_a_due_time_wakes_the_link_without_a_poll(database: str) -> None:
+    tables = create_tables(database)
     tables.add(b"a")
     queue = tables.broker(poll_interval=60.0).queue(tables.table())
     async with linked(queue) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         await link.settle([order(queue, received, RetryAfter(0.3))])
         with trio.fail_after(5):
             (again,) = await link.receive(1)
         assert again.delivery.attempt == 2
 
 
-async def test_row_mode(database: str) -> None:
-    """S-1.2: the message is the whole row, as it is."""
-    tables = locked(database)
+async def test_row_mode_delivers_the_whole_row(database: str) -> None:
+    tables = create_tables(database)
     tables.add(b"a")
     table = Table("jobs", id="id", attempt="attempt", retry_after="retry_after", generated=["id"])
     async with linked(tables.broker().queue(table)) as link:
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert received.delivery.message["payload"] == b"a"
         assert {*received.delivery.message} == {*tables.row()}
 
 
-def test_which_form_fits_which_table(database: str) -> None:
-    """S-1.4: locked_until means the lease, none the row lock; the other one is refused with the way out."""
+def test_the_claim_strategy_must_match_the_table(database: str) -> None:
+    """A table with `locked_until` requires a lease. Other tables default to a row lock."""
     broker = PostgresTables(database).broker()
     plain, leased = Table("jobs", id="id", payload="p"), Table("jobs", id="id", payload="p", locked_until="u")
     assert broker.queue(plain).lease is None
@@ -371,17 +360,15 @@ def test_which_form_fits_which_table(database: str) -> None:
             broker.queue(table, claim=claim)
 
 
-async def test_a_table_that_is_none_is_refused(database: str) -> None:
-    """S-12.3: naming subscription and table."""
+async def test_a_missing_table_is_refused(database: str) -> None:
     tables = PostgresTables(database)
     with pytest.raises(LinkRefused, match="subscription 'test', table 'nowhere': there is no such table"):
         async with linked(tables.broker().queue(Table("nowhere", id="id", payload="p"))):
             pass
 
 
-async def test_altered_under_the_worker(database: str) -> None:
-    """DESIGN 6, SQL: a column that is gone ends the link's life with a refusal that names it; nothing is settled."""
-    tables = locked(database)
+async def test_a_claim_is_refused_after_a_column_is_renamed(database: str) -> None:
+    tables = create_tables(database)
     queue = queue_of(tables)
     async with linked(queue) as link:
         tables.run("ALTER TABLE jobs RENAME payload TO body")
@@ -391,33 +378,33 @@ async def test_altered_under_the_worker(database: str) -> None:
     assert tables.row()["attempt"] == 1
 
 
-async def test_a_table_that_somebody_holds(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A claim that waits for a lock of the whole table is given up, and leaves nothing behind on the server."""
+async def test_a_claim_blocked_by_a_table_lock_times_out(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No connection is leaked."""
     monkeypatch.setattr(slot, "CLAIM", 0.5)
-    tables = locked(database)
+    tables = create_tables(database)
     tables.add(b"a")
-    told: list[str | None] = []
+    reported: list[str | None] = []
     async with linked(queue_of(tables)) as link:
-        link.degraded = lambda _, why: told.append(why)
+        link.degraded = lambda _, why: reported.append(why)
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
-            await until(lambda: told)
-        (received,) = await some(link, 1)
+            await until(lambda: reported)
+        (received,) = await receive_exactly(link, 1)
         assert received.delivery.body == b"a"
-    await until(lambda: tables.run(f"SELECT count(*) {OURS}") == [(0,)])
+    await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)])
 
 
-def test_no_isolation_level_below_read_committed(database: str) -> None:
-    """S-8.7: PostgreSQL has none."""
+def test_read_uncommitted_is_rejected(database: str) -> None:
+    """PostgreSQL does not implement this isolation level."""
     broker = PostgresTables(database).broker()
     with pytest.raises(ValueError, match="must be 'read committed' or stricter: PostgreSQL"):
         broker.queue(Table("jobs", id="id", payload="p"), claim=RowLock("read uncommitted"))
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-async def test_a_handler_at_another_isolation_level(database: str, isolation: str) -> None:
-    """S-8.7: it works at that level; a COMMIT that fails by others ends the claim, and the row comes back."""
-    tables = locked(database)
+async def test_the_handler_runs_at_the_requested_isolation_level(database: str, isolation: str) -> None:
+    """A serialization failure at COMMIT ends the claim, and the row is redelivered."""
+    tables = create_tables(database)
     tables.run("CREATE TABLE sums (who text, value int)")
     tables.add(b"one", b"two")
     queue = tables.broker().queue(tables.table(), claim=RowLock(isolation))
@@ -430,12 +417,12 @@ async def test_a_handler_at_another_isolation_level(database: str, isolation: st
             (level,) = await (await connection.execute("SHOW transaction_isolation")).fetchone()
             levels.add(level)
             (total,) = await (await connection.execute("SELECT count(*) FROM sums")).fetchone()
-            place = 0 if delivery.body == b"one" else 1
-            together[place].set()
-            await together[1 - place].wait()  # both have read before one writes: at *serializable* one must fail
+            index = 0 if delivery.body == b"one" else 1
+            together[index].set()
+            await together[1 - index].wait()  # Both read before either writes, so they cannot be serialized.
             await connection.execute("INSERT INTO sums VALUES (%s, %s)", [delivery.body.decode(), total])
-            written[place].set()
-            await written[1 - place].wait()  # and both have written before one commits: so it fails at its COMMIT
+            written[index].set()
+            await written[1 - index].wait()  # Both write before either commits, so the failure is at COMMIT.
 
     with trio.fail_after(20):
         async with open_runtime(Subscription(queue, handle, concurrency=2)) as runtime:
@@ -448,11 +435,10 @@ async def test_a_handler_at_another_isolation_level(database: str, isolation: st
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-async def test_claims_at_another_isolation_level(
+async def test_serialization_failures_of_claims_are_retried_silently(
     database: str, isolation: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Issue 8: no serialization error of a claim reaches the user; rows in = rows out."""
-    tables = locked(database)
+    tables = create_tables(database)
     tables.run("INSERT INTO jobs (payload) SELECT n::text::bytea FROM generate_series(1, 100) n")
 
     async def handle(delivery: Delivery[bytes]) -> None:

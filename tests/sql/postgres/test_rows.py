@@ -1,4 +1,4 @@
-"""Row mode on PostgreSQL: what a handler gets of each type, and a body that is JSON whatever the row holds."""
+"""Row mode on PostgreSQL: the Python value of each column type, and its JSON encoding in the body."""
 
 from __future__ import annotations
 
@@ -63,10 +63,10 @@ TYPES: list[tuple[str, str, Any, Any]] = [
     ("int4range", "'[1,5)'", None, "[1, 5)"),
     ("point", "'(1,2)'", "(1,2)", "(1,2)"),
 ]
-"""Type, a literal, what the handler gets (None: some object of psycopg's), and what is in the body."""
+"""Column type, SQL literal, Python value (None for objects that are not compared) and JSON value."""
 
 
-def made(url: str, *columns: str) -> PostgresTables:
+def create_tables(url: str, *columns: str) -> PostgresTables:
     tables = PostgresTables(url)
     tables.run("CREATE TYPE mood AS ENUM ('sad', 'ok')")
     for name in ("jobs", "dead"):
@@ -74,18 +74,18 @@ def made(url: str, *columns: str) -> PostgresTables:
     return tables
 
 
-def strictly(body: bytes) -> Any:
-    """JSON as its standard has it: Python's own reader takes NaN and Infinity."""
+def parse_strict_json(body: bytes) -> Any:
+    """Parse JSON, rejecting the NaN and Infinity that `json.loads` accepts by default."""
 
-    def no(constant: str) -> Any:
-        raise AssertionError(f"{constant} is no JSON")
+    def reject(constant: str) -> Any:
+        raise AssertionError(f"{constant} is not valid JSON")
 
-    return json.loads(body, parse_constant=no)
+    return json.loads(body, parse_constant=reject)
 
 
-async def test_a_handler_gets_python_values_and_a_body_that_is_json(database: str) -> None:
-    """S-1.2: each type of PostgreSQL beside each other one; the row is settled, moved and finished as it was."""
-    tables = made(database, *(f"c{number} {each[0]}" for number, each in enumerate(TYPES)))
+async def test_a_handler_gets_python_values_and_a_json_body(database: str) -> None:
+    """Dead-lettering preserves every value."""
+    tables = create_tables(database, *(f"c{number} {each[0]}" for number, each in enumerate(TYPES)))
     names = ", ".join(f"c{number}" for number in range(len(TYPES)))
     name = database.rpartition("/")[2]
     tables.run(f"ALTER DATABASE {name} SET timezone = 'UTC'")  # a timestamptz is read in the session's zone
@@ -97,7 +97,7 @@ async def test_a_handler_gets_python_values_and_a_body_that_is_json(database: st
         (received,) = await link.receive(1)
         assert received.unreadable is None
         message: Any = received.delivery.message
-        body = strictly(received.delivery.body)
+        body = parse_strict_json(received.delivery.body)
         for number, (kind, literal, value, plain) in enumerate(TYPES):
             found = message[f"c{number}"]
             if value is not None or literal == "NULL":
@@ -111,42 +111,42 @@ async def test_a_handler_gets_python_values_and_a_body_that_is_json(database: st
     assert tables.run(f"SELECT ROW({names})::text FROM dead") == before  # noqa: S608
 
 
-ODD = {
-    "a whole number of 5000 digits": f"'{'9' * 5000}'",
-    "arrays in arrays in arrays": f"'{'[' * 3000}{']' * 3000}'",
+UNPARSABLE_JSON = {
+    "an integer of 5000 digits": f"'{'9' * 5000}'",
+    "deeply nested arrays": f"'{'[' * 3000}{']' * 3000}'",
 }
 
 
-@pytest.mark.parametrize("odd", ODD)
-async def test_json_that_python_cannot_read_harms_no_neighbour(odd: str, database: str) -> None:
-    """S-4.9: PostgreSQL takes it; the rows beside it are read, and it can be moved and finished as they can."""
-    tables = made(database, "data jsonb")
-    for data in ("'1'", ODD[odd], "'2'"):
+@pytest.mark.parametrize("odd", UNPARSABLE_JSON)
+async def test_json_that_python_cannot_parse_does_not_affect_other_rows(odd: str, database: str) -> None:
+    """The row itself can still be dead-lettered."""
+    tables = create_tables(database, "data jsonb")
+    for data in ("'1'", UNPARSABLE_JSON[odd], "'2'"):
         tables.run(f"INSERT INTO jobs (data) VALUES ({data})")  # noqa: S608
     async with open_link(SqlBroker(database).queue(ROWS)) as link:
         received = await link.receive(3)
         first, strange, last = [each.delivery for each in received]
-        assert [strictly(each.body)["data"] for each in (first, last)] == [1, 2]
+        assert [parse_strict_json(each.body)["data"] for each in (first, last)] == [1, 2]
         assert strange.id == "2"
         verdicts = await link.settle(
             [settlement_for(received[1], MoveToTable("dead")), *finish([received[0], received[2]])]
         )
         assert list(verdicts) == [None, None, None]
     assert tables.rows() == []
-    assert tables.run(f"SELECT data = {ODD[odd]}::jsonb FROM dead") == [(True,)]  # noqa: S608
+    assert tables.run(f"SELECT data = {UNPARSABLE_JSON[odd]}::jsonb FROM dead") == [(True,)]  # noqa: S608
 
 
 @pytest.mark.parametrize("whole", [True, False], ids=["row mode", "payload"])
-async def test_a_text_that_is_no_utf_8_harms_no_neighbour(
+async def test_invalid_utf_8_does_not_affect_other_rows(
     whole: bool, database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A database of encoding SQL_ASCII holds any bytes: this row is passed over and named, the others are read."""
+    """A SQL_ASCII database can store any bytes. The invalid row is skipped and logged."""
     base, _, name = database.rpartition("/")
     ascii_name = f"{name}_ascii"
     PostgresTables(database).run(f"CREATE DATABASE {ascii_name} ENCODING 'SQL_ASCII' TEMPLATE template0 LC_COLLATE 'C'")
     url = f"{base}/{ascii_name}"
     try:
-        tables = made(url, "body text")
+        tables = create_tables(url, "body text")
         for body in (r"'a'", r"E'\xff'", r"'b'"):
             tables.run(f"INSERT INTO jobs (body) VALUES ({body})")  # noqa: S608
         payload: Any = {} if whole else {"payload": "body"}
