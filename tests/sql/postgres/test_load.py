@@ -71,7 +71,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
         assert overlaps(children) == []
 
     # A claim briefly locks rows that turn out to be taken, which can make their settlement retry.
-    harmless = ("another transaction has locked the row", "settling works again")
+    harmless = ("another transaction has locked the row", "settling is no longer failing")
     assert [line for line in logs.splitlines() if not any(each in line for each in harmless)] == []
     assert all(each["balanced"] for each in ledgers)
     total = {name: sum(each[name] for each in ledgers) for name in ("received", "acked", "superseded", "unknown")}
