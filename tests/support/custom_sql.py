@@ -1,6 +1,6 @@
-"""A table of every role, on SQLite and on PostgreSQL, for statements of the user's own that claim, fetch and extend."""
+"""A queue table on SQLite or PostgreSQL for testing custom claim, fetch and extend statements."""
 
-# ruff: noqa: S608 -- the statements are our own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ _LEASED = (
 
 
 @attrs.define
-class World:
-    """One form on one dialect: `jobs`, whose statement for claim takes the newest row first."""
+class JobsTable:
+    """The table `jobs` for one dialect and claim strategy. Its claim statement takes the newest row first."""
 
     name: str
     url: str
-    form: ClaimStrategy
+    strategy: ClaimStrategy
     run: Callable[..., list[Any]]
-    told: list[str] = attrs.Factory(list[str])
-    """What a link has told as degraded."""
+    degraded: list[str] = attrs.Factory(list[str])
+    """The degraded conditions that the link has reported."""
     lost: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
 
     @property
@@ -55,16 +55,16 @@ class World:
 
     @property
     def fetch(self) -> str:
-        """Another payload than the table's."""
+        """A fetch statement that returns a payload different from the stored one."""
         text = "'fetched ' || id" if self.name == "sqlite" else "convert_to('fetched ' || id, 'UTF8')"
         return f"SELECT {text} AS payload FROM jobs WHERE id = :id AND grp = :group"
 
     @property
     def leased(self) -> bool:
-        return isinstance(self.form, Lease)
+        return isinstance(self.strategy, Lease)
 
     def given(self, text: str) -> str:
-        """A statement for claim that leases nothing; `text` where it needs no lease."""
+        """Make `text` a valid claim statement that leases nothing, by mentioning `:until` if that is required."""
         return f"{text} WHERE :until IS NOT NULL" if self.leased else text
 
     def queue(self, custom: Mapping[str, str], lease: float = 30.0, **roles: Any) -> SqlQueue[Any]:
@@ -78,7 +78,7 @@ class World:
             processed_at="done",
             locked_until="locked_until" if self.leased else None,
         )
-        claim = Lease(lease) if self.leased else self.form
+        claim = Lease(lease) if self.leased else self.strategy
         statements = dict(custom)
         if self.name == "sqlite" and "claim" in statements:
             statements.setdefault("fetch", "SELECT payload, * FROM jobs WHERE id = :id")
@@ -89,11 +89,11 @@ class World:
             self.run(f"INSERT INTO jobs (id, payload) VALUES ({number}, {self.bytes(str(number))})")
 
     def bytes(self, text: str) -> str:
-        """A literal."""
+        """Return `text` as a binary SQL literal."""
         return f"x'{text.encode().hex()}'" if self.name == "sqlite" else f"'\\x{text.encode().hex()}'::bytea"
 
     def now(self, later: int) -> str:
-        """An expression: so many seconds from now."""
+        """Return a SQL expression for the time `later` seconds from now."""
         if self.name == "sqlite":
             return f"(julianday('now') * 86400.0 - 210866760000.0 + {later})"
         return f"clock_timestamp() + interval '{later} s'"
@@ -103,36 +103,36 @@ class World:
 
     @asynccontextmanager
     async def linked(self, queue: SqlQueue[Any], limit: int = 1, size: int = 1) -> AsyncGenerator[Link[Any], None]:
-        def lost(received: Received[Any], line: FinalStatus) -> None:
-            self.lost.append((received.delivery.body, line))
+        def lost(received: Received[Any], status: FinalStatus) -> None:
+            self.lost.append((received.delivery.body, status))
 
-        def told(what: str, why: str | None) -> None:
-            self.told += [f"{what}: {why}"] if why is not None else []
+        def on_degraded(what: str, why: str | None) -> None:
+            self.degraded += [f"{what}: {why}"] if why is not None else []
 
         async with (
             queue.broker.connect(),
             queue.attach("test", lost, 5.0, Policy(), limit=limit, size=size) as link,
         ):
-            link.degraded = told
+            link.degraded = on_degraded
             yield link
 
 
-def on_sqlite(path: Path) -> World:
+def on_sqlite(path: Path) -> JobsTable:
     def run(text: str) -> list[Any]:
         with closing(sqlite3.connect(path, isolation_level=None, timeout=5.0)) as connection:
             return connection.execute(text).fetchall()
 
     columns = _COLUMNS.format(bytes="blob", time="real")
     run(f"CREATE TABLE jobs (id INTEGER PRIMARY KEY, locked_until real, {columns})")
-    return World("sqlite", f"sqlite:///{path}", Lease(30.0), run)
+    return JobsTable("sqlite", f"sqlite:///{path}", Lease(30.0), run)
 
 
-def on_postgres(url: str, form: ClaimStrategy) -> World:
+def on_postgres(url: str, strategy: ClaimStrategy) -> JobsTable:
     run = PostgresTables(url).run
-    lock = "locked_until timestamptz, " if isinstance(form, Lease) else ""
+    lock = "locked_until timestamptz, " if isinstance(strategy, Lease) else ""
     columns = _COLUMNS.format(bytes="bytea", time="timestamptz")
     run(f"CREATE TABLE jobs (id bigint PRIMARY KEY, {lock}{columns})")
-    return World("lease" if lock else "row lock", url, form, run)
+    return JobsTable("lease" if lock else "row lock", url, strategy, run)
 
 
 _POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
@@ -141,8 +141,8 @@ LEASE = pytest.param(Lease(30.0), marks=_POSTGRES, id="lease")
 ROW_LOCK = pytest.param(RowLock(), marks=_POSTGRES, id="row lock")
 
 
-def world_of(request: pytest.FixtureRequest, tmp_path: Path) -> World:
-    """For a fixture that is parametrized with the three of above."""
+def create_jobs(request: pytest.FixtureRequest, tmp_path: Path) -> JobsTable:
+    """Create the table for a fixture parametrized with `SQLITE`, `LEASE` or `ROW_LOCK`."""
     if request.param is None:
         return on_sqlite(tmp_path / "q.db")
     return on_postgres(request.getfixturevalue("database"), request.param)

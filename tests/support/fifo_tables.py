@@ -1,4 +1,4 @@
-"""FIFO queue tables for the tests, in each form that has them: `jobs` by the recommended ddl, with groups and ranks."""
+"""FIFO queue tables with groups and priorities, created by `Table.ddl` for each claim strategy that supports them."""
 
 from __future__ import annotations
 
@@ -18,45 +18,45 @@ from settlement.ledger import FinalStatus
 from tests.support import mysql_fixtures
 from tests.support.sqlite_fixtures import bodies, until
 
-__all__ = ["FORMS", "FifoTable", "Losses", "linked", "nothing", "some", "whoever"]
+__all__ = ["VARIANTS", "FifoTable", "Losses", "linked", "nothing", "receive_from_any", "some"]
 
-FORMS = ("lease", "row lock", "sqlite", "mariadb lease", "mariadb row lock", "mysql lease", "mysql row lock")
-"""The first two: on PostgreSQL."""
+VARIANTS = ("lease", "row lock", "sqlite", "mariadb lease", "mariadb row lock", "mysql lease", "mysql row lock")
+"""The first two run on PostgreSQL."""
 
 
 @attrs.define
 class Losses:
-    """What a link has told as lost."""
+    """Records the deliveries that a link reports as lost."""
 
     told: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
 
-    def __call__(self, received: Received[Any], line: FinalStatus) -> None:
-        self.told.append((received.delivery.body, line))
+    def __call__(self, received: Received[Any], status: FinalStatus) -> None:
+        self.told.append((received.delivery.body, status))
 
 
 @attrs.define
 class FifoTable:
-    """`url`: of the database. `leased`: in the lease form."""
+    """The table `jobs` in the database at `url`. Claims use leases if `leased` is true, otherwise row locks."""
 
     url: str
     leased: bool = True
     lease: float = 30.0
 
     @classmethod
-    def of(cls, form: str, path: Path | None, database: str | None) -> FifoTable:
-        """Created, in an empty database."""
+    def of(cls, variant: str, path: Path | None, database: str | None) -> FifoTable:
+        """Create the table in an empty database."""
         url = database or f"sqlite:///{path}/q.db"
-        made = cls(url, leased="row lock" not in form)
-        if made.sqlite:
-            with closing(sqlite3.connect(made.file)) as connection:
+        fifo = cls(url, leased="row lock" not in variant)
+        if fifo.sqlite:
+            with closing(sqlite3.connect(fifo.file)) as connection:
                 connection.execute("PRAGMA journal_mode = WAL")
-                connection.executescript(made.table().ddl("sqlite"))
-        elif made.mysql:
-            for statement in filter(str.strip, made.table().ddl("mysql").split(";\n")):
-                made.run(statement)
+                connection.executescript(fifo.table().ddl("sqlite"))
+        elif fifo.mysql:
+            for statement in filter(str.strip, fifo.table().ddl("mysql").split(";\n")):
+                fifo.run(statement)
         else:
-            made.run(made.table().ddl("postgresql"))
-        return made
+            fifo.run(fifo.table().ddl("postgresql"))
+        return fifo
 
     @property
     def sqlite(self) -> bool:
@@ -64,7 +64,7 @@ class FifoTable:
 
     @property
     def mysql(self) -> bool:
-        """Or MariaDB."""
+        """Whether the server is MySQL or MariaDB."""
         return self.url.startswith(("mysql", "mariadb"))
 
     @property
@@ -86,12 +86,12 @@ class FifoTable:
         )
 
     def queue(self, group: str = "g", poll_interval: float = 0.02) -> SqlQueue[bytes]:
-        """One consumer: a broker of its own, as another process has one."""
+        """Return a queue on a new broker, as a consumer in another process would have."""
         claim = Lease(self.lease) if self.leased else None
         return SqlBroker(self.url, poll_interval=poll_interval).queue(self.table(), group=group, claim=claim)
 
     def run(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
-        """One statement of somebody else, committed; `?` for each value."""
+        """Execute and commit a statement on a separate connection. Use `?` for placeholders."""
         if self.sqlite:
             with closing(sqlite3.connect(self.file, timeout=10.0, isolation_level=None)) as connection:
                 return connection.execute(statement, values).fetchall()
@@ -107,11 +107,11 @@ class FifoTable:
         self.run(f"INSERT INTO jobs (payload, grp, prio) VALUES {rows}", *values)  # noqa: S608 -- only placeholders
 
     def left(self) -> list[bytes]:
-        """The payloads that are there, by id."""
+        """Return the remaining payloads, ordered by id."""
         return [bytes(row[0]) for row in self.run("SELECT payload FROM jobs ORDER BY id")]
 
     async def until_over(self) -> None:
-        """Until every lease is over by the clock that judges; nobody renews them here."""
+        """Wait until every lease has expired according to the database's clock."""
         now = "UTC_TIMESTAMP(6)" if self.mysql else "clock_timestamp()"
         now = "julianday('now') * 86400.0 - 210866760000.0" if self.sqlite else now
         await until(lambda: not self.run(f"SELECT 1 FROM jobs WHERE locked_until > {now}"), 10)  # noqa: S608
@@ -119,23 +119,23 @@ class FifoTable:
 
 @asynccontextmanager
 async def linked(queue: SqlQueue[Any], losses: Losses | None = None) -> AsyncGenerator[Link[Any], None]:
-    """Its link, on a connection of its own."""
+    """Connect the queue's broker and attach a link."""
     async with queue.broker.connect(), queue.attach("test", losses or Losses(), 5.0, limit=queue.limit(1)) as link:
         yield link
 
 
 async def some(link: Link[Any]) -> Received[Any]:
-    """The one delivery that there is, within 10 s."""
+    """Receive one delivery within 10 s."""
     with trio.fail_after(10):
         (received,) = await link.receive(1)
     return received
 
 
-async def whoever(*links: Link[Any]) -> tuple[Link[Any], Received[Any]]:
-    """Who gets the one delivery that there is, within 10 s."""
+async def receive_from_any(*links: Link[Any]) -> tuple[Link[Any], Received[Any]]:
+    """Receive on all links for up to 10 s, and return the only delivery with the link that got it."""
     found: list[tuple[Link[Any], Received[Any]]] = []
 
-    async def ask(link: Link[Any]) -> None:
+    async def receive(link: Link[Any]) -> None:
         (received,) = await link.receive(1)
         found.append((link, received))
         nursery.cancel_scope.cancel()
@@ -143,13 +143,13 @@ async def whoever(*links: Link[Any]) -> tuple[Link[Any], Received[Any]]:
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             for link in links:
-                nursery.start_soon(ask, link)
+                nursery.start_soon(receive, link)
     (one,) = found
     return one
 
 
 async def nothing(link: Link[Any], within: float = 0.2) -> None:
-    """Ten polls of the queue find nothing."""
+    """Assert that nothing is received for `within` seconds (ten polls by default)."""
     found: list[bytes] = []
     with trio.move_on_after(within) as scope:
         found = bodies(await link.receive(1))

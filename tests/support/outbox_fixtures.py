@@ -1,4 +1,4 @@
-"""What the tests of the outbox stand on: a record table on any database, looked at by somebody else."""
+"""Support for the outbox tests: an outbox table on any database, a fake publisher and a scripted handler."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from settlement.delivery import OutgoingMessage
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import connect
 
-__all__ = ["BOTH", "FINGERPRINT", "RECORDS", "RecordTables", "Sent", "answering", "made", "make_delivery"]
+__all__ = ["BOTH", "FINGERPRINT", "RECORDS", "FakePublisher", "RecordTables", "answering", "made", "make_delivery"]
 
 BOTH = [
     pytest.param("sqlite", marks=pytest.mark.sqlite),
@@ -29,7 +29,7 @@ BOTH = [
     pytest.param("mariadb", marks=[pytest.mark.mysql, pytest.mark.servers]),
     pytest.param("mysql", marks=[pytest.mark.mysql, pytest.mark.servers]),
 ]
-"""Parameters of a test."""
+"""One test parameter for each database."""
 
 FINGERPRINT = "x-ruststream-outbox-id-fingerprint"
 
@@ -47,7 +47,7 @@ RECORDS = OutboxTable(
 
 @attrs.frozen
 class RecordTables:
-    """`url`: of a database, whose file exists."""
+    """Direct access to the outbox table in the database at `url`. A SQLite file must already exist."""
 
     url: str
 
@@ -58,13 +58,13 @@ class RecordTables:
     def broker(self) -> SqlBroker:
         return SqlBroker(self.url)
 
-    def outbox(self, table: OutboxTable = RECORDS, **how: Any) -> Outbox:
-        """On a broker of its own: as another instance has it."""
-        return Outbox(table, self.broker(), **how)
+    def outbox(self, table: OutboxTable = RECORDS, **options: Any) -> Outbox:
+        """Return an outbox on a new broker, as another instance of the service would have."""
+        return Outbox(table, self.broker(), **options)
 
     @contextmanager
     def connection(self) -> Generator[Any, None, None]:
-        """The user's own, in a transaction that commits at the block's end."""
+        """Open an application connection whose transaction commits at the end of the block."""
         if self.lite:
             with closing(sqlite3.connect(self.url.removeprefix("sqlite:///"), timeout=5.0)) as lite, lite:
                 yield lite
@@ -78,11 +78,11 @@ class RecordTables:
 
     @property
     def mysql(self) -> bool:
-        """Or MariaDB."""
+        """Whether the server is MySQL or MariaDB."""
         return self.url.partition(":")[0] in KINDS
 
     def run(self, *statements: str) -> list[tuple[Any, ...]]:
-        """Each in a transaction of its own; the rows of the last one, where it gives some."""
+        """Execute and commit each statement, and return the rows of the last one."""
         rows: list[tuple[Any, ...]] = []
         with self.connection() as connection:
             for statement in statements:
@@ -100,21 +100,21 @@ class RecordTables:
     def fill(self, count: int) -> None:
         """Insert records for "orders" whose payloads count from 0, in one statement."""
         values = ", ".join(f"('orders', '{number}')" for number in range(count))
-        self.run(f"INSERT INTO outbox (name, payload) VALUES {values}")  # noqa: S608 -- our own
+        self.run(f"INSERT INTO outbox (name, payload) VALUES {values}")  # noqa: S608 -- test constants
 
     def age(self) -> None:
-        """All records are old."""
+        """Backdate all records so that they are old enough to republish."""
         when = "1000000000" if self.lite else "'2001-09-09 01:46:40'"
-        self.run(f"UPDATE outbox SET sent_at = {when}")  # noqa: S608 -- our own
+        self.run(f"UPDATE outbox SET sent_at = {when}")  # noqa: S608 -- test constants
 
     def rows(self) -> list[tuple[Any, ...]]:
-        """Id, name, payload, whether it is processed."""
+        """Return `(id, name, payload, is_processed)` for each record."""
         found = self.run("SELECT id, name, payload, processed_at IS NOT NULL FROM outbox ORDER BY id")
         return [(key, name, bytes(payload), bool(done)) for key, name, payload, done in found]
 
 
 def made(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> RecordTables:
-    """An empty database of this dialect."""
+    """Create an empty database of this dialect."""
     if dialect == "postgresql":
         return RecordTables(request.getfixturevalue("database"))
     if dialect in KINDS:
@@ -125,42 +125,45 @@ def made(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> Record
     return RecordTables(f"sqlite:///{path}")
 
 
-class Sent(Publisher):
-    """Keeps what is sent; refuses or breaks where it is told to."""
+class FakePublisher(Publisher):
+    """A publisher that stores its messages, or raises the exception that `fail` returns."""
 
     def __init__(self, name: str = "orders") -> None:
         self.broker, self.name = MemoryBroker(), name
-        self.letters: list[OutgoingMessage] = []
+        self.messages: list[OutgoingMessage] = []
         self.fail: Callable[[OutgoingMessage], Exception | None] = lambda _: None
         self.pause = 0.0
 
-    async def send(self, letter: OutgoingMessage) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         await trio.sleep(self.pause)
-        error = self.fail(letter)
+        error = self.fail(message)
         if error is not None:
             raise error
-        self.letters.append(letter)
+        self.messages.append(message)
 
     @property
     def ids(self) -> list[int]:
-        return [int(letter.headers[OUTBOX_ID]) for letter in self.letters]
+        return [int(message.headers[OUTBOX_ID]) for message in self.messages]
 
     @property
     def bodies(self) -> list[bytes]:
-        return [letter.body for letter in self.letters]
+        return [message.body for message in self.messages]
 
 
 def answering(*outcomes: Any) -> Any:
-    """A handler that answers so, one after the other; `calls` counts."""
-    left = list(outcomes)
+    """Return a handler that returns or raises each outcome in order, then repeats the last one.
+
+    Its `calls` attribute lists the bodies that it received.
+    """
+    remaining = list(outcomes)
 
     async def handler(delivery: Delivery[bytes]) -> Any:
         handler.calls.append(delivery.body)  # type: ignore[attr-defined]
         await trio.lowlevel.checkpoint()
-        answer = left.pop(0) if len(left) > 1 else left[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        outcome = remaining.pop(0) if len(remaining) > 1 else remaining[0]
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     handler.calls = []  # type: ignore[attr-defined]
     return handler

@@ -1,12 +1,14 @@
-"""A service that kills itself with -9 at a numbered point, and one that goes on after it.
+"""A service that kills itself with SIGKILL at a numbered crash point and is then restarted.
 
-`python -m` this, with a folder, the first number, the step to the next one, and a URL.
+Usage: `python -m tests.support.outbox_process FOLDER FIRST_POINT STEP [URL]`
 
-The record table is in the database of the URL, the messages travel through a queue table in a file of their own. The
-service writes an order and its record in a transaction and sends it; publishes a second one; records a third one and
-forgets to send it; sends again what is not processed; and consumes. A point is passed before and after every statement
-on the record table, every message, and every step of the consumer. For each number a process is forked that dies there,
-and then one that does not; a line of JSON tells what is left. The last number is one that nobody has come to.
+The outbox table is in the database at URL, and messages go through a queue table in a separate SQLite file. The service
+writes an order and its record in one transaction and sends it, publishes a second message, records a third without
+sending it, republishes, and consumes. There is a crash point before and after every outbox statement, every send and
+every step of the consumer.
+
+For each point, one forked process dies there and a second runs to completion. The resulting state is printed as a line
+of JSON. The program stops at the first point that the service never reaches.
 """
 
 from __future__ import annotations
@@ -36,77 +38,77 @@ QUEUE = Table("orders", id="id", payload="payload", headers="headers", locked_un
 NEVER = 10_000
 
 
-class Story:
-    """One process. `fatal`: the number of the point where it dies."""
+class Service:
+    """One run of the service, which dies at crash point number `crash_at`."""
 
-    def __init__(self, url: str, folder: Path, fatal: int) -> None:
-        self.tables, self.folder, self.fatal = RecordTables(url), folder, fatal
+    def __init__(self, url: str, folder: Path, crash_at: int) -> None:
+        self.tables, self.folder, self.crash_at = RecordTables(url), folder, crash_at
         self.passed = 0
 
-    def point(self) -> None:
+    def crash_point(self) -> None:
         self.passed += 1
-        if self.passed == self.fatal:
+        if self.passed == self.crash_at:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def outbox(self) -> Outbox:
-        """One that passes points."""
+        """Return an outbox with a crash point before and after each statement."""
         outbox = self.tables.outbox(min_age=0)
         ask: Any = outbox._ask
 
-        async def numbered(*given: Any, **how: Any) -> Any:
-            self.point()
-            result = await ask(*given, **how)
-            self.point()
+        async def with_crash_points(*args: Any, **kwargs: Any) -> Any:
+            self.crash_point()
+            result = await ask(*args, **kwargs)
+            self.crash_point()
             return result
 
-        outbox._ask = outbox._tracking._ask = numbered
+        outbox._ask = outbox._tracking._ask = with_crash_points
         return outbox
 
-    async def report_measurement(self) -> None:
-        """The service, from its beginning or where the one before it died."""
+    async def run_service(self) -> None:
+        """Run the service. The restarted process only republishes and consumes."""
         carrier = SqlBroker(f"sqlite:///{self.folder / 'carrier.db'}", poll_interval=0.01)
         outbox = self.outbox()
-        orders = outbox.register("orders", Numbered(carrier.publisher(QUEUE), self.point))
+        orders = outbox.register("orders", CrashingPublisher(carrier.publisher(QUEUE), self.crash_point))
         async with outbox.broker.connect(), carrier.connect():
             await outbox.republish()
-            if self.fatal != NEVER:
+            if self.crash_at != NEVER:
                 await self.produce(outbox, orders)
                 await outbox.republish()
             await self.consume(outbox, carrier)
 
     async def produce(self, outbox: Outbox, orders: Publisher) -> None:
-        self.point()
+        self.crash_point()
         key = self.sell(outbox, "first")
-        self.point()
+        self.crash_point()
         await outbox.send(key)
-        self.point()
+        self.crash_point()
         await orders.publish(b"second")
-        self.point()
+        self.crash_point()
         self.sell(outbox, "third")
-        self.point()
+        self.crash_point()
 
     def sell(self, outbox: Outbox, order: str) -> int:
         with self.tables.connection() as connection:
-            connection.cursor().execute(f"INSERT INTO sales VALUES ('{order}')")  # noqa: S608 -- our own
-            self.point()
+            connection.cursor().execute(f"INSERT INTO sales VALUES ('{order}')")  # noqa: S608 -- test constants
+            self.crash_point()
             key: int = outbox.record(connection, "orders", order.encode())
-            self.point()
+            self.crash_point()
         return key
 
     async def consume(self, outbox: Outbox, carrier: SqlBroker) -> None:
         tracked = outbox.tracked(self.handle)
 
         async def handled(delivery: Delivery[bytes]) -> Outcome | None:
-            self.point()
+            self.crash_point()
             outcome = await tracked(delivery)
-            self.point()
+            self.crash_point()
             return outcome
 
         async with open_runtime(Subscription(carrier.queue(QUEUE), handled)) as runtime:
             while self.waiting():
                 await trio.sleep(0.01)
         self.note("delivered", str(runtime.ledger("orders").acked))
-        self.point()
+        self.crash_point()
 
     def waiting(self) -> int:
         with closing(sqlite3.connect(self.folder / "carrier.db", timeout=5.0)) as connection:
@@ -114,9 +116,9 @@ class Story:
             return number
 
     async def handle(self, delivery: Delivery[bytes]) -> Outcome:
-        self.point()
+        self.crash_point()
         self.note("handled", delivery.body.decode())
-        self.point()
+        self.crash_point()
         await trio.lowlevel.checkpoint()
         return Ack()
 
@@ -125,25 +127,25 @@ class Story:
             file.write(f"{line}\n")
 
 
-class Numbered(Publisher):
-    """Passes a point before and after each message."""
+class CrashingPublisher(Publisher):
+    """A publisher with a crash point before and after each send."""
 
-    def __init__(self, to: Publisher, point: Callable[[], None]) -> None:
-        self.broker, self.name, self._to, self._point = to.broker, to.name, to, point
+    def __init__(self, to: Publisher, crash_point: Callable[[], None]) -> None:
+        self.broker, self.name, self._to, self._crash_point = to.broker, to.name, to, crash_point
 
-    async def send(self, letter: OutgoingMessage) -> None:
-        self._point()
-        await self._to.send(letter)
-        self._point()
+    async def send(self, message: OutgoingMessage) -> None:
+        self._crash_point()
+        await self._to.send(message)
+        self._crash_point()
 
 
-def forked(report_measurement: Callable[[], Awaitable[None]]) -> int:
-    """Run it in a process of its own; how that ended."""
+def forked(run_service: Callable[[], Awaitable[None]]) -> int:
+    """Run the function in a child process and return the exit code."""
     process = os.fork()
     if process == 0:
         try:
-            trio.run(report_measurement)
-        except BaseException:  # noqa: BLE001 -- it ends here
+            trio.run(run_service)
+        except BaseException:  # noqa: BLE001 -- the child must not return to the parent's code
             traceback.print_exc()
             os._exit(1)
         os._exit(0)
@@ -154,8 +156,8 @@ def lines(path: Path) -> list[str]:
     return path.read_text().split() if path.exists() else []
 
 
-def a_line(url: str, folder: Path, fatal: int) -> dict[str, Any]:
-    """One number: what the two processes have left."""
+def crash_and_restart(url: str, folder: Path, crash_at: int) -> dict[str, Any]:
+    """Crash the service at one point, restart it, and return the resulting state."""
     folder.mkdir()
     with closing(sqlite3.connect(folder / "carrier.db")) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
@@ -164,15 +166,15 @@ def a_line(url: str, folder: Path, fatal: int) -> dict[str, Any]:
     tables = RecordTables(url)
     tables.run("DROP TABLE IF EXISTS outbox", "DROP TABLE IF EXISTS sales", "CREATE TABLE sales (number text)")
     tables.create()
-    died = forked(Story(url, folder, fatal).report_measurement)
-    # what the killed one had leased is free when its lease is over; nobody waits for that here
+    died = forked(Service(url, folder, crash_at).run_service)
+    # Release the leases of the killed process instead of waiting for them to expire.
     with closing(sqlite3.connect(folder / "carrier.db")) as connection, connection:
         connection.execute("UPDATE orders SET locked_until = NULL")
-    went_on = forked(Story(url, folder, NEVER).report_measurement)
+    restarted = forked(Service(url, folder, NEVER).run_service)
     return {
-        "point": fatal,
+        "point": crash_at,
         "died": died,
-        "went on": went_on,
+        "restarted": restarted,
         "sales": sorted(name for (name,) in tables.run("SELECT number FROM sales")),
         "records": [[payload.decode(), done] for _, _, payload, done in tables.rows()],
         "handled": lines(folder / "handled"),
@@ -181,10 +183,10 @@ def a_line(url: str, folder: Path, fatal: int) -> dict[str, Any]:
 
 
 def main(folder: Path, first: int, step: int, url: str = "") -> None:
-    for fatal in count(first, step):
-        told = a_line(url, folder / str(fatal), fatal)
-        os.write(1, json.dumps(told).encode() + b"\n")
-        if told["died"] != -signal.SIGKILL:
+    for crash_at in count(first, step):
+        result = crash_and_restart(url, folder / str(crash_at), crash_at)
+        os.write(1, json.dumps(result).encode() + b"\n")
+        if result["died"] != -signal.SIGKILL:
             return
 
 

@@ -1,4 +1,4 @@
-"""Statements of the user's own in place of ours, on every form of every dialect."""
+"""Custom settlement statements, on every dialect and claim strategy."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import order, until
 
-CAP = Policy(max_attempts=9, dead_letter="nowhere")
+RETRY_LIMIT = Policy(max_attempts=9, dead_letter="nowhere")
 
 
-# --- the text
+# --- parsing and validation
 
 
 @pytest.mark.sqlite
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("DELETE FROM t WHERE id = :id", "DELETE FROM t WHERE id = %(id)s"),
         ("UPDATE t SET a = now()::date, b = :now", "UPDATE t SET a = now()::date, b = clock_timestamp()"),
@@ -43,10 +43,9 @@ CAP = Policy(max_attempts=9, dead_letter="nowhere")
         ("SELECT /* :id\n */ :attempt, :delay, :token", "SELECT /* :id\n */ %(attempt)s, %(delay)s, %(token)s"),
     ],
 )
-def test_names_and_what_is_none(text: str, said: str) -> None:
-    """DESIGN 6: a colon in a text, a quoted name, a comment or a cast is no name's."""
+def test_colons_in_strings_identifiers_comments_and_casts_are_not_parameters(text: str, expected: str) -> None:
     assert check_custom({"ack": text}, RowLock(), Table("t", id="id")) == {"ack": text}
-    assert for_psycopg(text) == said
+    assert for_psycopg(text) == expected
 
 
 @pytest.mark.sqlite
@@ -67,8 +66,7 @@ def test_names_and_what_is_none(text: str, said: str) -> None:
         ),
     ],
 )
-def test_what_is_refused_at_once(custom: dict[str, str], why: str) -> None:
-    """S-12.4: at construction."""
+def test_invalid_statements_are_rejected_at_construction(custom: dict[str, str], why: str) -> None:
     broker = SqlBroker("sqlite:///nowhere.db")
     table = Table("jobs", id="id", payload="p", locked_until="u")
     with pytest.raises(ValueError, match=why):
@@ -77,74 +75,74 @@ def test_what_is_refused_at_once(custom: dict[str, str], why: str) -> None:
 
 # --- on real tables
 
-FREE = "UPDATE jobs SET said = '{}', seen = :attempt{}{} WHERE id = :id"
+RECORD_EVENT = "UPDATE jobs SET last_event = '{}', seen = :attempt{}{} WHERE id = :id"
 
 
 def custom(*, leased: bool) -> dict[str, str]:
-    """Each writes what it is for, and lets go of the row."""
+    """Return statements that each record their event name and release the row."""
     free = ", locked_until = NULL" if leased else ""
     return {
-        "ack": FREE.format("ack", free, ", done = :now"),
-        "drop": FREE.format("drop", free, ", done = :now"),
-        "retry": FREE.format("retry", free, ""),
-        "retry_after": FREE.format("retry_after", free, ", delay = :delay"),
-        "dead_letter": FREE.format("dead_letter", free, ", grp = :group"),
+        "ack": RECORD_EVENT.format("ack", free, ", done = :now"),
+        "drop": RECORD_EVENT.format("drop", free, ", done = :now"),
+        "retry": RECORD_EVENT.format("retry", free, ""),
+        "retry_after": RECORD_EVENT.format("retry_after", free, ", delay = :delay"),
+        "dead_letter": RECORD_EVENT.format("dead_letter", free, ", grp = :group"),
     }
 
 
 @attrs.define
-class Own:
-    """A table without retry_after, with columns that the user's own statements write."""
+class CustomQueue:
+    """A table without retry_after, with extra columns for the custom statements to write."""
 
     queue: SqlQueue[bytes]
     run: Any
-    form: ClaimStrategy
+    strategy: ClaimStrategy
 
     @property
     def row(self) -> tuple[Any, ...]:
-        (found,) = self.run("SELECT said, seen, delay, grp FROM jobs")
+        (found,) = self.run("SELECT last_event, seen, delay, grp FROM jobs")
         return tuple(found)
 
 
-def on_sqlite(path: Path, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> Own:
+def on_sqlite(path: Path, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> CustomQueue:
     def run(text: str) -> list[Any]:
         with closing(sqlite3.connect(path, isolation_level=None)) as connection:
             return connection.execute(text).fetchall()
 
     run(
         "CREATE TABLE jobs (id INTEGER PRIMARY KEY, payload BLOB, attempt INTEGER NOT NULL DEFAULT 1, "
-        "locked_until REAL, done REAL, said TEXT, seen INTEGER, delay REAL, grp TEXT)"
+        "locked_until REAL, done REAL, last_event TEXT, seen INTEGER, delay REAL, grp TEXT)"
     )
     run("INSERT INTO jobs (payload) VALUES (x'61')")
-    return Own(queue_at(f"sqlite:///{path}", claim, statements), run, claim)
+    return CustomQueue(queue_at(f"sqlite:///{path}", claim, statements), run, claim)
 
 
 def queue_at(url: str, claim: ClaimStrategy, statements: dict[str, str] | None) -> SqlQueue[bytes]:
     leased = isinstance(claim, Lease)
     lock = "locked_until" if leased else None
     table = Table("jobs", id="id", payload="payload", attempt="attempt", locked_until=lock, processed_at="done")
-    own = custom(leased=leased) if statements is None else statements
-    return SqlBroker(url, poll_interval=0.05).queue(table, claim=claim, custom=own)
+    chosen = custom(leased=leased) if statements is None else statements
+    return SqlBroker(url, poll_interval=0.05).queue(table, claim=claim, custom=chosen)
 
 
-def on_postgres(url: str, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> Own:
+def on_postgres(url: str, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> CustomQueue:
     run = PostgresTables(url).run
     run(
         "CREATE TABLE jobs (id bigint PRIMARY KEY, payload bytea, attempt int NOT NULL DEFAULT 1, "
-        "locked_until timestamptz, done timestamptz, said text, seen int, delay float, grp text)"
+        "locked_until timestamptz, done timestamptz, last_event text, seen int, delay float, grp text)"
     )
     run("INSERT INTO jobs (id, payload) VALUES (1, 'a')")
-    return Own(queue_at(url, claim, statements), run, claim)
+    return CustomQueue(queue_at(url, claim, statements), run, claim)
 
 
-def on_mysql(url: str, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> Own:
+def on_mysql(url: str, claim: ClaimStrategy, statements: dict[str, str] | None = None) -> CustomQueue:
     run = MysqlTables(url).run
     run(
         "CREATE TABLE jobs (id bigint PRIMARY KEY, payload longblob, attempt int NOT NULL DEFAULT 1, "
-        "locked_until datetime(6), done datetime(6), said text, seen int, delay double, grp text)"
+        "locked_until datetime(6), done datetime(6), last_event text, seen int, delay double, grp text)"
     )
     run("INSERT INTO jobs (id, payload) VALUES (1, 'a')")
-    return Own(queue_at(url, claim, statements), run, claim)
+    return CustomQueue(queue_at(url, claim, statements), run, claim)
 
 
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
@@ -158,8 +156,8 @@ COUNTED: list[Any] = [
     pytest.param(("postgresql", Lease(30.0)), marks=POSTGRES, id="postgresql-lease"),
     *(pytest.param((kind, Lease(30.0)), marks=MYSQL[kind], id=f"{kind}-lease") for kind in KINDS),
 ]
-"""Those in which the attempt tells whether the row is still ours."""
-FORMS: list[Any] = [
+"""The variants that use the attempt count to check that they still hold the row."""
+VARIANTS: list[Any] = [
     *COUNTED,
     pytest.param(("postgresql", RowLock()), marks=POSTGRES, id="postgresql-row_lock"),
     pytest.param(("postgresql", AdvisoryLock("{id}")), marks=POSTGRES, id="postgresql-advisory"),
@@ -169,33 +167,33 @@ FORMS: list[Any] = [
 
 
 @pytest.fixture
-def own(request: pytest.FixtureRequest, tmp_path: Path) -> Own:
-    dialect, *how = request.param
+def jobs(request: pytest.FixtureRequest, tmp_path: Path) -> CustomQueue:
+    dialect, *args = request.param
     if dialect == "sqlite":
-        return on_sqlite(tmp_path / "q.db", *how)
+        return on_sqlite(tmp_path / "q.db", *args)
     if dialect in KINDS:
-        return on_mysql(request.getfixturevalue("mysql_databases")(dialect), *how)
-    return on_postgres(request.getfixturevalue("database"), *how)
+        return on_mysql(request.getfixturevalue("mysql_databases")(dialect), *args)
+    return on_postgres(request.getfixturevalue("database"), *args)
 
 
-def with_own(statements: dict[str, str]) -> list[Any]:
-    """Each form, with these statements alone."""
-    return [pytest.param((*form.values[0], statements), marks=form.marks, id=form.id) for form in FORMS]
+def with_statements(statements: dict[str, str]) -> list[Any]:
+    """Return a parameter for each variant, with only these custom statements."""
+    return [pytest.param((*variant.values[0], statements), marks=variant.marks, id=variant.id) for variant in VARIANTS]
 
 
-IN_VAIN = with_own({"ack": "UPDATE jobs SET said = 'ack' WHERE id = :id AND attempt < 0"})
-"""It touches no row."""
+NO_ROWS_AFFECTED = with_statements({"ack": "UPDATE jobs SET last_event = 'ack' WHERE id = :id AND attempt < 0"})
+"""An ack statement that affects no rows."""
 
 
 @asynccontextmanager
-async def linked(queue: SqlQueue[Any], policy: Policy = CAP) -> AsyncGenerator[Link[Any], None]:
+async def linked(queue: SqlQueue[Any], policy: Policy = RETRY_LIMIT) -> AsyncGenerator[Link[Any], None]:
     async with queue.broker.connect(), queue.attach("test", lambda *_: None, 5.0, policy, limit=1) as link:
         yield link
 
 
-@pytest.mark.parametrize("own", FORMS, indirect=True)
+@pytest.mark.parametrize("jobs", VARIANTS, indirect=True)
 @pytest.mark.parametrize(
-    ("outcome", "said", "delay", "group"),
+    ("outcome", "expected", "delay", "group"),
     [
         (Ack(), "ack", None, None),
         (Drop(), "drop", None, None),
@@ -204,77 +202,77 @@ async def linked(queue: SqlQueue[Any], policy: Policy = CAP) -> AsyncGenerator[L
         (DeadLetter(), "dead_letter", None, "nowhere"),
     ],
 )
-async def test_each_event(own: Own, outcome: Ending, said: str, delay: float | None, group: str | None) -> None:
-    """S-10.1: the statement runs in place of ours; a dead letter is then no table of ours to look for."""
-    async with linked(own.queue) as link:
+async def test_each_custom_statement_replaces_the_built_in_one(
+    jobs: CustomQueue, outcome: Ending, expected: str, delay: float | None, group: str | None
+) -> None:
+    """With a custom dead_letter statement, the dead-letter destination need not be an existing table."""
+    async with linked(jobs.queue) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
-        ((attempt,),) = own.run("SELECT attempt FROM jobs")
+        ((attempt,),) = jobs.run("SELECT attempt FROM jobs")
         link.stop()
-        assert list(await link.settle([order(own.queue, received, outcome, CAP)])) == [None]
-        assert own.row == (said, attempt, delay, group)
-        assert own.run("SELECT attempt, locked_until FROM jobs") == [(attempt, None)]
-        assert own.run("SELECT done IS NULL FROM jobs")[0][0] == (said not in {"ack", "drop"})
+        assert list(await link.settle([order(jobs.queue, received, outcome, RETRY_LIMIT)])) == [None]
+        assert jobs.row == (expected, attempt, delay, group)
+        assert jobs.run("SELECT attempt, locked_until FROM jobs") == [(attempt, None)]
+        assert jobs.run("SELECT done IS NULL FROM jobs")[0][0] == (expected not in {"ack", "drop"})
 
 
-@pytest.mark.parametrize("own", COUNTED, indirect=True)
-async def test_under_a_lost_lease_it_never_runs(own: Own) -> None:
-    """S-10.2, K-89."""
-    async with linked(own.queue) as link:
+@pytest.mark.parametrize("jobs", COUNTED, indirect=True)
+async def test_the_statement_does_not_run_after_the_lease_is_lost(jobs: CustomQueue) -> None:
+    async with linked(jobs.queue) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
-        own.run("UPDATE jobs SET attempt = attempt + 1")
-        assert [type(each) for each in await link.settle([order(own.queue, received, Ack())])] == [LeaseLost]
-        assert own.row == (None, None, None, None)
+        jobs.run("UPDATE jobs SET attempt = attempt + 1")
+        assert [type(each) for each in await link.settle([order(jobs.queue, received, Ack())])] == [LeaseLost]
+        assert jobs.row == (None, None, None, None)
 
 
-@pytest.mark.parametrize("own", IN_VAIN, indirect=True)
-async def test_one_that_touches_nothing_is_not_applied(own: Own) -> None:
-    """DESIGN 3.8: it is rolled back and said again; under an advisory lock the lock is released."""
-    async with linked(own.queue, Policy()) as link:
+@pytest.mark.parametrize("jobs", NO_ROWS_AFFECTED, indirect=True)
+async def test_a_statement_that_affects_no_rows_is_not_applied(jobs: CustomQueue) -> None:
+    """The settlement is rolled back and can be retried, except that an advisory lock is released."""
+    async with linked(jobs.queue, Policy()) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
-        (verdict,) = await link.settle([order(own.queue, received, Ack())])
-        released = isinstance(own.form, AdvisoryLock)
+        (verdict,) = await link.settle([order(jobs.queue, received, Ack())])
+        released = isinstance(jobs.strategy, AdvisoryLock)
         assert type(verdict) is (LeaseLost if released else NotApplied)
         assert "the custom 'ack' statement affected no rows" in str(verdict)
 
 
-@pytest.mark.parametrize("own", IN_VAIN, indirect=True)
-async def test_one_that_touches_nothing_behind_a_handlers_writes(own: Own) -> None:
-    """S-8.3, DESIGN 3.8: a verdict like any other, and nothing of what the handler wrote stands."""
-    own.run("CREATE TABLE written (body TEXT)")
-    async with linked(own.queue, Policy()) as link:
+@pytest.mark.parametrize("jobs", NO_ROWS_AFFECTED, indirect=True)
+async def test_a_statement_that_affects_no_rows_rolls_back_the_handler_transaction(jobs: CustomQueue) -> None:
+    jobs.run("CREATE TABLE written (body TEXT)")
+    async with linked(jobs.queue, Policy()) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
         async with links.sql.transaction(received.delivery) as connection:
             await connection.execute("INSERT INTO written VALUES ('a')")
-        (verdict,) = await link.settle([order(own.queue, received, Ack())])
+        (verdict,) = await link.settle([order(jobs.queue, received, Ack())])
         assert isinstance(verdict, LeaseLost | NotApplied)
         assert "the custom 'ack' statement affected no rows" in str(verdict)
-    assert own.run("SELECT * FROM written") == []
+    assert jobs.run("SELECT * FROM written") == []
 
 
-@pytest.mark.parametrize("own", with_own({"retry": "UPDATE jobs SET nothing = 1 WHERE id = :id"}), indirect=True)
-async def test_one_that_cannot_be_prepared(own: Own) -> None:
-    """S-12.3: refused at start-up, naming the event."""
+@pytest.mark.parametrize(
+    "jobs", with_statements({"retry": "UPDATE jobs SET nothing = 1 WHERE id = :id"}), indirect=True
+)
+async def test_a_statement_that_cannot_be_prepared_is_refused_on_attach(jobs: CustomQueue) -> None:
     with pytest.raises(LinkRefused, match=r"'test', table 'jobs': custom\['retry'\] cannot be .*nothing"):
-        async with linked(own.queue, Policy()):
+        async with linked(jobs.queue, Policy()):
             pass
 
 
-@pytest.mark.parametrize("own", FORMS, indirect=True)
-async def test_in_the_transaction_of_a_handler(own: Own) -> None:
-    """S-10.1, S-8.1: what the handler wrote and the statement of its ack commit together."""
-    own.run("CREATE TABLE written (body TEXT)")
+@pytest.mark.parametrize("jobs", VARIANTS, indirect=True)
+async def test_a_custom_ack_commits_with_the_handler_transaction(jobs: CustomQueue) -> None:
+    jobs.run("CREATE TABLE written (body TEXT)")
 
     async def handle(delivery: Delivery[bytes]) -> None:
         async with links.sql.transaction(delivery) as connection:
             await connection.execute("INSERT INTO written VALUES ('a')")
-        assert own.run("SELECT * FROM written") == []
+        assert jobs.run("SELECT * FROM written") == []
 
     with trio.fail_after(30):
-        async with open_runtime(Subscription(own.queue, handle)) as runtime:
+        async with open_runtime(Subscription(jobs.queue, handle)) as runtime:
             await until(lambda: runtime.ledger("jobs").acked == 1)
-    assert own.row[0] == "ack"
-    assert own.run("SELECT * FROM written") == [("a",)]
+    assert jobs.row[0] == "ack"
+    assert jobs.run("SELECT * FROM written") == [("a",)]

@@ -1,4 +1,4 @@
-"""Statements of the user's own, before anything is carried out: what is refused at construction, and what they gave."""
+"""Validation of custom statements and of their results, without a database."""
 
 from __future__ import annotations
 
@@ -78,21 +78,21 @@ KEY = AdvisoryLock("{id}")
         ),
     ],
 )
-def test_what_does_not_go_together(custom: dict[str, str], claim: ClaimStrategy, why: str) -> None:
-    """S-10.3."""
+def test_invalid_combinations_and_parameters_are_rejected(
+    custom: dict[str, str], claim: ClaimStrategy, why: str
+) -> None:
     with pytest.raises(ValueError, match=re.escape(why)):
         check_custom(custom, claim, JOBS)
 
 
 @pytest.mark.parametrize("custom", [LEASING, {"extend": "SELECT :id, :until"}])
-def test_not_for_a_fifo_table(custom: dict[str, str]) -> None:
-    """S-7: the order is kept by our own claim and extend."""
+def test_custom_claim_and_extend_are_rejected_for_a_fifo_table(custom: dict[str, str]) -> None:
+    """FIFO order depends on the built-in claim and extend statements."""
     with pytest.raises(ValueError, match=r"is not supported for the FIFO table 'jobs', .* remove fifo=True"):
         check_custom(custom, Lease(30.0), FIFO)
 
 
-def test_what_sqlite_has_not() -> None:
-    """S-10.3: on construction of the queue."""
+def test_sqlite_rejects_custom_locks_and_a_claim_without_fetch() -> None:
     broker = SqlBroker("sqlite:///nowhere.db")
     with pytest.raises(
         ValueError, match=r"custom\['lock'\] and custom\['unlock'\] are not supported on SQLite, because a crash"
@@ -104,18 +104,16 @@ def test_what_sqlite_has_not() -> None:
     broker.queue(leased, custom=LEASING | {"fetch": "SELECT body FROM jobs WHERE id = :id"})
 
 
-def test_how_psycopg_takes_the_names() -> None:
-    """What is more than a value has its type; the time is the server's."""
+def test_psycopg_parameters_get_casts_and_now_uses_the_server_clock() -> None:
     assert for_psycopg("SELECT :now, :until, :key, :room") == (
         "SELECT clock_timestamp(), %(until)s::timestamptz, %(key)s::text, %(room)s"
     )
 
 
-# --- what they gave
+# --- results
 
 
-def test_ids() -> None:
-    """Each once, in order; NULL is none."""
+def test_claimed_ids_are_validated_and_deduplicated_in_order() -> None:
     assert ids_of([(3,), (None,), (1, "more"), (3,)], 2) == [3, 1]
     assert ids_of([(None,)], 1) == []
     with pytest.raises(OperationFailed, match="returned 2 rows, but the limit is 1; add LIMIT :limit"):
@@ -124,38 +122,40 @@ def test_ids() -> None:
         ids_of([([1],)], 1)
 
 
-def test_which_are_worked_on() -> None:
-    passing = Passing(held={9}, over=frozenset())
-    looked = [(0, True, 1, "until", 2), (1, None, 2, "until", 2), (3, True, 1, "until", 2)]
-    assert ours_of([1, 2, 3, 1.0], looked, passing, "missing") == [(1, "until", 2)]
-    assert {key: str(why) for key, why in passing.failed.items()} == {
+def test_only_held_and_eligible_rows_are_delivered() -> None:
+    skipped = Passing(held={9}, over=frozenset())
+    checked = [(0, True, 1, "until", 2), (1, None, 2, "until", 2), (3, True, 1, "until", 2)]
+    assert ours_of([1, 2, 3, 1.0], checked, skipped, "missing") == [(1, "until", 2)]
+    assert {key: str(why) for key, why in skipped.failed.items()} == {
         3: "the custom 'claim' statement returned the row, but it is missing",
         2: "the custom 'claim' statement returned the row, but it is not due, already finished or in another group",
     }
     with pytest.raises(OperationFailed, match="leased row 9, which is already in flight"):
-        ours_of([9], [(0, True, 9, "until", 2)], passing, "missing")
+        ours_of([9], [(0, True, 9, "until", 2)], skipped, "missing")
 
 
-def test_what_was_fetched() -> None:
+def test_fetch_results_are_validated_and_merged_into_the_row() -> None:
     row = (1, "until", 2, None, None, None)
     assert fetched(JOBS, row, ["head", "body", "more"], [(None, b"a", 1)]) == (1, "until", 2, b"a", None, None)
-    whole: Table[Any] = Table("jobs", id="id", headers="head")
-    assert fetched(whole, row, ["head", "more"], [(None, 1)])[6] == {"head": None, "more": 1}
-    assert str(fetched(whole, row, ["head"], [])[6]) == "the custom 'fetch' statement returned 0 rows for id 1, not 1"
-    lacks = fetched(JOBS, row, ["body"], [(b"a",)])
-    assert str(lacks[3]) == "the custom 'fetch' statement returned no column 'head' for id 1; it returned body"
+    row_mode: Table[Any] = Table("jobs", id="id", headers="head")
+    assert fetched(row_mode, row, ["head", "more"], [(None, 1)])[6] == {"head": None, "more": 1}
+    assert (
+        str(fetched(row_mode, row, ["head"], [])[6]) == "the custom 'fetch' statement returned 0 rows for id 1, not 1"
+    )
+    incomplete = fetched(JOBS, row, ["body"], [(b"a",)])
+    assert str(incomplete[3]) == "the custom 'fetch' statement returned no column 'head' for id 1; it returned body"
 
 
-@pytest.mark.parametrize(("answer", "said"), [(True, True), (False, False), (1, True), (0, False)])
-def test_yes_and_no(answer: object, said: bool) -> None:
-    assert yes("lock", [(answer,)]) is said
+@pytest.mark.parametrize(("result", "expected"), [(True, True), (False, False), (1, True), (0, False)])
+def test_a_lock_result_may_be_a_boolean_or_an_integer(result: object, expected: bool) -> None:
+    assert yes("lock", [(result,)]) is expected
 
 
 @pytest.mark.parametrize(
     ("found", "what"),
     [([], "0 rows"), ([(None,)], "None"), ([("t",)], "'t'"), ([(True,), (True,)], "2 rows"), ([()], "None")],
 )
-def test_neither(found: list[tuple[Any, ...]], what: str) -> None:
+def test_other_lock_results_are_rejected(found: list[tuple[Any, ...]], what: str) -> None:
     with pytest.raises(
         OperationFailed, match=f"'unlock' statement must return one row containing true or false, not {what}"
     ):

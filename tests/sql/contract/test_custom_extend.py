@@ -1,6 +1,6 @@
-"""An extension by a statement of the user's own: a lease that is lost stays lost, and no other than :until counts."""
+"""A custom extend statement must set the expiry to :until, and cannot revive a lost lease."""
 
-# ruff: noqa: S608 -- the statements are our own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import trio
 from actors import Subscription, open_runtime
 from links.errors import OperationFailed
 from settlement import Ack, Delivery
-from tests.support.custom_sql import LEASE, SQLITE, World, world_of
+from tests.support.custom_sql import LEASE, SQLITE, JobsTable, create_jobs
 from tests.support.sqlite_fixtures import order, until
 
 EXTEND = (
@@ -22,38 +22,36 @@ EXTEND = (
 
 
 @pytest.fixture(params=[SQLITE, LEASE])
-def world(request: pytest.FixtureRequest, tmp_path: Path) -> World:
-    return world_of(request, tmp_path)
+def jobs(request: pytest.FixtureRequest, tmp_path: Path) -> JobsTable:
+    return create_jobs(request, tmp_path)
 
 
-async def test_it_extends(world: World) -> None:
-    """S-10.1: in place of ours; the token is the new one, by which the row is settled."""
-    world.add(2)
-    queue = world.queue({"extend": EXTEND}, lease=60.0)
-    async with world.linked(queue, limit=2) as link:
+async def test_a_custom_extension_updates_the_lease_and_the_token(jobs: JobsTable) -> None:
+    jobs.add(2)
+    queue = jobs.queue({"extend": EXTEND}, lease=60.0)
+    async with jobs.linked(queue, limit=2) as link:
         with trio.fail_after(30):
             held = list(await link.receive(2))
             before = [each.token for each in held]
             assert list(await link.extend(held)) == []
-        assert world.rows("note") == [("here",), ("here",)]
+        assert jobs.rows("note") == [("here",), ("here",)]
         assert [each.token[0] for each in held] == [1, 2]
         assert all(each.token[1] > old[1] for each, old in zip(held, before, strict=True))
-        assert world.rows(f"locked_until > {world.now(30)}") == [(True,), (True,)]
+        assert jobs.rows(f"locked_until > {jobs.now(30)}") == [(True,), (True,)]
         link.stop()
         assert list(await link.settle([order(queue, each, Ack()) for each in held])) == [None, None]
-    assert world.rows() == [(1, 2, True), (2, 2, True)]
+    assert jobs.rows() == [(1, 2, True), (2, 2, True)]
 
 
-async def test_under_a_lost_lease_it_never_runs(world: World) -> None:
-    """S-10.2, K-89."""
-    world.add(2)
+async def test_the_statement_does_not_run_after_the_lease_is_lost(jobs: JobsTable) -> None:
+    jobs.add(2)
     extend = "UPDATE jobs SET locked_until = :until, note = 'ran' WHERE id = :id"
-    async with world.linked(world.queue({"extend": extend}), limit=2) as link:
+    async with jobs.linked(jobs.queue({"extend": extend}), limit=2) as link:
         with trio.fail_after(30):
             first, second = await link.receive(2)
-            world.run("UPDATE jobs SET attempt = attempt + 1 WHERE id = 1")
+            jobs.run("UPDATE jobs SET attempt = attempt + 1 WHERE id = 1")
             assert list(await link.extend([first, second])) == [first]
-        assert world.rows("note") == [(None,), ("ran",)]
+        assert jobs.rows("note") == [(None,), ("ran",)]
 
 
 @pytest.mark.parametrize(
@@ -63,54 +61,51 @@ async def test_under_a_lost_lease_it_never_runs(world: World) -> None:
         "UPDATE jobs SET locked_until = NULL, note = :until WHERE id = :id",
         "UPDATE jobs SET locked_until = :until, attempt = attempt + 1 WHERE id = :id",
     ],
-    ids=["touches nothing", "lets go", "counts"],
+    ids=["affects no rows", "releases the row", "changes the attempt"],
 )
-async def test_one_that_does_not_extend(world: World, extend: str) -> None:
-    """What it did is undone, and it is told; the old lease holds as long as it lasts."""
-    world.add()
-    queue = world.queue({"extend": extend})
-    async with world.linked(queue) as link:
+async def test_an_invalid_extension_is_rolled_back_and_the_old_lease_holds(jobs: JobsTable, extend: str) -> None:
+    jobs.add()
+    queue = jobs.queue({"extend": extend})
+    async with jobs.linked(queue) as link:
         with trio.fail_after(30):
             (received,) = await link.receive(1)
-            before = world.rows("locked_until, attempt, note")
+            before = jobs.rows("locked_until, attempt, note")
             with pytest.raises(OperationFailed, match="lease extension for 'test': "):
                 await link.extend([received])
-        assert world.rows("locked_until, attempt, note") == before
+        assert jobs.rows("locked_until, attempt, note") == before
         link.stop()
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
 
 
-async def test_one_that_fails_for_one_row(world: World) -> None:
-    """The other one is extended."""
-    world.add(2)
-    wrong = "json(CASE id WHEN 1 THEN 'x' ELSE '{}' END)" if world.name == "sqlite" else "(1 / (id - 1))::text"
+async def test_a_failure_for_one_row_does_not_stop_other_extensions(jobs: JobsTable) -> None:
+    jobs.add(2)
+    wrong = "json(CASE id WHEN 1 THEN 'x' ELSE '{}' END)" if jobs.name == "sqlite" else "(1 / (id - 1))::text"
     extend = f"UPDATE jobs SET locked_until = :until, note = {wrong} WHERE id = :id"
-    async with world.linked(world.queue({"extend": extend}), limit=2) as link:
+    async with jobs.linked(jobs.queue({"extend": extend}), limit=2) as link:
         with trio.fail_after(30):
             held = list(await link.receive(2))
             before = [each.token for each in held]
             assert list(await link.extend(held)) == []
         assert held[0].token == before[0]
         assert held[1].token[1] > before[1][1]
-        (told,) = world.told
+        (report,) = jobs.degraded
         assert (
             "extending leases: failed for 1 row(s), which may be redelivered when their leases expire; first was "
             "row 1: "
-        ) in told
-        assert "malformed JSON" in told or "division by zero" in told
+        ) in report
+        assert "malformed JSON" in report or "division by zero" in report
 
 
 @pytest.mark.slow
-async def test_the_keeper_extends_by_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S-5.5: the lease keeper renews by the custom statement, and the row is settled by the new token."""
-    world.add()
-    queue = world.queue({"extend": EXTEND}, lease=60.0)
+async def test_the_lease_keeper_uses_the_custom_statement(jobs: JobsTable, monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs.add()
+    queue = jobs.queue({"extend": EXTEND}, lease=60.0)
     monkeypatch.setattr(queue, "renewal", lambda: 0.05)
     seen: list[int] = []
 
     async def handle(delivery: Delivery[bytes]) -> None:
         seen.append(delivery.attempt)
-        while "herehere" not in str(world.rows("note")):  # there may be a third one by then
+        while "herehere" not in str(jobs.rows("note")):  # at least two renewals
             await trio.sleep(0.1)
 
     with trio.fail_after(20):

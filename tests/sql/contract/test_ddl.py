@@ -1,6 +1,6 @@
-"""`Table.ddl`, and the index that a claim walks along: what SQLite itself plans, and how many rows a claim reads."""
+"""`Table.ddl` and the claim index on SQLite: the query plan, and how much work a claim does."""
 
-# ruff: noqa: S608 -- texts of the tests' own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -39,33 +39,32 @@ OPTIONAL = {
 }
 ORDERING = ("group", "priority", "retry_after", "processed_at")
 SUBSETS = [
-    [role for role, there in zip(ORDERING, chosen, strict=True) if there]
+    [role for role, included in zip(ORDERING, chosen, strict=True) if included]
     for chosen in itertools.product((False, True), repeat=4)
 ]
 
 
-def described(roles: list[str], name: str = "jobs") -> Table[Any]:
-    given: dict[str, Any] = {role: OPTIONAL[role] for role in roles}
-    return Table(name, id="id", locked_until="lock", **given)
+def make_table(roles: list[str], name: str = "jobs") -> Table[Any]:
+    columns: dict[str, Any] = {role: OPTIONAL[role] for role in roles}
+    return Table(name, id="id", locked_until="lock", **columns)
 
 
-def created(path: Path, text: str) -> Database:
+def create_database(path: Path, text: str) -> Database:
     database = Database(path / "q.db")
     with closing(sqlite3.connect(database.path)) as connection:
         connection.executescript(text)
     return database
 
 
-# --- the text
+# --- the script
 
 
 @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
-async def test_what_it_gives_attaches_without_a_word(
+async def test_generated_tables_work_without_warnings(
     roles: list[str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """For any roles: publish, claim, finish, and move to the dead-letter table that it made; no warning."""
-    table = described([*roles, "payload", "attempt", "headers", "partition_key"])
-    database = created(tmp_path, table.ddl("sqlite"))
+    table = make_table([*roles, "payload", "attempt", "headers", "partition_key"])
+    database = create_database(tmp_path, table.ddl("sqlite"))
     group = "mail" if table.group else None
     policy = Policy() if group else Policy(max_attempts=3, dead_letter="dead_jobs")
     queue = database.broker().queue(table, group=group)
@@ -75,20 +74,19 @@ async def test_what_it_gives_attaches_without_a_word(
             await publisher.publish(body, {"x": b"y"}, key="k")
         received = await link.receive(2)
         assert (bodies(received), [each.delivery.attempt for each in received]) == ([b"a", b"b"], [1, 1])
-        verb = Finish() if group else MoveToTable("dead_jobs")
-        assert await link.settle([settlement_for(received[0], Finish()), settlement_for(received[1], verb)]) == [
+        action = Finish() if group else MoveToTable("dead_jobs")
+        assert await link.settle([settlement_for(received[0], Finish()), settlement_for(received[1], action)]) == [
             None,
             None,
         ]
     assert caplog.records == []
 
 
-async def test_in_row_mode_the_columns_are_yours(tmp_path: Path) -> None:
-    """It says where to put them; what it makes serves as it stands."""
+async def test_row_mode_ddl_works_and_shows_where_to_add_columns(tmp_path: Path) -> None:
     table = Table("jobs", id="id", locked_until="lock")
     text = table.ddl("sqlite")
     assert "the whole row is the message: add your columns here" in text
-    database = created(tmp_path, text)
+    database = create_database(tmp_path, text)
     database.run("INSERT INTO jobs DEFAULT VALUES")
     async with open_link(database.broker().queue(table)) as link:
         received = await link.receive(1)
@@ -96,8 +94,7 @@ async def test_in_row_mode_the_columns_are_yours(tmp_path: Path) -> None:
         assert await link.settle(finish(received)) == [None]
 
 
-def test_it_says_what_it_does(tmp_path: Path) -> None:
-    """The whole text of a table: a reason over each column, the index, the dead letters."""
+def test_the_script_has_commented_columns_an_index_and_a_dead_letter_table(tmp_path: Path) -> None:
     table = Table("orders", id="id", payload="body", retry_after="due", locked_until="lock", processed_at="order")
     text = table.ddl("sqlite")
     queue, index, dead = text.split("\n\n")
@@ -119,42 +116,40 @@ def test_it_says_what_it_does(tmp_path: Path) -> None:
     assert index.endswith('CREATE INDEX IF NOT EXISTS orders_due ON orders (due, id) WHERE "order" IS NULL;')
     assert dead.startswith("-- dead-letter table")
     assert "CREATE TABLE IF NOT EXISTS dead_orders (" in dead
-    created(tmp_path, text)
+    create_database(tmp_path, text)
 
 
-def test_it_may_run_at_every_start(tmp_path: Path) -> None:
-    """Rows stay, and what a start before did not come to is made up for."""
-    text = described(["payload", "retry_after"]).ddl("sqlite")
-    database = created(tmp_path, text)
+def test_rerunning_the_script_keeps_rows_and_creates_missing_objects(tmp_path: Path) -> None:
+    text = make_table(["payload", "retry_after"]).ddl("sqlite")
+    database = create_database(tmp_path, text)
     database.run("INSERT INTO jobs (body) VALUES (x'61')")
     database.run("DROP TABLE dead_jobs")
     database.run("DROP INDEX jobs_due")
     with closing(sqlite3.connect(database.path)) as connection:
         connection.executescript(text)
-        made = connection.execute("SELECT name FROM sqlite_master WHERE name IN ('dead_jobs', 'jobs_due')").fetchall()
-        assert len(made) == 2
+        recreated = connection.execute(
+            "SELECT name FROM sqlite_master WHERE name IN ('dead_jobs', 'jobs_due')"
+        ).fetchall()
+        assert len(recreated) == 2
         assert connection.execute("SELECT body FROM jobs").fetchall() == [(b"a",)]
 
 
 @pytest.mark.parametrize("name", ["my table", 'de"ad', "order", "main.jobs", "main.my jobs", "123"])
-async def test_names_are_quoted_where_they_must_be(name: str, tmp_path: Path) -> None:
-    """Keywords, blanks, quotes and schemas in the table's name."""
-    table = described(["payload", "retry_after"], name)
-    database = created(tmp_path, table.ddl("sqlite"))
+async def test_names_are_quoted_when_necessary(name: str, tmp_path: Path) -> None:
+    table = make_table(["payload", "retry_after"], name)
+    database = create_database(tmp_path, table.ddl("sqlite"))
     async with open_link(SqlBroker(f"sqlite:///{database.path}").queue(table)) as link:
         link.stop()
     assert [plain("jobs"), plain("Group"), plain("a b"), plain("rank_of")] == ["jobs", '"Group"', '"a b"', "rank_of"]
 
 
 @pytest.mark.parametrize("dialect", ["postgres", "SQLite", "", "oracle"])
-def test_another_dialect_is_refused(dialect: str) -> None:
-    """The error names those that there are, and what was given."""
+def test_an_unknown_dialect_is_rejected(dialect: str) -> None:
     with pytest.raises(ValueError, match=f"one of mariadb, mysql, postgresql, sqlite, not '{dialect}'"):
-        described([]).ddl(dialect)
+        make_table([]).ddl(dialect)
 
 
-def test_a_table_without_a_lease_is_for_the_advisory_form() -> None:
-    """S-2.6: it has no such column, and its queue takes an `AdvisoryLock` alone."""
+def test_a_table_without_locked_until_supports_advisory_locks() -> None:
     table = Table("jobs", id="id", payload="body", retry_after="due", attempt="attempt")
     text = table.ddl("sqlite")
     assert "attempt INTEGER" in text
@@ -173,7 +168,7 @@ def opened(database: Database) -> Generator[sqlite3.Connection, None, None]:
 
 
 def plan_of(database: Database, table: Table[Any]) -> tuple[str | None, list[str]]:
-    """What is said of the claim, and SQLite's own plan of the very statement that a claim runs."""
+    """Return the library's index warning, if any, and SQLite's query plan for the claim statement."""
     with opened(database) as connection:
         schema: Any = read_schema(connection, table.name)
         values: dict[str, int] = dict.fromkeys(("now", "due", "group", "room"), 0)
@@ -208,11 +203,10 @@ INDEXES = [
 @pytest.mark.parametrize(
     ("roles", "index", "why"), INDEXES, ids=lambda value: "+".join(value) if isinstance(value, list) else None
 )
-async def test_a_claim_without_an_index_is_told(
+async def test_a_missing_index_is_logged_with_a_statement_that_fixes_it(
     roles: list[str], index: str, why: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One warning when the link attaches; the index that it names makes the next attach silent."""
-    table = described([*roles, "payload"])
+    table = make_table([*roles, "payload"])
     columns = [
         "id INTEGER PRIMARY KEY",
         '"group" TEXT',
@@ -225,11 +219,11 @@ async def test_a_claim_without_an_index_is_told(
     queue = database.broker().queue(table, group="mail" if table.group else None)
     async with queue.broker.connect():
         async with attached(queue):
-            said = [record.message for record in caplog.records]
+            warnings = [record.message for record in caplog.records]
         if why is None:
-            assert said == []
+            assert warnings == []
             return
-        (line,) = said
+        (line,) = warnings
         assert line.startswith(f"subscription 'test', table 'jobs': each claim {why}")
         caplog.clear()
         database.run(line[line.index("CREATE INDEX") :])
@@ -238,15 +232,14 @@ async def test_a_claim_without_an_index_is_told(
 
 
 @pytest.mark.parametrize(("column", "role"), [("rank", "priority"), ("due", "retry_after")])
-async def test_a_nullable_column_of_the_order_is_told(
+async def test_a_nullable_ordering_column_logs_a_warning(
     column: str, role: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It does not order, and a nullable due makes every index on it useless: one warning says so."""
     database = Database(tmp_path / "q.db")
     database.run(
         "CREATE TABLE jobs (id INTEGER PRIMARY KEY, body, lock REAL, rank INTEGER DEFAULT 0, due REAL DEFAULT 0)"
     )
-    async with open_link(database.broker().queue(described([role, "payload"]))):
+    async with open_link(database.broker().queue(make_table([role, "payload"]))):
         pass
     (record,) = caplog.records
     assert f"column '{column}' ({role}) is nullable, so it is ignored when ordering the queue" in record.message
@@ -255,31 +248,30 @@ async def test_a_nullable_column_of_the_order_is_told(
 
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
-def test_a_claim_reads_what_it_takes(roles: list[str], analyzed: bool, tmp_path: Path) -> None:
-    """Over the recommended index at 100 and at many rows, finished and foreign ones among them: the same steps."""
-    table = described([*roles, "payload", "attempt"])
+def test_claim_cost_does_not_grow_with_the_table(roles: list[str], analyzed: bool, tmp_path: Path) -> None:
+    """The table has the recommended index, and contains finished rows and rows of other groups."""
+    table = make_table([*roles, "payload", "attempt"])
     steps: list[int] = []
     for count in (100, sized(fast=2_000, full=2_000, long=20_000)):
         path = tmp_path / str(count)
         path.mkdir()
-        database = created(path, table.ddl("sqlite"))
+        database = create_database(path, table.ddl("sqlite"))
         fill(database, table, count, analyzed=analyzed)
-        said, plan = plan_of(database, table)
-        assert said is None, plan
+        warning, plan = plan_of(database, table)
+        assert warning is None, plan
         assert not any("TEMP B-TREE" in step for step in plan)
         steps.append(steps_of_a_claim(database, table))
     assert steps[1] <= 1.5 * steps[0] + 50, steps
 
 
-def test_a_claim_of_a_hundred_thousand_rows_reads_what_it_takes(tmp_path: Path) -> None:
-    """The same steps as of a hundred."""
+def test_claim_cost_is_unchanged_at_a_hundred_thousand_rows(tmp_path: Path) -> None:
     roles = max(SUBSETS, key=len)
-    table = described([*roles, "payload", "attempt"])
+    table = make_table([*roles, "payload", "attempt"])
     steps: list[int] = []
     for count in (100, 100_000):
         path = tmp_path / str(count)
         path.mkdir()
-        database = created(path, table.ddl("sqlite"))
+        database = create_database(path, table.ddl("sqlite"))
         fill(database, table, count, analyzed=False)
         steps.append(steps_of_a_claim(database, table))
     assert steps[1] <= 1.5 * steps[0] + 50, steps
@@ -302,7 +294,7 @@ def fill(database: Database, table: Table[Any], count: int, *, analyzed: bool) -
 
 
 def steps_of_a_claim(database: Database, table: Table[Any]) -> int:
-    """How many instructions SQLite's machine runs for a claim of ten, ten times: no clock, so no busy machine."""
+    """Count SQLite VM instructions, in tens, for three claims. Unlike a timing, this is independent of load."""
     steps = 0
 
     def count() -> int:
@@ -312,11 +304,11 @@ def steps_of_a_claim(database: Database, table: Table[Any]) -> int:
 
     with opened(database) as connection:
         names: dict[str, Any] = {"subscription": "test", "beside": NotImplemented}
-        form = SqliteLease(connection, table, "mail" if table.group else None, lease=30.0, **names)
+        prepared = SqliteLease(connection, table, "mail" if table.group else None, lease=30.0, **names)
         connection.execute("BEGIN IMMEDIATE")
         connection.set_progress_handler(count, 10)
         for _ in range(3):
-            assert len(form.claim(connection, time.time_ns() // 1000 + 1_000_000, 5, Passing({}, frozenset()))) == 5
+            assert len(prepared.claim(connection, time.time_ns() // 1000 + 1_000_000, 5, Passing({}, frozenset()))) == 5
         connection.set_progress_handler(None, 10)
         connection.execute("ROLLBACK")
     return steps

@@ -1,4 +1,4 @@
-"""FIFO groups (S-7, K-90) in each form that has them: lease and row lock on each server, lease on SQLite."""
+"""FIFO groups: leases and row locks on each database server, and leases on SQLite."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import Finish
 from tests.servers.mysql import KINDS
-from tests.support.fifo_tables import FORMS, FifoTable, linked, nothing, some, whoever
+from tests.support.fifo_tables import VARIANTS, FifoTable, linked, nothing, receive_from_any, some
 from tests.support.sql_variants import shorten_retry_delays
 from tests.support.sqlite_fixtures import finish, order, settlement_for, until
 
@@ -23,42 +23,46 @@ MARKS: dict[str, list[pytest.MarkDecorator]] = {
     "lease": SERVER,
     "row lock": SERVER,
     "sqlite": [pytest.mark.sqlite, pytest.mark.slow],
-    **{f"mariadb {form}": [pytest.mark.mysql, pytest.mark.servers] for form in ("lease", "row lock")},
-    **{f"mysql {form}": [pytest.mark.mysql, pytest.mark.servers, pytest.mark.long] for form in ("lease", "row lock")},
+    **{f"mariadb {variant}": [pytest.mark.mysql, pytest.mark.servers] for variant in ("lease", "row lock")},
+    **{
+        f"mysql {variant}": [pytest.mark.mysql, pytest.mark.servers, pytest.mark.long]
+        for variant in ("lease", "row lock")
+    },
 }
-CAPPED = Policy(max_attempts=1, dead_letter="dead")
+ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 
 
 @pytest.fixture
 def fifo(request: pytest.FixtureRequest, tmp_path: Path) -> FifoTable:
-    form: str = request.param
-    if form == "sqlite":
-        return FifoTable.of(form, tmp_path, None)
-    kind = form.partition(" ")[0]
+    variant: str = request.param
+    if variant == "sqlite":
+        return FifoTable.of(variant, tmp_path, None)
+    kind = variant.partition(" ")[0]
     if kind in KINDS:
-        return FifoTable.of(form, None, request.getfixturevalue("mysql_databases")(kind))
-    return FifoTable.of(form, None, request.getfixturevalue("database"))
+        return FifoTable.of(variant, None, request.getfixturevalue("mysql_databases")(kind))
+    return FifoTable.of(variant, None, request.getfixturevalue("database"))
 
 
-def in_forms(*forms: str) -> pytest.MarkDecorator:
-    """All of them, or those of these names and their like on the other servers."""
-    found = [form for form in FORMS if not forms or form.removeprefix("mariadb ").removeprefix("mysql ") in forms]
-    params = [pytest.param(form, marks=MARKS[form]) for form in found]
+def for_variants(*names: str) -> pytest.MarkDecorator:
+    """Parametrize `fifo` with the named variants and their MySQL and MariaDB equivalents, or with all variants."""
+    found = [
+        variant for variant in VARIANTS if not names or variant.removeprefix("mariadb ").removeprefix("mysql ") in names
+    ]
+    params = [pytest.param(variant, marks=MARKS[variant]) for variant in found]
     return pytest.mark.parametrize("fifo", params, indirect=True)
 
 
-# --- the head, and nothing but the head
+# --- only the head of a group is claimed
 
 
-@in_forms()
-async def test_the_head_alone_and_nothing_while_it_is_in_work(fifo: FifoTable) -> None:
-    """S-7.1: one row at a time over all consumers, in order; another group is another queue."""
+@for_variants()
+async def test_a_group_has_one_row_in_flight_across_all_consumers(fifo: FifoTable) -> None:
     fifo.add(b"a", b"b", b"c")
     fifo.add(b"other", group="h")
     one, two, other = fifo.queue(), fifo.queue(), fifo.queue("h")
     async with linked(one) as first, linked(two) as second, linked(other) as third:
         for body in (b"a", b"b", b"c"):
-            link, received = await whoever(first, second)
+            link, received = await receive_from_any(first, second)
             assert received.delivery.body == body
             await nothing(first)
             await nothing(second)
@@ -66,10 +70,9 @@ async def test_the_head_alone_and_nothing_while_it_is_in_work(fifo: FifoTable) -
         assert (await some(third)).delivery.body == b"other"
 
 
-@in_forms()
+@for_variants()
 @pytest.mark.parametrize("outcome", [Ack(), Drop(), Retry()], ids=str)
-async def test_what_is_settled_frees_the_group(fifo: FifoTable, outcome: Outcome) -> None:
-    """S-7.2: behind what is finished comes the next, behind a retry the same head, to the consumer that asks."""
+async def test_settling_the_head_unblocks_the_group(fifo: FifoTable, outcome: Outcome) -> None:
     fifo.add(b"a", b"b")
     queue = fifo.queue()
     async with linked(queue) as link:
@@ -80,26 +83,26 @@ async def test_what_is_settled_frees_the_group(fifo: FifoTable, outcome: Outcome
         assert (again.delivery.body, again.delivery.attempt) == expected
 
 
-@in_forms()
-async def test_a_delay_moves_the_head_behind_those_that_are_due_earlier(fifo: FifoTable) -> None:
-    """S-7.2: the order goes by due time within a priority; alone again at the head it blocks until it is due."""
+@for_variants()
+async def test_a_delayed_head_is_overtaken_by_rows_due_earlier(fifo: FifoTable) -> None:
+    """Rows of the same priority are ordered by due time."""
     fifo.add(b"a", b"b")
     queue = fifo.queue()
     async with linked(queue) as link:
         received = await some(link)
-        begun = trio.current_time()
+        start = trio.current_time()
         assert await link.settle([order(queue, received, RetryAfter(0.3))]) == [None]
         received = await some(link)
         assert received.delivery.body == b"b"
         assert await link.settle([order(queue, received, Ack())]) == [None]
         received = await some(link)
         assert (received.delivery.body, received.delivery.attempt) == (b"a", 2)
-        assert trio.current_time() > begun + 0.25  # a lower bound, which a slow machine cannot break
+        assert trio.current_time() > start + 0.25  # a lower bound, which a slow machine cannot break
 
 
-@in_forms()
+@for_variants()
 async def test_a_delayed_head_that_is_still_first_blocks_its_group(fifo: FifoTable) -> None:
-    """S-7.1: a claim takes the head and only if it is due; a lower priority does not overtake it."""
+    """A row of lower priority does not overtake it."""
     fifo.add(b"urgent", rank=0)
     fifo.add(b"later", rank=1)
     queue = fifo.queue()
@@ -112,9 +115,8 @@ async def test_a_delayed_head_that_is_still_first_blocks_its_group(fifo: FifoTab
         assert (await some(link)).delivery.body == b"urgent"
 
 
-@in_forms()
-async def test_a_row_that_enters_ahead_waits(fifo: FifoTable) -> None:
-    """S-7.1: while the former head is in work a row of higher priority is not claimed; then it is the next."""
+@for_variants()
+async def test_a_higher_priority_row_waits_for_the_row_in_flight(fifo: FifoTable) -> None:
     fifo.add(b"a", b"b", rank=1)
     one, two = fifo.queue(), fifo.queue()
     async with linked(one) as first, linked(two) as second:
@@ -128,23 +130,23 @@ async def test_a_row_that_enters_ahead_waits(fifo: FifoTable) -> None:
         assert (await some(link)).delivery.body == b"urgent"
 
 
-@in_forms()
-async def test_a_dead_letter_leaves_its_group_and_frees_it(fifo: FifoTable) -> None:
-    """S-4.6: a group is the dead letter, and a FIFO one too; the row is in order there."""
+@for_variants()
+async def test_dead_lettering_unblocks_the_group_and_keeps_the_order(fifo: FifoTable) -> None:
+    """The dead-letter destination is another FIFO group of the same table."""
     fifo.add(b"a", b"b")
     queue = fifo.queue()
     async with linked(queue) as link, linked(fifo.queue("dead")) as dead:
         for body in (b"a", b"b"):
             received = await some(link)
             assert received.delivery.body == body
-            assert await link.settle([order(queue, received, Retry(), CAPPED)]) == [None]
+            assert await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)]) == [None]
         assert (await some(dead)).delivery.body == b"a"
         await nothing(dead)
 
 
-@in_forms()
-async def test_the_goodbye_keeps_the_order(fifo: FifoTable) -> None:
-    """S-13.1: what a drain gives back, begun or claimed ahead, is the head again, its attempt as it was."""
+@for_variants()
+async def test_closing_a_link_preserves_order_and_attempts(fifo: FifoTable) -> None:
+    """This holds both for a row that was delivered and for one that was only prefetched."""
     fifo.add(b"a", b"b")
     queue = fifo.queue()
     async with linked(queue) as link:
@@ -159,9 +161,9 @@ async def test_the_goodbye_keeps_the_order(fifo: FifoTable) -> None:
         assert (received.delivery.body, received.delivery.attempt) == (b"b", 1)
 
 
-@in_forms()
-async def test_a_runtime_goes_through_its_group_in_order(fifo: FifoTable) -> None:
-    """Settlement and next claim together: 30 rows, each third is retried once; nothing overtakes, nothing is left."""
+@for_variants()
+async def test_a_runtime_handles_a_group_in_order_despite_retries(fifo: FifoTable) -> None:
+    """The poll interval is long, so progress depends on the claim that is sent with each settlement."""
     fifo.add(*[b"%d" % number for number in range(30)])
     seen: list[tuple[bytes, int]] = []
 
@@ -176,12 +178,12 @@ async def test_a_runtime_goes_through_its_group_in_order(fifo: FifoTable) -> Non
     assert (seen, fifo.left()) == (expected, [])
 
 
-# --- a consumer that is gone, and rows that cannot be had
+# --- expired leases and rows that cannot be claimed
 
 
-@in_forms("lease", "sqlite")
-async def test_a_lease_that_runs_out_lets_the_same_head_be_claimed(fifo: FifoTable) -> None:
-    """S-5.7, S-7.1: a crash costs an attempt and no place; the late holder changes nothing."""
+@for_variants("lease", "sqlite")
+async def test_the_head_is_reclaimed_after_its_lease_expires(fifo: FifoTable) -> None:
+    """A crash costs the row an attempt but not its position. The former holder's settlement has no effect."""
     fifo.add(b"a", b"b")
     fifo.lease = 0.3
     one, two = fifo.queue(), fifo.queue()
@@ -194,9 +196,9 @@ async def test_a_lease_that_runs_out_lets_the_same_head_be_claimed(fifo: FifoTab
         assert fifo.left() == [b"a", b"b"]
 
 
-@in_forms("lease", "sqlite")
-async def test_what_this_process_still_holds_blocks_its_group_here(fifo: FifoTable) -> None:
-    """Its lease is over by the server's clock, and its handler may be at it: no second one beside it, or ahead."""
+@for_variants("lease", "sqlite")
+async def test_an_expired_lease_still_blocks_the_link_that_holds_the_row(fifo: FifoTable) -> None:
+    """The row's handler may still be running."""
     fifo.add(b"a", b"b", rank=1)
     fifo.lease = 0.3
     queue = fifo.queue()
@@ -209,9 +211,9 @@ async def test_what_this_process_still_holds_blocks_its_group_here(fifo: FifoTab
         assert (await some(link)).delivery.body == b"urgent"
 
 
-@in_forms("lease", "sqlite")
-async def test_a_lease_that_is_over_is_not_renewed(fifo: FifoTable) -> None:
-    """Another row, that had entered ahead, may be in work by then; so this one is lost, and its handler is told."""
+@for_variants("lease", "sqlite")
+async def test_an_expired_lease_is_not_renewed(fifo: FifoTable) -> None:
+    """A row of higher priority may already be in flight on another link."""
     fifo.add(b"a", rank=1)
     async with linked(fifo.queue()) as link:
         assert await link.extend([await some(link)]) == []
@@ -227,12 +229,11 @@ async def test_a_lease_that_is_over_is_not_renewed(fifo: FifoTable) -> None:
         assert fifo.run("SELECT locked_until, attempt FROM jobs WHERE id = 1") == before
 
 
-@in_forms("lease", "sqlite")
+@for_variants("lease", "sqlite")
 async def test_a_head_that_cannot_be_claimed_blocks_its_group(fifo: FifoTable, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is named *degraded* and never overtaken; when it can be claimed it comes first."""
     shorten_retry_delays(monkeypatch)
     fifo.add(b"bad", b"b")
-    if fifo.mysql:  # which has no index over a part of the rows
+    if fifo.mysql:  # no partial indexes
         fifo.run("UPDATE jobs SET attempt = 5 WHERE payload = 'b'")
         fifo.run("CREATE UNIQUE INDEX one ON jobs (attempt)")
     else:
@@ -240,27 +241,28 @@ async def test_a_head_that_cannot_be_claimed_blocks_its_group(fifo: FifoTable, m
     fifo.run(
         "INSERT INTO jobs (payload, grp, attempt, locked_until) SELECT payload, 'x', 2, due FROM jobs WHERE id = 1"
     )
-    told: list[str | None] = []
+    reports: list[str | None] = []
     async with linked(fifo.queue()) as link:
-        link.degraded = lambda _, why: told.append(why)
+        link.degraded = lambda _, why: reports.append(why)
         with trio.fail_after(30):
-            while not told:
+            while not reports:
                 await nothing(link)
-        assert "row 1" in (told[-1] or "")
+        assert "row 1" in (reports[-1] or "")
         fifo.run("DROP INDEX one ON jobs" if fifo.mysql else "DROP INDEX one")
         received = await some(link)
         assert (received.delivery.body, received.delivery.attempt) == (b"bad", 1)
-        assert told[-1] is None
+        assert reports[-1] is None
         assert await link.settle(finish([received])) == [None]
         assert (await some(link)).delivery.body == b"b"
 
 
-# --- its index
+# --- the index of leased rows
 
 
-@in_forms("lease", "sqlite")
-async def test_the_index_by_which_a_row_in_work_is_found(fifo: FifoTable, caplog: pytest.LogCaptureFixture) -> None:
-    """The recommended table attaches without a word; without the index one line names it, and that one serves."""
+@for_variants("lease", "sqlite")
+async def test_a_missing_index_is_logged_with_a_statement_that_fixes_it(
+    fifo: FifoTable, caplog: pytest.LogCaptureFixture
+) -> None:
     async with linked(fifo.queue()):
         assert caplog.messages == []
     fifo.run("DROP INDEX jobs_in_work ON jobs" if fifo.mysql else "DROP INDEX jobs_in_work")
@@ -273,19 +275,18 @@ async def test_the_index_by_which_a_row_in_work_is_found(fifo: FifoTable, caplog
         assert caplog.messages == []
 
 
-@in_forms("row lock")
-async def test_a_row_lock_needs_no_other_index(fifo: FifoTable, caplog: pytest.LogCaptureFixture) -> None:
-    """Its guard tells that a row is in work."""
+@for_variants("row lock")
+async def test_row_locks_need_no_extra_index(fifo: FifoTable, caplog: pytest.LogCaptureFixture) -> None:
+    """The lock on the group shows whether a row is in flight."""
     assert "in_work" not in fifo.table().ddl("postgresql")
     async with linked(fifo.queue()):
         assert caplog.messages == []
 
 
-# --- what is refused
+# --- validation
 
 
-def test_a_table_without_groups_is_not_fifo() -> None:
-    """S-1.2: the role *group* may be marked FIFO; without it there is nothing to mark."""
+def test_fifo_needs_a_group_column() -> None:
     with pytest.raises(ValueError, match="fifo=True needs a group column, but 'jobs' has none"):
         Table("jobs", id="id", payload="body", fifo=True)
     assert Table("jobs", id="id", group="grp", fifo=True).renamed("dead").fifo
@@ -293,15 +294,14 @@ def test_a_table_without_groups_is_not_fifo() -> None:
 
 @pytest.mark.parametrize("url", ["sqlite:///q.db", pytest.param("postgresql://h/d", marks=pytest.mark.postgres)])
 def test_advisory_locks_are_refused(url: str) -> None:
-    """S-7.4: put the group into the key instead."""
+    """The error suggests using the group as the lock key instead."""
     table = Table("jobs", id="id", payload="body", group="grp", locked_until="lock", fifo=True)
     with pytest.raises(ValueError, match=r"for the FIFO table 'jobs', not .*AdvisoryLock\('queue-\{grp\}'\)"):
         SqlBroker(url).queue(table, group="g", claim=AdvisoryLock("order-{lane}"))
 
 
 @pytest.mark.sqlite
-def test_more_than_one_at_once_is_refused_when_it_is_made() -> None:
-    """S-2.12: exactly one claim is in flight; handlers side by side and batches would be one all the same."""
+def test_concurrency_batch_size_and_limit_must_be_one() -> None:
     table = Table("jobs", id="id", payload="body", group="grp", locked_until="lock", fifo=True)
     broker = SqlBroker("sqlite:///q.db")
 
@@ -323,13 +323,12 @@ def test_more_than_one_at_once_is_refused_when_it_is_made() -> None:
             make()
 
 
-FORMS_OF: dict[str, Any] = {"lease": Lease(1.0), "row lock": RowLock()}
+STRATEGIES: dict[str, Any] = {"lease": Lease(1.0), "row lock": RowLock()}
 
 
 @pytest.mark.postgres
-@pytest.mark.parametrize("form", FORMS_OF)
-def test_both_other_forms_are_had_on_postgresql(form: str) -> None:
-    """S-7.3: row lock and lease."""
-    lock = "lock" if form == "lease" else None
+@pytest.mark.parametrize("variant", STRATEGIES)
+def test_postgresql_supports_fifo_with_leases_and_row_locks(variant: str) -> None:
+    lock = "lock" if variant == "lease" else None
     table: Table[bytes] = Table("jobs", id="id", payload="body", group="grp", locked_until=lock, fifo=True)
-    assert SqlBroker("postgresql://h/d").queue(table, group="g", claim=FORMS_OF[form]).limit(1) == 1
+    assert SqlBroker("postgresql://h/d").queue(table, group="g", claim=STRATEGIES[variant]).limit(1) == 1

@@ -1,6 +1,6 @@
 """Rows that refer to a queue's rows survive dead-lettering, on every dialect and claim strategy."""
 
-# ruff: noqa: S608 -- the statements are our own
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ ON_MYSQL = [
     pytest.param(f"{kind} lease", marks=[pytest.mark.mysql, pytest.mark.servers]) for kind in ("mariadb", "mysql")
 ]
 SERVERS = [ON_POSTGRES[0], *ON_MYSQL]
-dialects = pytest.mark.parametrize("form", [pytest.param("sqlite lease", marks=pytest.mark.sqlite), *SERVERS])
-on_postgres = pytest.mark.parametrize("form", ON_POSTGRES[1:2])
+dialects = pytest.mark.parametrize("variant", [pytest.param("sqlite lease", marks=pytest.mark.sqlite), *SERVERS])
+on_postgres = pytest.mark.parametrize("variant", ON_POSTGRES[1:2])
 MOVE = Policy(max_attempts=1, dead_letter="dead")
 
 
-def filled(form: str, request: pytest.FixtureRequest, **shape: Any) -> Backend:
-    backend = Backend.of(form, 1, request, **shape).create()
+def filled(variant: str, request: pytest.FixtureRequest, **shape: Any) -> Backend:
+    backend = Backend.of(variant, 1, request, **shape).create()
     backend.add(b"bad", b"good")
     return backend
 
@@ -51,9 +51,9 @@ async def fail_bad(delivery: Delivery[bytes]) -> Outcome:
 
 
 @dialects
-async def test_a_move_that_would_damage_referring_rows_is_refused(form: str, request: pytest.FixtureRequest) -> None:
+async def test_a_move_that_would_damage_referring_rows_is_refused(variant: str, request: pytest.FixtureRequest) -> None:
     """One error names every referring table, the queue's own included, and the remedy."""
-    backend = filled(form, request, marks=True)
+    backend = filled(variant, request, marks=True)
     refer(backend, "CASCADE")
     refer(backend, "SET NULL", "tags")
     backend.run("ALTER TABLE dead ADD parent bigint")
@@ -68,9 +68,9 @@ async def test_a_move_that_would_damage_referring_rows_is_refused(form: str, req
 @dialects
 @pytest.mark.parametrize("remedy", ["group", "custom", "publisher"])
 async def test_a_dead_letter_can_stay_in_place(
-    form: str, remedy: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+    variant: str, remedy: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    backend = filled(form, request, marks=True)
+    backend = filled(variant, request, marks=True)
     refer(backend, "CASCADE")
     refer(backend, "RESTRICT", "tags")
     backend.run("ALTER TABLE jobs ADD state varchar(20) NOT NULL DEFAULT 'live'")
@@ -92,9 +92,9 @@ async def test_a_dead_letter_can_stay_in_place(
 
 @dialects
 async def test_a_restricting_key_warns_and_keeps_only_the_referenced_row(
-    form: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+    variant: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    backend = filled(form, request, marks=True)
+    backend = filled(variant, request, marks=True)
     refer(backend, "NO ACTION")
     queue = backend.queue()
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
@@ -106,9 +106,9 @@ async def test_a_restricting_key_warns_and_keeps_only_the_referenced_row(
     assert (backend.payloads(), backend.payloads("dead")) == ([b"bad"], [b"good"])
 
 
-@pytest.mark.parametrize("form", [*(each for each in FORMS if each.id != "mysql lease"), ON_MYSQL[1]])
-async def test_a_key_added_while_running_stops_the_move(form: str, request: pytest.FixtureRequest) -> None:
-    backend = filled(form, request, marks=True)
+@pytest.mark.parametrize("variant", [*(each for each in FORMS if each.id != "mysql lease"), ON_MYSQL[1]])
+async def test_a_key_added_while_running_stops_the_move(variant: str, request: pytest.FixtureRequest) -> None:
+    backend = filled(variant, request, marks=True)
     backend.run("UPDATE jobs SET processed_at = retry_after")
     queue = backend.queue()
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
@@ -122,8 +122,8 @@ async def test_a_key_added_while_running_stops_the_move(form: str, request: pyte
 
 
 @on_postgres
-async def test_a_key_newer_than_the_snapshot_of_the_claim(form: str, request: pytest.FixtureRequest) -> None:
-    backend = filled(form, request, marks=True)
+async def test_a_key_newer_than_the_snapshot_of_the_claim(variant: str, request: pytest.FixtureRequest) -> None:
+    backend = filled(variant, request, marks=True)
     backend.run("CREATE TABLE notes AS SELECT 1::bigint AS job")
     queue = backend.broker().queue(backend.table(), claim=RowLock("repeatable read"))
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
@@ -134,14 +134,14 @@ async def test_a_key_newer_than_the_snapshot_of_the_claim(form: str, request: py
     assert backend.run("SELECT job FROM notes") == [(1,)]
 
 
-@pytest.mark.parametrize("form", SERVERS)
-async def test_keys_in_another_schema(form: str, request: pytest.FixtureRequest) -> None:
+@pytest.mark.parametrize("variant", SERVERS)
+async def test_keys_in_another_schema(variant: str, request: pytest.FixtureRequest) -> None:
     """They count if they refer to the queue, and not if they refer to another table of the same name."""
-    backend = filled(form, request, marks=True)
+    backend = filled(variant, request, marks=True)
     own, other = "public", "other"
     if backend.mysql:
         ((own,),) = backend.run("SELECT DATABASE()")
-        other = request.getfixturevalue("mysql_databases")(form.split(maxsplit=1)[0]).rpartition("/")[2]
+        other = request.getfixturevalue("mysql_databases")(variant.split(maxsplit=1)[0]).rpartition("/")[2]
     else:
         backend.run("CREATE SCHEMA other")
     backend.run(f"CREATE TABLE {other}.jobs (id bigint PRIMARY KEY)")
@@ -154,8 +154,8 @@ async def test_keys_in_another_schema(form: str, request: pytest.FixtureRequest)
 
 
 @on_postgres
-async def test_a_key_that_refers_to_one_partition(form: str, request: pytest.FixtureRequest) -> None:
-    backend = filled(form, request)
+async def test_a_key_that_refers_to_one_partition(variant: str, request: pytest.FixtureRequest) -> None:
+    backend = filled(variant, request)
     backend.run("CREATE TABLE parted (LIKE jobs INCLUDING ALL) PARTITION BY RANGE (id)")
     backend.run("CREATE TABLE part PARTITION OF parted DEFAULT")
     backend.run("CREATE TABLE notes (job bigint REFERENCES part ON DELETE SET DEFAULT)")
@@ -165,15 +165,15 @@ async def test_a_key_that_refers_to_one_partition(form: str, request: pytest.Fix
 
 @dialects
 async def test_a_table_whose_finished_rows_are_deleted(
-    form: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+    variant: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    backend = filled(form, request)
+    backend = filled(variant, request)
     refer(backend, "CASCADE")
     refer(backend, "RESTRICT", "tags")
     await start(backend.queue(), Policy())
     (warning,) = [line for line in caplog.messages if "processed_at=" in line]
     assert "tags'" in warning
-    assert ("notes'" in warning) == ("sqlite" in form), "a server cascades, as the schema asks"
+    assert ("notes'" in warning) == ("sqlite" in variant), "a server cascades, as the schema asks"
     with pytest.raises(LinkRefused, match=r"publishing a dead letter.*notes'.*processed_at="):
         await start(backend.queue(), Policy(max_attempts=1, dead_letter=MemoryBroker().publisher("dead")))
 
@@ -186,10 +186,10 @@ def test_custom_statements_are_not_checked() -> None:
 
 @dialects
 async def test_purge_obeys_a_restricting_key(
-    form: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+    variant: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
-    backend = filled(form, request, marks=True)
-    backend.run("UPDATE jobs SET processed_at = " + ("1e9" if "sqlite" in form else "'2001-01-01'"))
+    backend = filled(variant, request, marks=True)
+    backend.run("UPDATE jobs SET processed_at = " + ("1e9" if "sqlite" in variant else "'2001-01-01'"))
     refer(backend, "CASCADE")
     refer(backend, "RESTRICT", "tags")
     broker = backend.broker()
@@ -198,7 +198,7 @@ async def test_purge_obeys_a_restricting_key(
             await broker.purge(backend.table(), older_than=1)
         await backend.alter("DELETE FROM tags")
         assert await broker.purge(backend.table(), older_than=1) == 2
-    assert ("orphans" in caplog.text) == bool(backend.run("SELECT job FROM notes")) == ("sqlite" in form)
+    assert ("orphans" in caplog.text) == bool(backend.run("SELECT job FROM notes")) == ("sqlite" in variant)
 
 
 @pytest.mark.sqlite
@@ -225,9 +225,9 @@ async def test_which_rows_count_as_referring_on_sqlite(key: str, blocks: bool, r
     assert len(backend.rows()) == (2 if blocks else 0)
 
 
-@pytest.mark.parametrize("form", ON_MYSQL)
-async def test_a_user_with_privileges_on_single_tables(form: str, request: pytest.FixtureRequest) -> None:
-    backend = filled(form, request)
+@pytest.mark.parametrize("variant", ON_MYSQL)
+async def test_a_user_with_privileges_on_single_tables(variant: str, request: pytest.FixtureRequest) -> None:
+    backend = filled(variant, request)
     refer(backend, "CASCADE")
     refer(backend, "CASCADE", "tags")
     url = urlsplit(backend.tables.url)

@@ -1,4 +1,4 @@
-"""`forward`: rows of a queue table go out by another transport, as they came."""
+"""`forward` publishes the rows of a queue table to another transport, unchanged."""
 
 from __future__ import annotations
 
@@ -26,15 +26,14 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     return PostgresTables(request.getfixturevalue("database"), marks=True).create()
 
 
-async def test_rows_go_out_as_they_came(tables: Any) -> None:
-    """Body, headers and key; in their order; a row is finished when its message is there."""
+async def test_body_headers_key_and_order_are_preserved(tables: Any) -> None:
     broker, memory = tables.broker(), MemoryBroker()
     to = memory.publisher("orders")
     relay = Subscription(broker.queue(tables.table()), forward(to))
     async with memory.connect(), open_runtime(relay) as runtime:
-        from_here = broker.publisher(tables.table())
-        await from_here.publish(b"\x00a", {"x": b"\xff", "y": b"1"}, key="lane")
-        await from_here.publish(b"b")
+        producer = broker.publisher(tables.table())
+        await producer.publish(b"\x00a", {"x": b"\xff", "y": b"1"}, key="lane")
+        await producer.publish(b"b")
         await until(lambda: runtime.ledger("jobs").acked == 2)
     (a, b) = memory.store("orders").ready()
     assert (a.body, dict(a.headers), a.key) == (b"\x00a", {"x": b"\xff", "y": b"1"}, "lane")
@@ -42,18 +41,17 @@ async def test_rows_go_out_as_they_came(tables: Any) -> None:
     assert all(row["processed_at"] is not None for row in tables.rows())
 
 
-async def test_a_refused_message_is_the_policys(tables: Any) -> None:
-    """An exception like any other: tried again, or the end, by the policy; the row stays."""
+async def test_a_refused_publish_follows_the_error_policy_and_keeps_the_row(tables: Any) -> None:
     memory = MemoryBroker()
     to = memory.publisher("orders")
     sent: list[bytes] = []
     original = to.send
 
-    async def send(letter: OutgoingMessage) -> None:
-        sent.append(letter.body)
+    async def send(message: OutgoingMessage) -> None:
+        sent.append(message.body)
         if len(sent) == 1:
             raise PublishNotAccepted("full")
-        await original(letter)
+        await original(message)
 
     to.send = send  # type: ignore[method-assign]
     tables.add(b"a")
@@ -76,8 +74,7 @@ async def test_a_refused_message_is_the_policys(tables: Any) -> None:
 
 @pytest.mark.amqp
 @pytest.mark.sqlite
-async def test_to_amqp(tmp_path: Path) -> None:
-    """Body and headers arrive there as they were."""
+async def test_forwarding_to_amqp_preserves_body_and_headers(tmp_path: Path) -> None:
     pytest.importorskip("proton", reason="python-qpid-proton is not installed")
     from links.amqp import AmqpBroker, EmbeddedBroker  # noqa: PLC0415 -- may not be installed
 
@@ -89,11 +86,11 @@ async def test_to_amqp(tmp_path: Path) -> None:
         async with connected(amqp), open_runtime(relay) as runtime:
             await broker.publisher(database.table()).publish(b"\x00a", {"x": b"1"})
             await until(lambda: runtime.ledger("jobs").acked == 1)
-        (letter,) = embedded.ready("orders")
-    assert (letter.body, letter.headers["x"]) == (b"\x00a", b"1")
+        (message,) = embedded.ready("orders")
+    assert (message.body, message.headers["x"]) == (b"\x00a", b"1")
 
 
-def test_what_is_no_publisher() -> None:
+def test_the_destination_must_be_a_publisher() -> None:
     with pytest.raises(
         TypeError, match=r"publisher must be a Publisher, as returned by broker.publisher\(…\), not 'orders'"
     ):

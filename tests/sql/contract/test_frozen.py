@@ -1,4 +1,4 @@
-"""A process that is stopped while it holds a row: another one has it meanwhile, and the thawed one changes nothing."""
+"""A process is suspended while it holds a row. If another consumer takes the row, resuming has no effect on it."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.sql_consumer import a_child, message
 from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link
 
 LEASE = 1.5
-TAKEN = 60.0
-"""Seconds of the lease of who has the row then."""
+SECOND_LEASE = 60.0
+"""The lease duration, in seconds, of the consumer that takes over the row."""
 STORES = [
     pytest.param("sqlite", marks=[pytest.mark.sqlite, pytest.mark.servers]),
     pytest.param("postgres", marks=[pytest.mark.postgres, pytest.mark.servers]),
@@ -25,28 +25,25 @@ STORES = [
 
 @pytest.fixture
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Any, dict[str, Any]]:
-    """The tables, and the options of a child on them."""
+    """Return the tables and the options that connect a child process to them."""
     if request.param == "sqlite":
         return Database(tmp_path / "q.db").create(), {"path": str(tmp_path / "q.db")}
     url = request.getfixturevalue("database")
     return PostgresTables(url).create(), {"url": url}
 
 
-def end_of(row: dict[str, Any]) -> float:
-    """When its lease ends, in Unix seconds."""
+def expiry_of(row: dict[str, Any]) -> float:
+    """Return the row's lease expiry in Unix seconds."""
     end: dt.datetime | float = row["locked_until"]
     return end.timestamp() if isinstance(end, dt.datetime) else end
 
 
 @pytest.mark.parametrize("store", STORES, indirect=True)
-@pytest.mark.parametrize("shielded", [False, True], ids=["is cancelled", "returns an Ack all the same"])
-async def test_a_thawed_holder_changes_nothing(
+@pytest.mark.parametrize("shielded", [False, True], ids=["cancelled", "shielded"])
+async def test_a_holder_that_resumes_after_its_lease_expired_is_superseded(
     shielded: bool, store: tuple[Any, dict[str, Any]], tmp_path: Path
 ) -> None:
-    """S-5.7, DESIGN 3.4: its lease ran out while it stood still; its handler is cancelled, the line is *superseded*.
-
-    One that cannot be cancelled returns an `Ack`, and that is refused: the row stays the other one's, column by column.
-    """
+    """Its handler is cancelled. A shielded handler still returns `Ack`, which does not change the row."""
     tables, options = store
     hold = 4.0 if shielded else 60.0
     tables.add(message("a", hold=hold, shielded=shielded))
@@ -54,18 +51,18 @@ async def test_a_thawed_holder_changes_nothing(
         await holder.until("began")
         holder.freeze()
         before = tables.row()
-        async with open_link(tables.broker(0.02).queue(tables.table(), claim=Lease(TAKEN))) as other:
+        async with open_link(tables.broker(0.02).queue(tables.table(), claim=Lease(SECOND_LEASE))) as other:
             with trio.fail_after(LEASE + 10):
                 (received,) = await other.receive(1)
             assert received.delivery.attempt == 2
             held = tables.row()
-            assert end_of(held) - TAKEN > end_of(before) - 0.5, "it was taken when the holder's lease was over"
+            assert expiry_of(held) - SECOND_LEASE > expiry_of(before) - 0.5, "claimed before the first lease expired"
             assert {name for name in held if held[name] != before[name]} == {"locked_until", "attempt"}
 
             holder.thaw()
             await holder.until("ended" if shielded else "cancelled")
-            (books,) = await holder.books()
-            assert (books["received"], books["superseded"], books["balanced"]) == (1, 1, True)
+            (ledger,) = await holder.books()
+            assert (ledger["received"], ledger["superseded"], ledger["balanced"]) == (1, 1, True)
             assert tables.row() == held
             assert list(await other.settle(finish([received]))) == [None]
     assert tables.rows() == []
@@ -73,8 +70,7 @@ async def test_a_thawed_holder_changes_nothing(
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_a_row_lock_outlives_a_freeze(database: str, tmp_path: Path) -> None:
-    """S-2.3: the transaction is the server's: nobody else has the row, and the thawed handler's `Ack` ends it."""
+async def test_a_suspended_process_keeps_its_row_lock(database: str, tmp_path: Path) -> None:
     tables = PostgresTables(database, leased=False).create()
     tables.add(message("a", hold=1.0))
     async with a_child(tmp_path, lease=None, url=database) as holder:
@@ -86,16 +82,17 @@ async def test_a_row_lock_outlives_a_freeze(database: str, tmp_path: Path) -> No
                 raise AssertionError(bodies(await other.receive(1)))
         holder.thaw()
         await holder.until("ended")
-        (books,) = await holder.books()
-        assert (books["received"], books["acked"], books["balanced"]) == (1, 1, True)
+        (ledger,) = await holder.books()
+        assert (ledger["received"], ledger["acked"], ledger["balanced"]) == (1, 1, True)
     assert tables.rows() == []
 
 
 @pytest.mark.postgres
 @pytest.mark.servers
-@pytest.mark.parametrize("shielded", [False, True], ids=["is cancelled", "returns an Ack all the same"])
-async def test_a_row_lock_that_the_server_ended_amid_a_freeze(shielded: bool, database: str, tmp_path: Path) -> None:
-    """DESIGN 3.8: idle_in_transaction_session_timeout; another has the row, and the thawed one changes nothing."""
+@pytest.mark.parametrize("shielded", [False, True], ids=["cancelled", "shielded"])
+async def test_a_holder_that_resumes_after_an_idle_timeout_changes_nothing(
+    shielded: bool, database: str, tmp_path: Path
+) -> None:
     tables = PostgresTables(database, leased=False).create()
     name = database.rpartition("/")[2]
     tables.run(f"ALTER DATABASE \"{name}\" SET idle_in_transaction_session_timeout = '2s'")
@@ -112,10 +109,10 @@ async def test_a_row_lock_that_the_server_ended_amid_a_freeze(shielded: bool, da
             holder.thaw()
             await holder.until("ended" if shielded else "cancelled")
             assert tables.row() == before
-            (books,) = await holder.books()
-            assert (books["received"], books["acked"], books["balanced"]) == (1, 0, True)
-            # an `Ack` that comes before anybody has heard of the connection's end is refused
-            assert books["unsettled"] + books["superseded"] * shielded == 1
+            (ledger,) = await holder.books()
+            assert (ledger["received"], ledger["acked"], ledger["balanced"]) == (1, 0, True)
+            # The status is superseded if the `Ack` comes before the link notices the lost connection.
+            assert ledger["unsettled"] + ledger["superseded"] * shielded == 1
             assert tables.row() == before
             assert list(await other.settle(finish([received]))) == [None]
     assert tables.rows() == []

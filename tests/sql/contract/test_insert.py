@@ -1,6 +1,6 @@
-"""`links.sql.insert`: a message written by the user's own connection, in the user's own transaction."""
+"""`links.sql.insert` writes a message on the application's connection, in its transaction."""
 
-# ruff: noqa: S608 -- the tests' own names
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def create_odd(*, key: str, body: str, time: str, headers: str, column: str = OD
     return f"CREATE TABLE {in_double_quotes(ODD)} ({columns})"
 
 
-# --- pure
+# --- without a database
 
 
 ORDERS = Table("orders", id="id", payload="body", retry_after="due", headers="heads", partition_key="lane")
@@ -80,17 +80,15 @@ ROWS: Table[dict[str, Any]] = Table("orders", id="id", retry_after="due", genera
         (ORDERS, b"", {"key": 5}, "the message key must be a str or None"),
     ],
 )
-def test_what_contradicts_itself_is_a_mistake(
+def test_invalid_arguments_raise_value_error(
     table: Table[Any], body: Any, given: dict[str, Any], error: str, dialect: str
 ) -> None:
-    """`ValueError` that says what is meant, before any connection is asked."""
     with pytest.raises(ValueError, match=error):
         insert_statement(dialect, table, body, **given)
 
 
 @pytest.mark.parametrize("given", [{"headers": {"secret": b"token"}}, {"key": "secret"}, {"delay": 1.0}])
-def test_what_the_table_has_no_column_for_is_not_accepted(given: dict[str, Any]) -> None:
-    """As of a publisher; what was given is not in the error."""
+def test_a_value_without_a_column_is_rejected_and_not_shown(given: dict[str, Any]) -> None:
     with pytest.raises(
         PublishNotAccepted, match=r"table 't' has no [a-z_]+ column, which this message needs"
     ) as caught:
@@ -100,8 +98,7 @@ def test_what_the_table_has_no_column_for_is_not_accepted(given: dict[str, Any])
         insert_statement("sqlite", Table("t", id="id", payload="p", retry_after="due", generated="due"), b"", delay=1)
 
 
-def test_other_dialects_styles_and_connections_are_refused() -> None:
-    """By name, with what there is."""
+def test_unsupported_dialects_styles_and_connections_are_rejected() -> None:
     with pytest.raises(ValueError, match="dialect must be one of mariadb, mysql, postgresql, sqlite, not 'oracle'"):
         insert_statement("oracle", ORDERS, b"")
     with pytest.raises(ValueError, match="style must be 'text', 'named' or 'pyformat', not 'qmark'"):
@@ -112,8 +109,7 @@ def test_other_dialects_styles_and_connections_are_refused() -> None:
         insert(trio.Event(), ORDERS, b"")  # type: ignore[call-overload]
 
 
-def test_nothing_that_the_database_fills_is_written() -> None:
-    """Payload alone, where no more is given; no column at all, where a row has none."""
+def test_only_columns_with_a_given_value_are_written() -> None:
     guard = 'WITH a_text AS (SELECT CAST((CAST(NULL AS "orders"))."body" AS json)) '
     assert insert_statement("postgresql", ORDERS, "x") == (
         f'{guard}INSERT INTO "orders" ("body") OVERRIDING SYSTEM VALUE VALUES (:v0)',
@@ -133,7 +129,7 @@ def test_nothing_that_the_database_fills_is_written() -> None:
 @pytest.fixture(params=[None, "tuples and bytes"])
 def lite(tmp_path: Path, request: pytest.FixtureRequest) -> Generator[sqlite3.Connection, None, None]:
     with closing(sqlite3.connect(tmp_path / "q.db")) as connection:
-        if request.param:  # whatever the user has made of it
+        if request.param:  # the application may have set any factories
             connection.row_factory = lambda _cursor, _row: {}
             connection.text_factory = bytes
         yield connection
@@ -145,7 +141,6 @@ def lite(tmp_path: Path, request: pytest.FixtureRequest) -> Generator[sqlite3.Co
 async def test_a_message_commits_with_the_users_rows_on_sqlite(
     times: str, schema: str, lite: sqlite3.Connection, tmp_path: Path
 ) -> None:
-    """Rolled back with them, and committed with them; then a queue finds it, as a published one, when it is due."""
     database = Database(tmp_path / "q.db", times).create()
     database.run("CREATE TABLE shipments (n)")
     table = database.table(f"{schema}jobs")
@@ -168,8 +163,7 @@ async def test_a_message_commits_with_the_users_rows_on_sqlite(
 
 
 @pytest.mark.sqlite
-def test_names_of_any_kind_on_sqlite(lite: sqlite3.Connection) -> None:
-    """Quotes, backticks, percent signs, colons, reserved words; a key of the user's own, given twice."""
+def test_special_characters_and_reserved_words_in_names_on_sqlite(lite: sqlite3.Connection) -> None:
     lite.execute(create_odd(key="integer PRIMARY KEY", body="blob", time="real", headers="text"))
     arguments: dict[str, Any] = {"group": "g%s:v0", "delay": 0.0, "id": 7, "once": True}
     assert insert(lite, odd_table(), b"x", {"a:b": b"%s"}, **arguments) is True
@@ -184,8 +178,8 @@ def test_names_of_any_kind_on_sqlite(lite: sqlite3.Connection) -> None:
 
 
 @pytest.mark.sqlite
-def test_what_sqlite_refuses(lite: sqlite3.Connection) -> None:
-    """The driver's own errors pass; a trigger that ignores the row is noticed; a time of another type is no guess."""
+def test_sqlite_insert_failures_are_raised(lite: sqlite3.Connection) -> None:
+    """Driver errors propagate. A suppressed INSERT and an unsupported time column are detected."""
     lite.execute("CREATE TABLE orders (id integer PRIMARY KEY, body text CHECK (body <> 'bad'), due datetime)")
     with pytest.raises(sqlite3.IntegrityError, match="CHECK"):
         insert(lite, ORDERS, "bad")
@@ -221,7 +215,7 @@ BODIES: dict[str, Any] = {
 
 @pytest.mark.parametrize("kind", BODIES)
 class TestPostgres:
-    """Each driver by one call, into a payload column of each type, under names of any kind."""
+    """Each driver with each payload type, in a table whose names need quoting."""
 
     pytestmark = POSTGRES
 
@@ -233,7 +227,7 @@ class TestPostgres:
         return tables
 
     def check(self, tables: PostgresTables, kind: str) -> None:
-        """There are three rows, of ids 1, 70 and 2."""
+        """Assert that the table has the expected rows, with ids 1, 2 and 70."""
         name, body = (in_double_quotes(each).replace("%", "%%") for each in (ODD, ODD_COLUMN))
         same = f"{body}::text = %s" if kind == "json" else f"{body} = %s::{kind}"
         rows = tables.run(f'SELECT "select", {same}, "group", "h:v2"->>\'a:b\' FROM {name} ORDER BY 1', BODIES[kind])
@@ -246,7 +240,7 @@ class TestPostgres:
         assert (delayed, dated) == (1, 1)
 
     def test_psycopg(self, tables: PostgresTables, kind: str) -> None:
-        """Rolled back and committed with the user's transaction, whatever rows and cursors the connection makes."""
+        """The insert is part of the caller's transaction, and works with any row factory and cursor factory."""
         body = BODIES[kind]
         with psycopg.connect(tables.url, cursor_factory=psycopg.RawCursor) as connection:
             rows: Any = dict_row
@@ -261,7 +255,6 @@ class TestPostgres:
         self.check(tables, kind)
 
     async def test_psycopg_asynchronous(self, tables: PostgresTables, kind: str) -> None:
-        """The same call, awaited."""
         body = BODIES[kind]
 
         async def write() -> None:
@@ -275,7 +268,7 @@ class TestPostgres:
         self.check(tables, kind)
 
     def test_sqlalchemy(self, tables: PostgresTables, kind: str) -> None:
-        """A session, by `text`: colons and percent signs in names are no parameters."""
+        """`sqlalchemy.text` does not mistake colons and percent signs in names for parameters."""
         body = BODIES[kind]
         calls: list[tuple[dict[str, Any], int]] = [
             ({"headers": {"a:b": b"%s"}, "delay": 90}, 1),
@@ -295,7 +288,7 @@ class TestPostgres:
         self.check(tables, kind)
 
     def test_the_wrong_kind_of_body_is_refused(self, tables: PostgresTables, kind: str) -> None:
-        """Bytes for a text would be stored as digits, a text for bytea by its backslashes: an error of the parser."""
+        """Otherwise bytes would be stored in a text column as hex digits, and text in bytea would be unescaped."""
         wrong = "\\x41" if kind == "bytea" else b"[1]"
         with psycopg.connect(tables.url) as connection:
             with pytest.raises((psycopg.errors.CannotCoerce, psycopg.errors.DatatypeMismatch)):
@@ -306,9 +299,9 @@ class TestPostgres:
 
 @pytest.mark.sqlite
 def test_sqlalchemy_on_sqlite(tmp_path: Path) -> None:
-    """As on PostgreSQL, with a time, whose column is asked for its type by parameters.
+    """A due time is included because the statement looks up the type of its column through parameters.
 
-    But for a name such as `%(v0)s`: where the driver's parameters have no names SQLAlchemy takes it for one.
+    The name `%(v0)s` is left out: with a positional driver, SQLAlchemy mistakes it for a parameter.
     """
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path / 'q.db'}")
     try:
@@ -325,13 +318,12 @@ def test_sqlalchemy_on_sqlite(tmp_path: Path) -> None:
     assert [tuple(row) for row in found] == [(1, b"x", "g", round(INSTANT.timestamp() * 1e6), '{"a": ":x"}')]
 
 
-class TestUsersOwn:
-    """PostgreSQL, in transactions that users have."""
+class TestApplicationTransactions:
+    """Inserts in the application's transactions on PostgreSQL."""
 
     pytestmark = POSTGRES
 
-    def test_what_the_server_refuses(self, database: str) -> None:
-        """The driver's own errors pass; a trigger that ignores a row is noticed; nothing is committed for the user."""
+    def test_failures_are_raised_and_insert_never_commits(self, database: str) -> None:
         tables = PostgresTables(database).create()
         tables.run("ALTER TABLE jobs ADD shop text NOT NULL")
         tables.run(
@@ -357,8 +349,8 @@ class TestUsersOwn:
             assert tables.rows() == []
         assert [row["payload"] for row in tables.rows()] == [b"x"]
 
-    def test_a_row_of_the_users_own_values(self, database: str) -> None:
-        """Row mode: what psycopg takes, a datetime, a number, a list, JSON; bytes for a text are refused, too."""
+    def test_row_mode_accepts_the_values_that_psycopg_adapts(self, database: str) -> None:
+        """Bytes for a text column are still rejected."""
         tables = PostgresTables(database)
         tables.run(
             "CREATE TABLE orders (id serial PRIMARY KEY, due timestamptz, at timestamptz, "
@@ -383,8 +375,7 @@ class TestUsersOwn:
         assert {name: one[name] for name in row} == {**row, "what": {"a": 1}}
         assert (two["id"], two["raw"]) == (9, None)
 
-    def test_a_table_that_is_named_like_a_type(self, database: str) -> None:
-        """By its schema; else the error says that it was taken for the type, and nothing is written."""
+    def test_a_table_named_like_a_type_must_be_schema_qualified(self, database: str) -> None:
         tables = PostgresTables(database)
         tables.run("CREATE TABLE path (id serial PRIMARY KEY, body bytea)")
         with psycopg.connect(database, autocommit=True) as connection:
@@ -393,8 +384,8 @@ class TestUsersOwn:
             assert insert(connection, Table("public.path", id="id", payload="body"), b"y")
         assert [row["body"] for row in tables.rows("path")] == [b"y"]
 
-    async def test_a_producer_that_may_only_insert(self, database: str) -> None:
-        """No right but INSERT is needed, also where the types are compared."""
+    async def test_the_insert_privilege_is_sufficient(self, database: str) -> None:
+        """The statement's check of the payload type needs no SELECT privilege."""
         tables = PostgresTables(database).create()
         tables.run("CREATE ROLE producer_of_tests LOGIN")
         try:
@@ -405,8 +396,7 @@ class TestUsersOwn:
             tables.run("DROP OWNED BY producer_of_tests; DROP ROLE producer_of_tests")
         assert len(tables.rows()) == 1
 
-    async def test_a_handler_inserts_with_its_ack(self, database: str) -> None:
-        """On the lent connection: the next queue's message commits with this one's end."""
+    async def test_an_insert_in_a_handler_transaction_commits_with_the_ack(self, database: str) -> None:
         tables = PostgresTables(database, leased=False).create()
         tables.add(b"order")
         broker = tables.broker()
@@ -424,8 +414,7 @@ class TestUsersOwn:
                 await until(lambda: runtime.ledger("jobs").acked == 1, within=15)
         assert [row["payload"] for row in tables.rows("dead")] == [b"order shipped"]
 
-    async def test_what_is_inserted_is_found_by_the_next_poll(self, database: str) -> None:
-        """Nobody is woken, and nothing is lost: it is claimed within a poll."""
+    async def test_an_inserted_row_is_found_by_polling(self, database: str) -> None:
         tables = PostgresTables(database).create()
         async with open_link(tables.broker(poll_interval=0.05).queue(tables.table())) as link:
             with psycopg.connect(database) as connection:

@@ -1,4 +1,4 @@
-"""The link of slots, over connections of the tests' own, in virtual time: what no real server can be made to show."""
+"""`PinnedLink` with fake connections and virtual time, for timings that a real server cannot reproduce."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from links.sql.wakes import Wakes
 from settlement import Policy
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
-from settlement.sql import Delay, Finish, Verb
+from settlement.sql import Delay, Finish, SettlementAction
 
 pytestmark = pytest.mark.sqlite  # it belongs to links.sql, and needs no server
 
@@ -40,33 +40,33 @@ CONNECTIONS = "claiming on a dedicated connection"
 
 @attrs.define
 class Server:
-    """Rows that are claimed once, in order; a claim takes a second."""
+    """A fake database that hands out each row once, in order. A claim takes one second."""
 
     rows: list[int]
     table: Table[bytes] = attrs.field(factory=lambda: Table("jobs", id="id", payload="p"))
     warnings: list[str] = attrs.Factory(list[str])
     schema: Any = None
-    """Nobody looks at its columns."""
-    at_once: int = 0
+    """The link does not inspect the columns in these tests."""
+    active_claims: int = 0
     most: int = 0
     claims: int = 0
     trouble: list[Exception] = attrs.Factory(list[Exception])
     hangs: bool = False
     verdicts: list[Verdict] = attrs.Factory(list[Verdict])
     lost: list[int] = attrs.Factory(list[int])
-    said: list[tuple[int, str]] = attrs.Factory(list[tuple[int, str]])
+    actions: list[tuple[int, str]] = attrs.Factory(list[tuple[int, str]])
     settled: list[tuple[set[int], set[int]]] = attrs.Factory(list[tuple[set[int], set[int]]])
-    """By each commit: what was said, and what stayed."""
+    """For each commit, the rows that were settled and the rows that were still held."""
     never: set[int] = attrs.Factory(set[int])
-    """Whose COMMIT fails, with all that is said by it."""
+    """Rows that make every COMMIT that includes them fail."""
     crossed: bool = False
-    """Does it fail as if others got into the way?"""
-    lending: float = 0.0
-    letting_go: float = 0.0
-    """Seconds until a row that is let go is free."""
+    """Whether that failure is reported as a conflict with another transaction."""
+    begin_delay: float = 0.0
+    release_delay: float = 0.0
+    """Seconds until a released row can be claimed again."""
     early: bool = False
-    """Does a claim see what there was when it began?"""
-    pins: list[FakePin] = attrs.Factory(list["FakePin"])
+    """Whether a claim sees only the rows that existed when it started."""
+    connections: list[FakeConnection] = attrs.Factory(list["FakeConnection"])
 
     def take(self, passing: Passing, room: int) -> Sequence[Row]:
         found = [row for row in self.rows if row not in passing.over][:room]
@@ -74,13 +74,13 @@ class Server:
             self.rows.remove(row)
         return [(row, None, 2, b"%d" % row, None, None) for row in found]
 
-    def pin(self, writer: object, limit: int) -> FakePin:  # noqa: ARG002 -- it has its own
-        self.pins.append(FakePin(self))
-        return self.pins[-1]
+    def pin(self, writer: object, limit: int) -> FakeConnection:  # noqa: ARG002 -- required by the interface
+        self.connections.append(FakeConnection(self))
+        return self.connections[-1]
 
 
-class FakePin:
-    """One connection."""
+class FakeConnection:
+    """A fake dedicated connection."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
@@ -91,32 +91,32 @@ class FakePin:
     async def claim(self, passing: Passing, room: int) -> Sequence[Row]:
         server = self.server
         server.claims += 1
-        server.at_once += 1
-        server.most = max(server.most, server.at_once)
+        server.active_claims += 1
+        server.most = max(server.most, server.active_claims)
         seen = server.take(passing, room) if server.early else None
         try:
             await trio.sleep(1)
         finally:
-            server.at_once -= 1
+            server.active_claims -= 1
         if server.trouble:
             raise server.trouble.pop()
         return server.take(passing, room) if seen is None else seen
 
     async def lend(self) -> Any:
-        await trio.sleep(self.server.lending)
+        await trio.sleep(self.server.begin_delay)
         return self
 
     def take_back(self) -> None:
-        self.server.said.append((-1, "take back"))
+        self.server.actions.append((-1, "take back"))
 
     async def settle(
-        self, said: Sequence[tuple[Row, Verb]], rest: Sequence[Row], *, keep: bool, then: Passing | None
+        self, said: Sequence[tuple[Row, SettlementAction]], rest: Sequence[Row], *, keep: bool, then: Passing | None
     ) -> Settled:
-        assert keep is all(isinstance(verb, Finish) for _, verb in said)
+        assert keep is all(isinstance(action, Finish) for _, action in said)
         if self.server.hangs:
             await trio.sleep_forever()
         self.server.settled.append(({row[0] for row, _ in said}, {row[0] for row in rest}))
-        self.server.said += [(row[0], str(verb)) for row, verb in said]
+        self.server.actions += [(row[0], str(action)) for row, action in said]
         await trio.lowlevel.checkpoint()
         if keys := {row[0] for row, _ in said} & self.server.never:
             self.server.rows = sorted([*self.server.rows, *(row[0] for row, _ in said)])
@@ -128,14 +128,14 @@ class FakePin:
         return Settled(verdicts, lost, self.server.take(then, len(said)))
 
     async def undo(self) -> None:
-        self.server.said.append((-1, "undo"))
+        self.server.actions.append((-1, "undo"))
 
     async def let_go(self, rows: Sequence[tuple[Row, bool]], *, whole: bool) -> None:
         assert rows
         if whole:
-            self.server.said.append((-1, "let go"))
-        if self.server.letting_go:
-            await trio.sleep(self.server.letting_go)
+            self.server.actions.append((-1, "release"))
+        if self.server.release_delay:
+            await trio.sleep(self.server.release_delay)
             self.server.rows += [row[0] for row, _ in rows]
         await trio.lowlevel.checkpoint()
 
@@ -159,8 +159,8 @@ async def linked(
 ) -> AsyncGenerator[tuple[PinnedLink[Any], list[Any]], None]:
     lost: list[Any] = []
 
-    def lose(received: Received[Any], line: FinalStatus) -> None:
-        lost.append((received, line))
+    def lose(received: Received[Any], status: FinalStatus) -> None:
+        lost.append((received, status))
 
     link: PinnedLink[Any] = PinnedLink(
         server,
@@ -182,7 +182,7 @@ async def linked(
             await link.close()  # noqa: ASYNC102 -- it shields itself, with a deadline
 
 
-async def some(link: PinnedLink[Any], count: int) -> list[Received[Any]]:
+async def receive_exactly(link: PinnedLink[Any], count: int) -> list[Received[Any]]:
     found: list[Received[Any]] = []
     while len(found) < count:
         found += await link.receive(count - len(found))
@@ -193,31 +193,30 @@ def finish(received: Received[Any]) -> Settlement:
     return Settlement(received, Plan(FinalStatus.ACKED, Finish()))
 
 
-async def test_slots_look_side_by_side_while_there_are_rows(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: whoever finds a row sends the next one, so that four places are busy after three claims in a row."""
+async def test_slots_claim_concurrently_while_there_are_rows(autojump_clock: MockClock) -> None:
+    """Each slot that finds a row wakes the next slot."""
     server = Server([*range(100)])
     async with linked(server) as (link, _):
-        began = trio.current_time()
-        await link.give_back(await some(link, 4))
-        assert trio.current_time() - began == 4
-        await link.give_back(await some(link, 4))
+        start = trio.current_time()
+        await link.give_back(await receive_exactly(link, 4))
+        assert trio.current_time() - start == 4
+        await link.give_back(await receive_exactly(link, 4))
         assert server.most == 4
-        assert trio.current_time() - began <= 6
+        assert trio.current_time() - start <= 6
 
 
-async def test_the_next_claim_travels_with_a_settlement(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: while there are rows; a claim of its own takes a second here, and one behind a settlement none."""
+async def test_the_next_claim_is_sent_with_a_settlement(autojump_clock: MockClock) -> None:
+    """In the fake, a separate claim takes one second and a claim sent with a settlement takes no time."""
     server = Server([*range(100)])
     async with linked(server, limit=1) as (link, _):
         for _ in range(50):
-            (received,) = await some(link, 1)
+            (received,) = await receive_exactly(link, 1)
             await link.settle([finish(received)])
         assert (trio.current_time(), server.claims) == (1, 1)
         link.stop()
 
 
-async def test_one_looks_at_an_empty_queue(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: the others wait for it: one claim for each poll, and not four."""
+async def test_only_one_slot_polls_an_empty_queue(autojump_clock: MockClock) -> None:
     server = Server([])
     async with linked(server) as (link, _):
         with trio.move_on_after(10 * POLL):
@@ -225,239 +224,235 @@ async def test_one_looks_at_an_empty_queue(autojump_clock: MockClock) -> None:
         assert (server.most, 7 <= server.claims <= 14) == (1, True)
 
 
-async def test_what_is_let_go_is_claimed_when_it_is_free(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: and not at the next poll, though others have looked while it was being let go."""
-    server = Server([0], letting_go=3)
+async def test_a_released_row_is_claimed_without_waiting_for_a_poll(autojump_clock: MockClock) -> None:
+    """This holds even if other slots found the queue empty during the release."""
+    server = Server([0], release_delay=3)
     async with linked(server) as (link, _):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         await trio.sleep(5)  # the others have found nothing
         link.forget(received)
-        began = trio.current_time()
-        (again,) = await some(link, 1)
+        start = trio.current_time()
+        (again,) = await receive_exactly(link, 1)
         assert again.delivery.id == received.delivery.id
-        assert 3 < trio.current_time() - began <= 5
+        assert 3 < trio.current_time() - start <= 5
 
 
-async def test_what_a_part_of_a_batch_frees_while_others_look(autojump_clock: MockClock) -> None:
-    """S-2.6: a row of the same key, which a claim that began before has not seen, does not wait for the next poll."""
+async def test_a_row_unblocked_by_a_partial_settlement_needs_no_poll(autojump_clock: MockClock) -> None:
+    """The row has the same lock key as the settled one, so a claim that started earlier did not see it."""
     server = Server([0, 1], early=True)
     async with linked(server, size=2) as (link, _):
-        first, _ = await some(link, 2)
-        await trio.sleep(0.5)  # the other place looks
+        first, _ = await receive_exactly(link, 2)
+        await trio.sleep(0.5)  # the other slot is claiming
         await link.settle([finish(first)])
         server.rows.append(2)
-        began = trio.current_time()
-        (found,) = await some(link, 1)
+        start = trio.current_time()
+        (found,) = await receive_exactly(link, 1)
         assert found.delivery.body == b"2"
-        assert trio.current_time() - began <= 2
+        assert trio.current_time() - start <= 2
 
 
-async def test_a_place_takes_one_row(autojump_clock: MockClock) -> None:
-    """DESIGN 3.1: two places, two rows in hand, whatever waits; a third one when one of them has left."""
+async def test_each_slot_holds_one_row(autojump_clock: MockClock) -> None:
     server = Server([*range(9)])
     async with linked(server, limit=2) as (link, _):
-        first, _ = await some(link, 2)
+        first, _ = await receive_exactly(link, 2)
         with trio.move_on_after(100) as scope:
             await link.receive(1)
         assert scope.cancelled_caught
         await link.settle([finish(first)])
-        assert [each.delivery.body for each in await some(link, 1)] == [b"2"]
+        assert [each.delivery.body for each in await receive_exactly(link, 1)] == [b"2"]
     assert server.rows == [*range(3, 9)]
 
 
-async def test_a_claim_that_comes_behind_the_stop_is_let_go(autojump_clock: MockClock) -> None:
-    """S-13.1: at once, and not when the link says goodbye."""
+async def test_a_row_claimed_after_stop_is_released_immediately(autojump_clock: MockClock) -> None:
     server = Server([1])
     async with linked(server) as (link, _):
         await trio.sleep(0.5)
         link.stop()
         await trio.sleep(1)
-        assert server.said == [(-1, "let go")]
+        assert server.actions == [(-1, "release")]
 
 
-async def test_a_connection_that_ends_under_a_handler(autojump_clock: MockClock) -> None:
-    """DESIGN 4: that one delivery is unsettled, its place goes on with another connection."""
+async def test_a_lost_connection_leaves_its_delivery_unsettled_and_is_replaced(autojump_clock: MockClock) -> None:
     server = Server([1, 2])
     async with linked(server, limit=1) as (link, lost):
-        (received,) = await some(link, 1)
-        server.pins[0].ended.set()
-        (other,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
+        server.connections[0].ended.set()
+        (other,) = await receive_exactly(link, 1)
         assert lost == [(received, FinalStatus.UNSETTLED)]
-        assert server.pins[0].closed == 1
+        assert server.connections[0].closed == 1
         assert [type(each) for each in await link.settle([finish(received), finish(other)])] == [LeaseLost, type(None)]
-    assert server.said == [(2, "finish")]
+    assert server.actions == [(2, "finish")]
 
 
-async def test_nobody_has_seen_the_row_that_is_lost(autojump_clock: MockClock) -> None:
-    """It was claimed and not handed over: nothing to tell."""
+async def test_a_row_lost_before_delivery_is_not_reported(autojump_clock: MockClock) -> None:
     server = Server([1])
     async with linked(server, limit=1) as (link, lost):
         await trio.sleep(2)
-        server.pins[0].ended.set()
+        server.connections[0].ended.set()
         with trio.move_on_after(5):
             await link.receive(1)
         assert lost == []
 
 
 async def test_a_settlement_that_hangs_is_unknown(autojump_clock: MockClock) -> None:
-    """DESIGN 4: one goodbye; then its connection is closed."""
+    """Its connection is closed after the close timeout."""
     server = Server([1], hangs=True)
     async with linked(server, limit=1) as (link, _):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         verdicts: list[Verdict] = []
         with trio.CancelScope() as scope:
             scope.cancel()
             verdicts += await link.settle([finish(received)])
         assert [type(verdict) for verdict in verdicts] == [SettlementUnknown]
         await wait_all_tasks_blocked()
-        assert server.pins[0].closed
+        assert server.connections[0].closed
 
 
-async def test_what_was_not_applied_is_held(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: said again on the same connection; what ended its claim is passed over for a second, then for two."""
+async def test_a_row_is_kept_after_not_applied_and_skipped_briefly_after_lease_lost(autojump_clock: MockClock) -> None:
     server = Server([1], verdicts=[LeaseLost("rolled back"), NotApplied("no")])
     async with linked(server, limit=1) as (link, _):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert [type(each) for each in await link.settle([finish(received)])] == [NotApplied]
         assert [type(each) for each in await link.settle([finish(received)])] == [LeaseLost]
         server.rows.append(1)
-        began = trio.current_time()
-        await some(link, 1)
-        assert 1 <= trio.current_time() - began <= 3
+        start = trio.current_time()
+        await receive_exactly(link, 1)
+        assert 1 <= trio.current_time() - start <= 3
 
 
-async def test_a_claim_that_hangs_is_given_up(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Somebody has locked the table, or the server is mute: degraded after half a minute, and tried again."""
+async def test_a_claim_that_hangs_times_out_and_is_retried(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This happens if the table is locked or the server does not respond."""
     server = Server([1])
-    usual = FakePin.claim
+    original = FakeConnection.claim
     hung = 0
 
-    async def hangs(pin: FakePin, passing: Passing, room: int) -> Sequence[Row]:
+    async def hangs(pin: FakeConnection, passing: Passing, room: int) -> Sequence[Row]:
         nonlocal hung
         hung += 1
         if hung == 1:
             await trio.sleep_forever()
-        return await usual(pin, passing, room)
+        return await original(pin, passing, room)
 
-    monkeypatch.setattr(FakePin, "claim", hangs)
-    told: list[str | None] = []
+    monkeypatch.setattr(FakeConnection, "claim", hangs)
+    reports: list[str | None] = []
     async with linked(server, limit=1) as (link, _):
-        link.degraded = lambda what, why: told.append(why) if what == CONNECTIONS else None
-        began = trio.current_time()
-        await some(link, 1)
-        assert 31 <= trio.current_time() - began <= 32
-    assert told == ["'test': the claim timed out after 30 s and will be retried", None]
+        link.degraded = lambda what, why: reports.append(why) if what == CONNECTIONS else None
+        start = trio.current_time()
+        await receive_exactly(link, 1)
+        assert 31 <= trio.current_time() - start <= 32
+    assert reports == ["'test': the claim timed out after 30 s and will be retried", None]
 
 
 @pytest.mark.parametrize("trouble", [ConnectionBroken("full"), OperationFailed("no")])
-async def test_connections_that_cannot_be_had(trouble: Exception, autojump_clock: MockClock) -> None:
-    """DESIGN 4: degraded, tried again with backoff, and told when it is over."""
+async def test_claim_failures_are_reported_and_retried_with_backoff(
+    trouble: Exception, autojump_clock: MockClock
+) -> None:
     server = Server([1], trouble=[trouble] * 5)
-    told: list[str | None] = []
+    reports: list[str | None] = []
     async with linked(server, limit=1) as (link, _):
-        link.degraded = lambda what, why: told.append(why) if what == CONNECTIONS else None
-        await some(link, 1)
-        assert trio.current_time() < 10, "it is not the poll that tries again"
-    assert told == [str(trouble)] * 5 + [None]
+        link.degraded = lambda what, why: reports.append(why) if what == CONNECTIONS else None
+        await receive_exactly(link, 1)
+        assert trio.current_time() < 10, "the retry must not wait for the next poll"
+    assert reports == [str(trouble)] * 5 + [None]
 
 
 async def test_a_batch_is_one_claim(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: its rows on one connection, settled by one order; so two places for four rows in batches of two."""
+    """The rows of a batch share a connection, so four rows in batches of two need two slots."""
     server = Server([*range(4)])
     async with linked(server, limit=4, size=2) as (link, _):
-        first, second = [*await some(link, 2)], [*await some(link, 2)]
-        assert len(server.pins) == 2
+        first, second = [*await receive_exactly(link, 2)], [*await receive_exactly(link, 2)]
+        assert len(server.connections) == 2
         assert first[0].claim is first[1].claim is not second[0].claim
         await link.settle([finish(received) for received in first])
-    assert server.said[:2] == [(0, "finish"), (1, "finish")]
+    assert server.actions[:2] == [(0, "finish"), (1, "finish")]
 
 
-async def test_a_part_of_a_batch(autojump_clock: MockClock) -> None:
-    """S-6.2: what is settled is, the rest is held; what was taken in between is lost, one dropped goes with the end."""
+async def test_settling_part_of_a_batch_keeps_the_rest_claimed(autojump_clock: MockClock) -> None:
+    """A row that another consumer took in between is lost. A forgotten row is released when the claim ends."""
     server = Server([*range(4)], lost=[2])
     async with linked(server, limit=4, size=4) as (link, lost):
-        one, two, three, four = await some(link, 4)
+        one, two, three, four = await receive_exactly(link, 4)
         assert list(await link.settle([finish(one)])) == [None]
         assert [received for received, _ in lost] == [three]
         link.forget(two)
         await wait_all_tasks_blocked()
-        assert server.said == [(0, "finish")], "the claim lives on"
+        assert server.actions == [(0, "finish")], "the claim must still be held"
         assert [type(each) for each in await link.settle([finish(two), finish(three)])] == [LeaseLost, LeaseLost]
         assert list(await link.settle([finish(four)])) == [None]
-    assert server.said == [(0, "finish"), (3, "finish")]
+    assert server.actions == [(0, "finish"), (3, "finish")]
 
 
 @pytest.mark.parametrize("crossed", [False, True])
 @pytest.mark.parametrize("size", [1, 3])
-async def test_one_whose_commit_fails_for_ever(size: int, crossed: bool, autojump_clock: MockClock) -> None:
-    """S-6.2: it keeps no other back that is claimed with it, and is no hot loop, whatever the database says of it."""
+async def test_a_row_whose_commit_always_fails_backs_off_and_blocks_no_other(
+    size: int, crossed: bool, autojump_clock: MockClock
+) -> None:
     server = Server([*range(6)], never={0}, crossed=crossed)
     async with linked(server, limit=size, size=size) as (link, _):
         with trio.move_on_after(120):
             while True:
                 await link.settle([finish(received) for received in await link.receive(size)])
     assert server.rows == [0]
-    said = [row for row, _ in server.said if row >= 0]
-    assert 6 <= said.count(0) <= 16
-    assert all(said.count(row) <= 3 for row in range(1, 6))
+    settled_rows = [row for row, _ in server.actions if row >= 0]
+    assert 6 <= settled_rows.count(0) <= 16
+    assert all(settled_rows.count(row) <= 3 for row in range(1, 6))
 
 
-async def test_a_connection_that_ends_under_a_batch(autojump_clock: MockClock) -> None:
-    """DESIGN 4: each of its deliveries is unsettled."""
+async def test_a_lost_connection_leaves_the_whole_batch_unsettled(autojump_clock: MockClock) -> None:
     server = Server([*range(3)])
     async with linked(server, limit=3, size=3) as (link, lost):
-        batch = await some(link, 3)
-        server.pins[0].ended.set()
-        await trio.sleep(1)  # a claim that lasts is watched
+        batch = await receive_exactly(link, 3)
+        server.connections[0].ended.set()
+        await trio.sleep(1)  # the link watches a connection only after a delay
         assert lost == [(received, FinalStatus.UNSETTLED) for received in batch]
 
 
-async def test_what_a_handler_wrote_is_undone_before_other_steps(autojump_clock: MockClock) -> None:
-    """`Link.undo`: on the connection that it had; where it had none nothing is said."""
+async def test_undo_rolls_back_only_if_the_handler_used_a_transaction(autojump_clock: MockClock) -> None:
     server = Server([1, 2])
     async with linked(server, limit=2) as (link, _):
-        one, two = await some(link, 2)
+        one, two = await receive_exactly(link, 2)
         async with transaction(one.delivery):
             pass
         for received in (one, two):
             link.undo(received)
         await link.settle([finish(one), finish(two)])
-    assert [said for said in server.said if said[1] == "undo"] == [(-1, "undo")]
+    assert [action for action in server.actions if action[1] == "undo"] == [(-1, "undo")]
 
 
 def handle_of(received: Received[Any]) -> Any:
-    return received.delivery._handle  # pyright: ignore[reportPrivateUsage] -- the transport's own
+    return received.delivery._handle  # pyright: ignore[reportPrivateUsage] -- set by the transport
 
 
-async def test_what_was_let_go_while_it_was_being_lent_is_not_lent(autojump_clock: MockClock) -> None:
-    """DESIGN 3.8: a handler that shields itself gets no connection of which the claim has ended meanwhile."""
-    server = Server([1], lending=1.0)
+async def test_opening_a_transaction_fails_if_the_row_is_released_meanwhile(autojump_clock: MockClock) -> None:
+    """A shielded handler must not get the connection of a claim that has ended."""
+    server = Server([1], begin_delay=1.0)
     async with linked(server, limit=1) as (link, _):
-        (received,) = await some(link, 1)
-        lent: list[Any] = []
+        (received,) = await receive_exactly(link, 1)
+        results: list[Any] = []
 
         async def handler() -> None:
             try:
-                lent.append(await handle_of(received).lend(received.delivery))
+                results.append(await handle_of(received).lend(received.delivery))
             except TransactionUsageError as error:
-                lent.append(error)
+                results.append(error)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(handler)
             await trio.sleep(0.5)
             link.forget(received)
-        assert [str(error) for error in lent] == [
+        assert [str(error) for error in results] == [
             "'jobs': delivery 1 is no longer in flight; use transaction(delivery) only while its handler is running"
         ]
 
 
-async def test_what_is_lost_while_it_is_being_lent_is_not_lent(autojump_clock: MockClock) -> None:
-    """DESIGN 4: the connection has ended in the tick in which it was asked for."""
+async def test_opening_a_transaction_fails_if_the_connection_is_lost_meanwhile(autojump_clock: MockClock) -> None:
     server = Server([1])
     async with linked(server, limit=1) as (link, lost):
-        (received,) = await some(link, 1)
-        await trio.sleep(1)  # a claim that lasts is watched
-        server.pins[0].ended.set()
+        (received,) = await receive_exactly(link, 1)
+        await trio.sleep(1)  # the link watches a connection only after a delay
+        server.connections[0].ended.set()
         with pytest.raises(
             TransactionUsageError,
             match="'jobs': delivery 1 is no longer in flight",
@@ -466,30 +461,29 @@ async def test_what_is_lost_while_it_is_being_lent_is_not_lent(autojump_clock: M
         assert lost == [(received, FinalStatus.UNSETTLED)]
 
 
-async def test_two_settlements_of_one_claim_at_once(autojump_clock: MockClock) -> None:
-    """S-6.2: a before-step's verb and the worker's: each commits its own, what stays is what the other is to say."""
+async def test_concurrent_settlements_of_one_claim_commit_separately(autojump_clock: MockClock) -> None:
+    """A pre-settlement task and a worker can settle rows of the same batch at the same time."""
     server = Server([*range(3)])
     async with linked(server, limit=3, size=3) as (link, _):
-        one, two, three = await some(link, 3)
+        one, two, three = await receive_exactly(link, 3)
         verdicts: list[Verdict] = []
 
-        async def settle(*some: Received[Any]) -> None:
-            verdicts.extend(await link.settle([finish(received) for received in some]))
+        async def settle(*batch: Received[Any]) -> None:
+            verdicts.extend(await link.settle([finish(received) for received in batch]))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(settle, one)
             nursery.start_soon(settle, two, three)
         assert verdicts == [None] * 3
-        assert sorted(map(len, [said for said, _ in server.settled])) == [1, 2]
+        assert sorted(map(len, [rows for rows, _ in server.settled])) == [1, 2]
         assert server.settled[0][0] | server.settled[0][1] == {0, 1, 2}
         assert server.settled[1][1] == set()
 
 
-async def test_the_same_row_twice(autojump_clock: MockClock) -> None:
-    """DESIGN 4: it is settled once; who comes second hears that the claim has ended."""
+async def test_settling_a_row_twice_applies_once_and_reports_lease_lost(autojump_clock: MockClock) -> None:
     server = Server([1])
     async with linked(server, limit=1) as (link, _):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         verdicts: list[Verdict] = []
 
         async def settle() -> None:
@@ -499,14 +493,13 @@ async def test_the_same_row_twice(autojump_clock: MockClock) -> None:
             nursery.start_soon(settle)
             nursery.start_soon(settle)
         assert sorted(type(verdict).__name__ for verdict in verdicts) == ["LeaseLost", "NoneType"]
-        assert server.said == [(1, "finish")]
+        assert server.actions == [(1, "finish")]
 
 
-async def test_one_that_is_forgotten_while_it_is_settled(autojump_clock: MockClock) -> None:
-    """S-6.2: the verb that is under way decides."""
+async def test_forgetting_a_row_does_not_affect_a_settlement_in_progress(autojump_clock: MockClock) -> None:
     server = Server([1, 2])
     async with linked(server, limit=2, size=2) as (link, lost):
-        one, two = await some(link, 2)
+        one, two = await receive_exactly(link, 2)
         verdicts: list[Verdict] = []
 
         async def settle() -> None:
@@ -514,21 +507,20 @@ async def test_one_that_is_forgotten_while_it_is_settled(autojump_clock: MockClo
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(settle)
-            while not server.said:
+            while not server.actions:
                 await trio.lowlevel.checkpoint()
             link.forget(one)
             link.forget(two)
         assert (verdicts, lost) == ([None, None], [])
-        assert server.said == [(1, "finish"), (2, "finish")]
+        assert server.actions == [(1, "finish"), (2, "finish")]
 
 
-async def test_a_connection_that_dies_while_orders_wait(autojump_clock: MockClock) -> None:
-    """DESIGN 4: each of them is told: none waits for ever, and the place goes on with another connection."""
+async def test_queued_settlements_all_get_a_verdict_when_the_connection_is_lost(autojump_clock: MockClock) -> None:
     server = Server([*range(4)])
     server.verdicts = [SettlementUnknown("broken")]
     server.lost = [1, 2]
     async with linked(server, limit=3, size=3) as (link, _):
-        one, two, three = await some(link, 3)
+        one, two, three = await receive_exactly(link, 3)
         verdicts: dict[str, Verdict] = {}
 
         async def settle(received: Received[Any]) -> None:
@@ -544,51 +536,48 @@ async def test_a_connection_that_dies_while_orders_wait(autojump_clock: MockCloc
             ["LeaseLost", "LeaseLost", "SettlementUnknown"],
             ["LeaseLost", "NoneType", "SettlementUnknown"],
         )
-        assert len(await some(link, 1)) == 1
+        assert len(await receive_exactly(link, 1)) == 1
 
 
-async def test_a_claim_behind_the_stop_that_travels_with_a_settlement(autojump_clock: MockClock) -> None:
-    """S-13.1: what it has found is let go at once, and nobody has seen it."""
+async def test_a_row_claimed_with_a_settlement_is_released_after_stop(autojump_clock: MockClock) -> None:
     server = Server([1, 2])
     async with linked(server, limit=1) as (link, _):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
 
         async def settle() -> None:
             assert list(await link.settle([finish(received)])) == [None]
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(settle)
-            while not server.said:
+            while not server.actions:
                 await trio.lowlevel.checkpoint()
             link.stop()
         await wait_all_tasks_blocked()
-        assert server.said == [(1, "finish"), (-1, "let go")]
+        assert server.actions == [(1, "finish"), (-1, "release")]
         with trio.move_on_after(2000) as scope:
             await link.receive(1)
         assert scope.cancelled_caught
 
 
-@pytest.mark.parametrize(("limit", "size", "places", "most"), [(2, 5, 1, 2), (7, 3, 2, 3), (3, 3, 1, 3), (1, 9, 1, 1)])
-async def test_a_limit_that_is_no_multiple_of_the_size(
-    limit: int, size: int, places: int, most: int, autojump_clock: MockClock
+@pytest.mark.parametrize(("limit", "size", "slots", "most"), [(2, 5, 1, 2), (7, 3, 2, 3), (3, 3, 1, 3), (1, 9, 1, 1)])
+async def test_the_limit_holds_if_it_is_not_a_multiple_of_the_batch_size(
+    limit: int, size: int, slots: int, most: int, autojump_clock: MockClock
 ) -> None:
-    """S-2.5: never more in hand than the limit; claims are as large as a batch, or as the limit."""
     server = Server([*range(20)])
     async with linked(server, limit=limit, size=size) as (link, _):
-        await some(link, places * most)
-        assert len(server.pins) == places
+        await receive_exactly(link, slots * most)
+        assert len(server.connections) == slots
         with trio.move_on_after(10) as scope:
             await link.receive(1)
         assert scope.cancelled_caught
-    assert places * most <= limit
-    assert len(server.rows) == 20 - places * most
+    assert slots * most <= limit
+    assert len(server.rows) == 20 - slots * most
 
 
-async def test_cancelled_at_every_step(autojump_clock: MockClock) -> None:
-    """DESIGN 4: wherever the life is cancelled each connection is closed, and each verdict that was given is true."""
+async def test_cancellation_at_any_step_closes_connections_and_gives_true_verdicts(autojump_clock: MockClock) -> None:
     for step in range(1, 60):
         server = Server([*range(6)])
-        told: dict[int, Verdict] = {}
+        verdicts: dict[int, Verdict] = {}
         with trio.CancelScope() as scope:
             async with linked(server, limit=4, size=2) as (link, _):
 
@@ -598,70 +587,70 @@ async def test_cancelled_at_every_step(autojump_clock: MockClock) -> None:
                     scope.cancel()
 
                 async with trio.open_nursery() as nursery:
-                    batch = await some(link, 2)
+                    batch = await receive_exactly(link, 2)
                     nursery.start_soon(cancel)
                     while True:
-                        said = [finish(received) for received in batch]
-                        for received, verdict in zip(batch, await link.settle(said), strict=True):
-                            told[int(received.delivery.id)] = verdict
-                        batch = await some(link, 2)
+                        settlements = [finish(received) for received in batch]
+                        for received, verdict in zip(batch, await link.settle(settlements), strict=True):
+                            verdicts[int(received.delivery.id)] = verdict
+                        batch = await receive_exactly(link, 2)
         assert scope.cancelled_caught
-        assert all(pin.closed for pin in server.pins)
-        finished = [row for row, verb in server.said if verb == "finish"]
+        assert all(pin.closed for pin in server.connections)
+        finished = [row for row, action in server.actions if action == "finish"]
         assert len(finished) == len({*finished})
-        assert {row for row, verdict in told.items() if verdict is None} <= {*finished}
-        assert {row for row, verdict in told.items() if isinstance(verdict, LeaseLost)}.isdisjoint(finished)
+        assert {row for row, verdict in verdicts.items() if verdict is None} <= {*finished}
+        assert {row for row, verdict in verdicts.items() if isinstance(verdict, LeaseLost)}.isdisjoint(finished)
 
 
-async def test_who_waits_at_an_empty_queue_is_sent_to_look_by_who_finds_a_row(
+async def test_a_slot_that_finds_a_row_wakes_an_idle_slot(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A look that began earlier may end later, and with a row: where there is one there may be more."""
+    """A slow claim can find a row after a faster one found none, and then there may be more rows."""
     server = Server([0])
-    lasting = iter([1.0, 3.0])
+    durations = iter([1.0, 3.0])
 
-    async def claim(_: FakePin, passing: Passing, room: int) -> Sequence[Row]:
-        await trio.sleep(next(lasting, 1.0))
+    async def claim(_: FakeConnection, passing: Passing, room: int) -> Sequence[Row]:
+        await trio.sleep(next(durations, 1.0))
         return server.take(passing, room)
 
-    monkeypatch.setattr(FakePin, "claim", claim)
+    monkeypatch.setattr(FakeConnection, "claim", claim)
     async with linked(server, limit=2) as (link, _):
-        (first,) = await some(link, 1)
-        link.forget(first)  # its place looks again, for a second, and the other one for three
+        (first,) = await receive_exactly(link, 1)
+        link.forget(first)  # this slot's next claim takes 1 s, and the other slot's takes 3 s
         await trio.sleep(2.0)
         server.rows += [5, 6]  # by another process
-        await some(link, 2)
+        await receive_exactly(link, 2)
         assert trio.current_time() < 10.0
 
 
-async def test_a_claim_that_lasts_is_watched_behind_a_verb_that_was_not_applied(
+async def test_a_lost_connection_is_noticed_after_a_settlement_was_not_applied(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The watch began while the verb was said; when the connection ends, the delivery is told so."""
+    """The delay before the link watches the connection expires during the settlement."""
     server = Server([1], verdicts=[NotApplied("no")])
-    settle = FakePin.settle
+    settle = FakeConnection.settle
 
-    async def slowly(pin: FakePin, *arguments: Any, **options: Any) -> Settled:
+    async def slowly(pin: FakeConnection, *arguments: Any, **options: Any) -> Settled:
         await trio.sleep(0.2)
         return await settle(pin, *arguments, **options)
 
-    monkeypatch.setattr(FakePin, "settle", slowly)
+    monkeypatch.setattr(FakeConnection, "settle", slowly)
     async with linked(server, limit=1) as (link, lost):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         assert [type(verdict) for verdict in await link.settle([finish(received)])] == [NotApplied]
-        server.pins[0].ended.set()
+        server.connections[0].ended.set()
         await trio.sleep(5.0)
         assert [each for each, _ in lost] == [received]
 
 
-async def test_a_delay_whose_answer_was_lost_needs_no_poll(autojump_clock: MockClock) -> None:
-    """It may have been written down: then the row is due at its time."""
+async def test_a_delay_with_an_unknown_result_still_schedules_a_claim(autojump_clock: MockClock) -> None:
+    """The delay may have been committed, and then the row becomes due before the next poll."""
     server = Server([1], verdicts=[SettlementUnknown("lost")])
     async with linked(server, limit=1) as (link, _):
-        (received,) = await some(link, 1)
+        (received,) = await receive_exactly(link, 1)
         delayed = Settlement(received, Plan(FinalStatus.DELAYED, Delay(30.0, count=True)))
         assert [type(verdict) for verdict in await link.settle([delayed])] == [SettlementUnknown]
         await trio.sleep(20.0)
-        server.rows.append(1)  # to the claims it is there when it is due
-        await some(link, 1)
+        server.rows.append(1)  # the fake has no due times, so add the row shortly before it is due
+        await receive_exactly(link, 1)
         assert trio.current_time() < 60.0

@@ -1,4 +1,4 @@
-"""The outbox: recorded first, and sent then; its consumer marks what it has finished with."""
+"""The outbox records a message before sending it, and the consumer marks the record as processed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,16 @@ from links.sql import OUTBOX_ID, Outbox, OutboxTable, transaction
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.delivery import OutgoingMessage
 from settlement.ledger import Ended, FinalStatus
-from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, answering, made, make_delivery
+from tests.support.outbox_fixtures import (
+    BOTH,
+    FINGERPRINT,
+    RECORDS,
+    FakePublisher,
+    RecordTables,
+    answering,
+    made,
+    make_delivery,
+)
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import until
 
@@ -31,16 +40,15 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:
 # --- publishing -----------------------------------------------------------------------------------------------------
 
 
-async def test_the_record_comes_first_and_the_message_carries_its_id(tables: RecordTables) -> None:
-    """S-14.2: body, headers and key as they came, and the header."""
-    outbox, to = tables.outbox(), Sent()
+async def test_publish_writes_a_record_and_sends_the_message_with_its_id(tables: RecordTables) -> None:
+    outbox, to = tables.outbox(), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         await orders.publish(b"a", {"x": b"\xff"}, key="lane 1")
         await orders.publish(b"b")
 
     assert tables.rows() == [(1, "orders", b"a", False), (2, "orders", b"b", False)]
-    (a, b) = to.letters
+    (a, b) = to.messages
     assert (a.body, dict(a.headers), a.key) == (
         b"a",
         {"x": b"\xff", "x-ruststream-outbox-id": b"1", FINGERPRINT: ANY},
@@ -49,9 +57,8 @@ async def test_the_record_comes_first_and_the_message_carries_its_id(tables: Rec
     assert (b.body, dict(b.headers), b.key) == (b"b", {"x-ruststream-outbox-id": b"2", FINGERPRINT: ANY}, None)
 
 
-async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) -> None:
-    """S-14.2: a delay has no column; a CHECK refuses; a table is not there."""
-    outbox, to = tables.outbox(), Sent()
+async def test_nothing_is_sent_if_the_record_cannot_be_written(tables: RecordTables) -> None:
+    outbox, to = tables.outbox(), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         with pytest.raises(PublishNotAccepted, match=r"has no retry_after column|cannot store a delay"):
@@ -64,12 +71,12 @@ async def test_a_record_that_is_not_written_is_not_sent(tables: RecordTables) ->
         tables.run("DROP TABLE outbox")
         with pytest.raises(PublishNotAccepted, match=r"there is no (such )?table"):
             await orders.publish(b"a")
-    assert to.letters == []
+    assert to.messages == []
 
 
 async def test_a_message_that_is_refused_keeps_its_record(tables: RecordTables) -> None:
-    """The error is the publisher's own, with a note; republishing sends it."""
-    outbox, to = tables.outbox(min_age=0), Sent()
+    """The publisher's error propagates with a note, and republishing sends the message."""
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     to.fail = lambda _: PublishNotAccepted("the queue is full")
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
@@ -83,22 +90,21 @@ async def test_a_message_that_is_refused_keeps_its_record(tables: RecordTables) 
     assert to.ids == [1]
 
 
-async def test_nobody_has_opened_the_broker(tables: RecordTables) -> None:
-    outbox, to = tables.outbox(), Sent()
+async def test_the_outbox_needs_a_connected_broker(tables: RecordTables) -> None:
+    outbox, to = tables.outbox(), FakePublisher()
     orders = outbox.register("orders", to)
     for call in (lambda: orders.publish(b"a"), outbox.republish, lambda: outbox.send(1)):
         with pytest.raises(NotConnected):
             await call()
-    assert to.letters == []
+    assert to.messages == []
 
 
-# --- in the user's own transaction ----------------------------------------------------------------------------------
+# --- in the application's transaction
 
 
-async def test_recorded_in_the_users_own_transaction(tables: RecordTables) -> None:
-    """What is rolled back is not sent; what is committed is, by its id."""
+async def test_only_a_committed_unprocessed_record_can_be_sent(tables: RecordTables) -> None:
     tables.run("CREATE TABLE shipments (number integer)")
-    outbox, to = tables.outbox(), Sent()
+    outbox, to = tables.outbox(), FakePublisher()
     outbox.register("orders", to)
     with tables.connection() as connection:
         connection.cursor().execute("INSERT INTO shipments VALUES (1)")
@@ -111,27 +117,27 @@ async def test_recorded_in_the_users_own_transaction(tables: RecordTables) -> No
 
     async with outbox.broker.connect():
         assert await outbox.send(key + 100) is False
-        if rolled_back != key:  # SQLite gives the number again
+        if rolled_back != key:  # SQLite reuses the id
             assert await outbox.send(rolled_back) is False
         assert await outbox.send(key) is True
         tables.run("UPDATE outbox SET processed_at = sent_at")
         assert await outbox.send(key) is False
-        for none in (True, "1", None, 1.0):
+        for invalid in (True, "1", None, 1.0):
             with pytest.raises(ValueError, match="key must be the integer id of an outbox record"):
-                await outbox.send(none)  # type: ignore[arg-type]
+                await outbox.send(invalid)  # type: ignore[arg-type]
 
-    (letter,) = to.letters
-    assert (letter.body, letter.key) == (b"a", "lane")
-    assert dict(letter.headers) == {"x": b"\xff", OUTBOX_ID: str(key).encode(), FINGERPRINT: ANY}
+    (message,) = to.messages
+    assert (message.body, message.key) == (b"a", "lane")
+    assert dict(message.headers) == {"x": b"\xff", OUTBOX_ID: str(key).encode(), FINGERPRINT: ANY}
 
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_recorded_by_an_asynchronous_connection(database: str) -> None:
+async def test_record_accepts_an_asynchronous_connection(database: str) -> None:
     tables = RecordTables(database).create()
     outbox = tables.outbox()
-    outbox.register("orders", Sent())
-    from links.sql.postgres.trio_connection import TrioConnection  # noqa: PLC0415 -- psycopg's own needs asyncio
+    outbox.register("orders", FakePublisher())
+    from links.sql.postgres.trio_connection import TrioConnection  # noqa: PLC0415 -- AsyncConnection needs asyncio
 
     connection = await TrioConnection.open(database)
     try:
@@ -143,13 +149,12 @@ async def test_recorded_by_an_asynchronous_connection(database: str) -> None:
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_recorded_in_the_transaction_of_a_delivery(database: str) -> None:
-    """A handler's own: the record is there with its `Ack`, and not after a `Retry`; then it is sent in a while."""
+async def test_a_record_in_a_handler_transaction_commits_only_with_an_ack(database: str) -> None:
     queue_tables = PostgresTables(database).create()
     queue_tables.add(b"a")
     tables = RecordTables(database).create()
     broker = queue_tables.broker()
-    outbox, to = Outbox(RECORDS, broker, min_age=0), Sent()
+    outbox, to = Outbox(RECORDS, broker, min_age=0), FakePublisher()
     outbox.register("orders", to)
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
@@ -164,10 +169,9 @@ async def test_recorded_in_the_transaction_of_a_delivery(database: str) -> None:
     assert to.bodies == [b"2"]
 
 
-async def test_the_statement_for_another_driver(tables: RecordTables) -> None:
-    """By SQLAlchemy, whose parameters begin with a colon; and the id that it gives."""
+async def test_record_statement_works_with_sqlalchemy(tables: RecordTables) -> None:
     outbox = tables.outbox()
-    outbox.register("orders", Sent())
+    outbox.register("orders", FakePublisher())
     statement, parameters = outbox.record_statement("orders", b"a", key="lane")
     driver = {"postgresql": "psycopg", "sqlite": "pysqlite"}.get(tables.url.partition(":")[0], "pymysql")
     engine = sqlalchemy.create_engine(tables.url.replace("://", f"+{driver}://", 1))
@@ -188,13 +192,12 @@ async def test_the_statement_for_another_driver(tables: RecordTables) -> None:
     [(Ack(), True), (None, True), (Drop("no"), True), (Retry(), False), (RetryAfter(1.0), False)],
     ids=str,
 )
-async def test_the_outcome_marks_the_record_or_leaves_it(
+async def test_ack_and_drop_mark_the_record_and_only_ack_skips_duplicates(
     tables: RecordTables, outcome: Outcome | None, marked: bool
 ) -> None:
-    """S-14.3; and K-97: what was acknowledged does not reach the handler again."""
     skipped = outcome in (Ack(), None)
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
     handler = answering(outcome)
     tracked = outbox.tracked(handler)
     async with outbox.broker.connect():
@@ -206,11 +209,11 @@ async def test_the_outcome_marks_the_record_or_leaves_it(
 
 
 async def test_without_processed_at_the_record_is_deleted(tables: RecordTables) -> None:
-    """S-14.3. Who has no record is handled: it may be somebody else's, and nothing may be lost."""
+    """A message without a record is still handled, because it may come from another outbox."""
     plain = OutboxTable("plain", id="id", name="name", payload="payload", sent_at="sent_at")
     tables.create(plain)
     outbox = tables.outbox(plain)
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
     handler = answering(Ack())
     async with outbox.broker.connect():
         await orders.publish(b"a")
@@ -220,10 +223,9 @@ async def test_without_processed_at_the_record_is_deleted(tables: RecordTables) 
     assert len(handler.calls) == 2
 
 
-async def test_what_has_no_record_passes_untracked(tables: RecordTables) -> None:
-    """S-14.6: without the header, with one that is no number, or that nobody wrote."""
+async def test_a_message_with_a_missing_invalid_or_unknown_id_is_handled_untracked(tables: RecordTables) -> None:
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
     async with outbox.broker.connect():
         await orders.publish(b"a")
         for key in (None, b"", b"one", b"1.0", b" 1", b"1\n", "١".encode(), b"9" * 19, b"9" * 40, b"\xff", 7):
@@ -233,10 +235,10 @@ async def test_what_has_no_record_passes_untracked(tables: RecordTables) -> None
     assert tables.rows() == [(1, "orders", b"a", False)]
 
 
-async def test_another_name_is_another_record(tables: RecordTables) -> None:
-    """S-14.6: the id of one name says nothing under another; one may be given beside the source's."""
+async def test_a_record_is_marked_only_under_its_registered_name(tables: RecordTables) -> None:
+    """The name defaults to the delivery's source, and `name=` overrides it."""
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
     handler = answering(Ack())
     async with outbox.broker.connect():
         await orders.publish(b"a")
@@ -248,10 +250,9 @@ async def test_another_name_is_another_record(tables: RecordTables) -> None:
     assert tables.rows() == [(1, "orders", b"a", True)]
 
 
-async def test_a_record_that_cannot_be_looked_up_is_retried(tables: RecordTables, caplog: Any) -> None:
-    """S-14.4: without the handler."""
+async def test_a_failed_lookup_retries_without_calling_the_handler(tables: RecordTables, caplog: Any) -> None:
     outbox = tables.outbox()
-    outbox.register("orders", Sent())
+    outbox.register("orders", FakePublisher())
     handler = answering(Ack())
     tables.run("DROP TABLE outbox")
     async with outbox.broker.connect():
@@ -264,10 +265,9 @@ async def test_a_record_that_cannot_be_looked_up_is_retried(tables: RecordTables
     )
 
 
-async def test_a_record_that_cannot_be_marked_is_warned_of(tables: RecordTables, caplog: Any) -> None:
-    """S-14.5: the outcome stays."""
+async def test_a_failed_mark_is_logged_and_keeps_the_outcome(tables: RecordTables, caplog: Any) -> None:
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
 
     async def handler(_: Delivery[bytes]) -> Outcome:
         await trio.to_thread.run_sync(tables.run, "ALTER TABLE outbox RENAME COLUMN processed_at TO p")
@@ -283,15 +283,15 @@ async def test_a_record_that_cannot_be_marked_is_warned_of(tables: RecordTables,
 
 
 async def test_a_handler_that_swallows_its_cancellation_marks_nothing(tables: RecordTables) -> None:
-    """It has answered nothing, so the message comes again, and must find a handler."""
+    """Its outcome is ignored, so the redelivered message must not be skipped as a duplicate."""
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
 
     async def handler(_: Delivery[bytes]) -> Outcome:
         scope.cancel()
         try:
             await trio.sleep_forever()
-        except trio.Cancelled:  # noqa: ASYNC103 -- the mistake
+        except trio.Cancelled:  # noqa: ASYNC103 -- the mistake under test
             return Ack()  # noqa: ASYNC104
 
     async with outbox.broker.connect():
@@ -303,7 +303,7 @@ async def test_a_handler_that_swallows_its_cancellation_marks_nothing(tables: Re
 
 
 POLICIES: dict[str, tuple[Any, Policy, FinalStatus]] = {
-    "at the cap": (Retry(), Policy(max_attempts=2, dead_letter="dead"), FinalStatus.DEAD_LETTERED),
+    "at the retry limit": (Retry(), Policy(max_attempts=2, dead_letter="dead"), FinalStatus.DEAD_LETTERED),
     "at once": (ValueError(), Policy(dead_letter="dead", on_error=DeadLetter()), FinalStatus.DEAD_LETTERED),
     "by a function": (ValueError(), Policy(failures={ValueError: lambda _, __: Drop()}), FinalStatus.DROPPED),
     "acked": (ValueError(), Policy(on_error=Ack()), FinalStatus.ACKED),
@@ -311,12 +311,11 @@ POLICIES: dict[str, tuple[Any, Policy, FinalStatus]] = {
 
 
 @pytest.mark.parametrize("how", POLICIES)
-async def test_what_a_policy_ends_is_marked_by_the_observer(tables: RecordTables, how: str) -> None:
-    """A dead-lettered delivery marks its record, whoever decided it, and so does every other end without a retry."""
-    answer, policy, line = POLICIES[how]
+async def test_the_observer_marks_deliveries_finished_by_the_policy(tables: RecordTables, how: str) -> None:
+    outcome, policy, status = POLICIES[how]
     outbox, memory = tables.outbox(), MemoryBroker()
     orders = outbox.register("orders", memory.publisher("orders"))
-    handler = answering(answer)
+    handler = answering(outcome)
     subscription = Subscription(memory.queue("orders"), outbox.tracked(handler), policy=policy)
     async with outbox.broker.connect(), open_runtime(subscription, observers=[outbox.observe]) as runtime:
         async with trio.open_nursery() as nursery:
@@ -324,34 +323,35 @@ async def test_what_a_policy_ends_is_marked_by_the_observer(tables: RecordTables
             await orders.publish(b"a")
             await until(lambda: tables.rows()[0][3] and not outbox._tracking._pending)
             nursery.cancel_scope.cancel()
-        assert getattr(runtime.ledger("orders"), line.name.lower()) == 1
+        assert getattr(runtime.ledger("orders"), status.name.lower()) == 1
 
 
 @attrs.frozen
-class Told:
-    """As an event of the runtime's that books something."""
+class FakeRecorded:
+    """A stand-in for the runtime's `Recorded` event."""
 
     entry: Any
     deliveries: tuple[Delivery[Any], ...] = ()
 
 
-async def test_what_is_observed_is_bounded_and_marked_once(tables: RecordTables, monkeypatch: Any, caplog: Any) -> None:
-    """An ack that the wrapper has marked is not marked again; 10,000 wait at most; a retry is no end."""
+async def test_pending_marks_are_bounded_and_exclude_retries_and_marked_records(
+    tables: RecordTables, monkeypatch: Any, caplog: Any
+) -> None:
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
     monkeypatch.setattr("links.sql.tracking._REMEMBERED", 2)
 
     async with outbox.broker.connect():
-        outbox.observe(Told(None))
+        outbox.observe(FakeRecorded(None))
         for _ in range(4):
             await orders.publish(b"a")
         first = make_delivery(1)
         await outbox.tracked(answering(Ack()))(first)
         assert outbox._tracking._marked == {("orders", "1", ("orders", 1))}
-        outbox.observe(Told(Ended(FinalStatus.ACKED), (first,)))
+        outbox.observe(FakeRecorded(Ended(FinalStatus.ACKED), (first,)))
         assert (outbox._tracking._marked, outbox._tracking._pending) == (set(), {})
-        outbox.observe(Told(Ended(FinalStatus.RETRIED), (make_delivery(2),)))
-        outbox.observe(Told(Ended(FinalStatus.DEAD_LETTERED, 3), tuple(map(make_delivery, (2, 3, 4)))))
+        outbox.observe(FakeRecorded(Ended(FinalStatus.RETRIED), (make_delivery(2),)))
+        outbox.observe(FakeRecorded(Ended(FinalStatus.DEAD_LETTERED, 3), tuple(map(make_delivery, (2, 3, 4)))))
         assert [record.getMessage() for record in caplog.records] == [
             (
                 "outbox record 4 for 'orders' in table 'outbox': not marked as processed (too many pending updates), "
@@ -363,17 +363,17 @@ async def test_what_is_observed_is_bounded_and_marked_once(tables: RecordTables,
 
 
 @pytest.mark.sqlite
-async def test_who_marks_beside_the_background_keeps_no_news_from_it(
+async def test_calling_mark_observed_does_not_stop_run_from_waking(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """What is told behind a `mark_observed` of one's own is marked at once, not when `every` is over."""
+    """`run` marks a later event immediately instead of waiting for `every`."""
     tables = made("sqlite", tmp_path, request).create()
     outbox = tables.outbox()
-    orders = outbox.register("orders", Sent())
+    orders = outbox.register("orders", FakePublisher())
     async with outbox.broker.connect(), trio.open_nursery() as nursery:
         await orders.publish(b"a")
         await nursery.start(lambda *, task_status: outbox.run(every=3600.0, task_status=task_status))
         await outbox.mark_observed()
-        outbox.observe(Told(Ended(FinalStatus.DEAD_LETTERED), (make_delivery(1),)))
+        outbox.observe(FakeRecorded(Ended(FinalStatus.DEAD_LETTERED), (make_delivery(1),)))
         await until(lambda: tables.rows() == [(1, "orders", b"a", True)])
         nursery.cancel_scope.cancel()

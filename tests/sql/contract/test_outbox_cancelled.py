@@ -1,4 +1,4 @@
-"""Cancelled at every step of its task, an outbox holds nothing, and no record stays without its message."""
+"""After cancellation at any step, an outbox holds no locks and every record can still be sent."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import trio
 
 from settlement import Ack
 from tests.faults.schedule import sized
-from tests.support.outbox_fixtures import BOTH, RecordTables, Sent, answering, made, make_delivery
+from tests.support.outbox_fixtures import BOTH, FakePublisher, RecordTables, answering, made, make_delivery
 
 
-class Cut(trio.abc.Instrument):
-    """Cancels this scope at the step of that number of the task that is in it; None in time: there are not so many."""
+class CancelAtStep(trio.abc.Instrument):
+    """Cancels `scope` before step number `at` of the current task. `done` stays false if that step is not reached."""
 
     def __init__(self, scope: trio.CancelScope, at: int) -> None:
         self._scope, self._at, self._task = scope, at, trio.lowlevel.current_task()
@@ -28,16 +28,16 @@ class Cut(trio.abc.Instrument):
                 self._scope.cancel()
 
 
-async def story(tables: RecordTables, to: Sent, at: int) -> bool:
-    """Publish, record and send, send again, consume: cut at that step; False: it was through before."""
+async def run_scenario(tables: RecordTables, to: FakePublisher, at: int) -> bool:
+    """Publish, record, send, republish and consume, cancelling at step `at`. Return whether it was reached."""
     outbox = tables.outbox(min_age=0)
     orders = outbox.register("orders", to)
     tracked = outbox.tracked(answering(Ack()))
     async with outbox.broker.connect():
         scope = trio.CancelScope()
-        cut = Cut(scope, at)
+        instrument = CancelAtStep(scope, at)
         with scope:
-            trio.lowlevel.add_instrument(cut)
+            trio.lowlevel.add_instrument(instrument)
             try:
                 await orders.publish(b"a")
                 with tables.connection() as connection:
@@ -46,20 +46,21 @@ async def story(tables: RecordTables, to: Sent, at: int) -> bool:
                 await outbox.republish()
                 await tracked(make_delivery(1))
             finally:
-                trio.lowlevel.remove_instrument(cut)
-        return cut.done
+                trio.lowlevel.remove_instrument(instrument)
+        return instrument.done
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dialect", BOTH)
-async def test_cancelled_at_every_step(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """After each another instance sends what is left at once: neither the lock nor a transaction is held."""
+async def test_another_instance_can_republish_after_cancellation_at_any_step(
+    dialect: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     tables = made(dialect, tmp_path, request).create()
     last = 0
     for at in count(1, 1 if tables.lite else sized(fast=3, full=3, long=1)):
-        to = Sent()
+        to = FakePublisher()
         with trio.fail_after(60):
-            if not await story(tables, to, at):
+            if not await run_scenario(tables, to, at):
                 break
             outbox = tables.outbox(min_age=0)
             outbox.register("orders", to)
@@ -69,7 +70,7 @@ async def test_cancelled_at_every_step(dialect: str, tmp_path: Path, request: py
                 for key, body in set(zip(to.ids, to.bodies, strict=True)):
                     assert await again(make_delivery(key, body=body)) == Ack()
         rows = tables.rows()
-        assert {key for key, *_ in rows} == set(to.ids), at  # each record's message, and no message without a record
+        assert {key for key, *_ in rows} == set(to.ids), at  # records and messages correspond
         assert all(done for *_, done in rows), at
         tables.run("DELETE FROM outbox")
         if tables.lite:

@@ -18,7 +18,16 @@ from links.memory import MemoryBroker
 from links.sql import OUTBOX_ID, OutboxTable
 from settlement import Ack, Delivery, Drop, Policy, Retry
 from settlement.delivery import OutgoingMessage
-from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RECORDS, RecordTables, Sent, answering, made, make_delivery
+from tests.support.outbox_fixtures import (
+    BOTH,
+    FINGERPRINT,
+    RECORDS,
+    FakePublisher,
+    RecordTables,
+    answering,
+    made,
+    make_delivery,
+)
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
@@ -39,10 +48,10 @@ def delivered(message: OutgoingMessage, source: str = "orders") -> Delivery[byte
 async def published(
     tables: RecordTables, message: OutgoingMessage = OutgoingMessage(b"a"), table: OutboxTable = RECORDS
 ) -> OutgoingMessage:
-    outbox, to = tables.outbox(table), Sent()
+    outbox, to = tables.outbox(table), FakePublisher()
     async with outbox.broker.connect():
         await outbox.register("orders", to).send(message)
-    return to.letters[0]
+    return to.messages[0]
 
 
 async def handled(
@@ -138,7 +147,7 @@ async def test_a_message_of_another_outbox_neither_marks_nor_is_skipped(tables: 
 
 
 @on_sqlite
-async def test_a_file_is_recognized_by_any_path_and_told_from_others(tables: RecordTables, tmp_path: Path) -> None:
+async def test_a_sqlite_file_is_identified_by_its_resolved_path(tables: RecordTables, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path)
     ours = await published(RecordTables(f"sqlite:///{tmp_path}/link/o.db"))
     theirs = await published(RecordTables(f"sqlite:///{tmp_path}/other.db").create())
@@ -168,7 +177,7 @@ async def test_a_payload_that_the_database_reformats_is_recognized(tables: Recor
 
 
 @on_sqlite
-async def test_another_body_under_copied_headers_is_no_duplicate(tables: RecordTables) -> None:
+async def test_a_different_body_with_copied_headers_is_not_a_duplicate(tables: RecordTables) -> None:
     message = await published(tables)
     derived = delivered(OutgoingMessage(b"b", message.headers))
     assert await handled(tables, derived, delivered(message), derived) == 3
@@ -186,14 +195,14 @@ async def test_a_mark_without_a_receipt_skips_nothing(tables: RecordTables) -> N
 
 @on_sqlite
 async def test_clearing_the_mark_voids_the_receipts(tables: RecordTables) -> None:
-    message, outbox, to = await published(tables), tables.outbox(min_age=0), Sent()
+    message, outbox, to = await published(tables), tables.outbox(min_age=0), FakePublisher()
     outbox.register("orders", to)
     await handled(tables, delivered(message))
     tables.run("UPDATE outbox SET processed_at = NULL")
     async with outbox.broker.connect():
         await outbox.republish()
         assert await outbox.tracked(answering(Drop()))(delivered(message)) == Drop()
-    assert to.letters[0].headers == message.headers
+    assert to.messages[0].headers == message.headers
     assert await handled(tables, delivered(message)) == 1
 
 
@@ -239,18 +248,18 @@ async def test_the_message_of_an_unreadable_or_deleted_record_is_handled(tables:
 
 @pytest.mark.parametrize("tables", BOTH[1:2], indirect=True)
 async def test_a_record_that_cannot_be_read_back_is_kept_and_not_sent(tables: RecordTables) -> None:
-    outbox, to = tables.outbox(attrs.evolve(RECORDS, processed_at="missing")), Sent()
+    outbox, to = tables.outbox(attrs.evolve(RECORDS, processed_at="missing")), FakePublisher()
     async with outbox.broker.connect():
         with pytest.raises(PublishNotAccepted, match="nothing was sent"):
             await outbox.register("orders", to).publish(b"a")
-    assert (to.letters, len(tables.rows())) == ([], 1)
+    assert (to.messages, len(tables.rows())) == ([], 1)
 
 
 async def test_every_way_of_sending_is_durable_and_has_one_fingerprint(tables: RecordTables) -> None:
-    outbox, to = tables.outbox(min_age=0), Sent()
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     async with outbox.broker.connect():
         await outbox.register("orders", to).publish(b"a", {OUTBOX_ID: b"7", FINGERPRINT: b"stale"})
         await outbox.send(1)
         await outbox.republish()
-    assert [message.durable for message in to.letters] == [True] * 3
-    assert await handled(tables, *map(delivered, to.letters)) == 1
+    assert [message.durable for message in to.messages] == [True] * 3
+    assert await handled(tables, *map(delivered, to.messages)) == 1

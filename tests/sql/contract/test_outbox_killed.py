@@ -1,4 +1,4 @@
-"""Killed with -9 at every numbered point between record, send and mark: no record stays without its message."""
+"""No message is lost if the process is killed at any point between recording, sending and marking."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
 @pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.parametrize("dialect", [*BOTH[:3], pytest.param("mysql", marks=[pytest.mark.mysql, pytest.mark.long])])
-async def test_killed_at_every_point(
+async def test_committed_records_are_handled_and_marked_after_a_kill_at_any_point(
     dialect: str, tmp_path: Path, request: pytest.FixtureRequest, report_measurement: Any
 ) -> None:
-    """What was committed is handled, at least once, and marked; what was not is never heard of; twice is counted."""
-    given = [made(dialect, tmp_path, request).url] if dialect != "sqlite" else []
+    """Uncommitted records are never delivered. The number of duplicate handler calls is reported."""
+    url_args = [made(dialect, tmp_path, request).url] if dialect != "sqlite" else []
     step = 1 if LONG else 3 if dialect == "sqlite" else 9  # neighbouring points mostly leave the same state
     first = 1 if LONG else {"sqlite": 3, "postgresql": 4, "mariadb": 8, "mysql": 2}[dialect]
     with trio.fail_after(240):
@@ -36,34 +36,37 @@ async def test_killed_at_every_point(
                 "-m",
                 "tests.support.outbox_process",
                 *map(str, [tmp_path, first, step]),
-                *given,
+                *url_args,
             ],
             capture_stdout=True,
             cwd=ROOT,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
         )
-    told = [json.loads(line) for line in done.stdout.splitlines()]
+    results = [json.loads(line) for line in done.stdout.splitlines()]
 
-    *killed, last = told
+    *killed, last = results
     assert len(killed) > 40 // step
     assert last["died"] == 0
     assert last["sales"] == ["first", "third"]
     assert last["handled"] == ["first", "second", "third"]
-    assert last["delivered"] == [5, 0]  # two were sent again before they were handled: they came, and were acked
-    twice = 0
-    for line in told:
+    assert last["delivered"] == [
+        5,
+        0,
+    ]  # two messages were republished before being handled, and their duplicates were acked
+    reruns = 0
+    for line in results:
         assert line["died"] == (KILLED if line in killed else 0), line
-        assert line["went on"] == 0, line
+        assert line["restarted"] == 0, line
         recorded = [body for body, _ in line["records"]]
         assert all(processed for _, processed in line["records"]), line
         handled = Counter(line["handled"])
-        assert set(handled) == set(recorded), line  # each record's message, and no message without a record
+        assert set(handled) == set(recorded), line  # records and messages correspond
         assert [body for body in recorded if body != "second"] == line["sales"], line
-        again = sum(handled.values()) - len(handled)
-        assert again <= 1, line  # the one whose handler was done, and whose record was not marked yet
-        twice += again
-    assert step > 1 or twice > 0
-    assert twice < 10
+        duplicates = sum(handled.values()) - len(handled)
+        assert duplicates <= 1, line  # killed after the handler finished but before the record was marked
+        reruns += duplicates
+    assert step > 1 or reruns > 0
+    assert reruns < 10
     report_measurement(
-        f"outbox on {dialect}: killed at {len(killed)} points; {twice} handlers ran twice, no record without message"
+        f"outbox on {dialect}: killed at {len(killed)} points; {reruns} handlers ran twice, no record without message"
     )

@@ -1,4 +1,4 @@
-"""The outbox sends again what no consumer has finished with: once for all instances, in order, old enough."""
+"""The outbox republishes unprocessed records that are old enough, in order and from one instance at a time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from links.sql import OUTBOX_ID
 from settlement import Ack
 from settlement.delivery import OutgoingMessage
 from tests.faults.schedule import sized
-from tests.support.outbox_fixtures import BOTH, FINGERPRINT, RecordTables, Sent, answering, made, make_delivery
+from tests.support.outbox_fixtures import BOTH, FINGERPRINT, FakePublisher, RecordTables, answering, made, make_delivery
 from tests.support.sqlite_fixtures import until
 
 ROOT = Path(__file__).parents[3]
@@ -32,11 +32,11 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:
     return made(request.param, tmp_path, request).create()
 
 
-async def test_what_nobody_has_processed_is_sent_again_in_order(tables: RecordTables) -> None:
-    """S-14.7: with ids and headers; not what is marked, young, or of a name that is not registered; by pages."""
+async def test_unprocessed_records_are_republished_in_order(tables: RecordTables) -> None:
+    """Records that are marked, too recent or for an unregistered name are skipped."""
     first = tables.outbox()
-    orders = first.register("orders", Sent())
-    others = first.register("others", Sent())
+    orders = first.register("orders", FakePublisher())
+    others = first.register("others", FakePublisher())
     async with first.broker.connect():
         await orders.publish(b"first", {"n": b"\xff"}, key="k")
         tables.fill(249)
@@ -46,29 +46,28 @@ async def test_what_nobody_has_processed_is_sent_again_in_order(tables: RecordTa
     async with first.broker.connect():
         await orders.publish(b"young")
 
-    outbox, to = tables.outbox(), Sent()
+    outbox, to = tables.outbox(), FakePublisher()
     outbox.register("orders", to)
-    page, rooms = outbox._records.page, list[int]()
+    page, limits = outbox._records.page, list[int]()
 
-    def paged(names: Any, until: Any, after: int | None, room: int) -> Any:
-        rooms.append(room)
-        return page(names, until, after, room)
+    def paged(names: Any, until: Any, after: int | None, limit: int) -> Any:
+        limits.append(limit)
+        return page(names, until, after, limit)
 
     outbox._records.page = paged  # type: ignore[method-assign]
     async with outbox.broker.connect():
         assert await outbox.republish() == 249
-        assert rooms == [100, 100, 100]  # so many are in memory at a time
+        assert limits == [100, 100, 100]  # only one page is in memory at a time
         assert to.ids == [*range(1, 7), *range(8, 251)]
-        assert to.letters[0].key == "k"
-        assert to.letters[0].headers["n"] == b"\xff"
-        assert await outbox.republish() == 0  # what was sent is young again
+        assert to.messages[0].key == "k"
+        assert to.messages[0].headers["n"] == b"\xff"
+        assert await outbox.republish() == 0  # sending resets a record's age
         assert await outbox.republish(min_age=0) == 250
-    assert len(to.letters) == 499
+    assert len(to.messages) == 499
 
 
-async def test_a_chosen_name_alone(tables: RecordTables) -> None:
-    """S-14.7: a subset of names."""
-    outbox, to, other = tables.outbox(min_age=0), Sent(), Sent()
+async def test_republish_can_be_limited_to_given_names(tables: RecordTables) -> None:
+    outbox, to, other = tables.outbox(min_age=0), FakePublisher(), FakePublisher()
     orders, others = outbox.register("orders", to), outbox.register("others", other)
     async with outbox.broker.connect():
         await orders.publish(b"a")
@@ -82,11 +81,11 @@ async def test_a_chosen_name_alone(tables: RecordTables) -> None:
 
 
 @pytest.mark.slow
-async def test_two_instances_send_each_record_once(tables: RecordTables) -> None:
-    """One sends, the other waits for it, and finds nothing old any more."""
+async def test_concurrent_instances_send_each_record_once(tables: RecordTables) -> None:
+    """One instance sends. The others wait for the lock and then find no record that is old enough."""
     tables.fill(150)
     tables.age()
-    to = Sent()
+    to = FakePublisher()
     to.pause = 0.001
     counts: list[int] = []
 
@@ -104,16 +103,16 @@ async def test_two_instances_send_each_record_once(tables: RecordTables) -> None
     assert to.ids == [*range(1, 151)]
 
 
-async def test_one_that_refuses_does_not_hold_up_the_others(tables: RecordTables, caplog: Any) -> None:
-    """S-14.7: a failure fails the start-up, when the others are sent; it is tried again."""
-    outbox, to = tables.outbox(min_age=0), Sent()
+async def test_a_refused_record_does_not_block_the_others(tables: RecordTables, caplog: Any) -> None:
+    """The error is raised after the other records are sent, and the next call tries the record again."""
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         for body in (b"a", b"b", b"c"):
             await orders.publish(body)
         tables.run("UPDATE outbox SET headers = '[1]' WHERE id = 3")
-        to.letters.clear()
-        to.fail = lambda letter: PublishNotAccepted("too large") if letter.body == b"a" else None
+        to.messages.clear()
+        to.fail = lambda message: PublishNotAccepted("too large") if message.body == b"a" else None
         with pytest.raises(
             PublishNotAccepted, match=r"1 sent, 2 not accepted and kept for the next republish; first error: too large"
         ):
@@ -128,15 +127,15 @@ async def test_one_that_refuses_does_not_hold_up_the_others(tables: RecordTables
     assert [record.levelname for record in caplog.records] == ["WARNING"] * 3
 
 
-async def test_a_connection_that_breaks_ends_it_and_what_was_sent_counts(tables: RecordTables) -> None:
-    outbox, to = tables.outbox(), Sent()
+async def test_a_broken_connection_stops_republishing_but_keeps_its_progress(tables: RecordTables) -> None:
+    outbox, to = tables.outbox(), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         for body in (b"a", b"b", b"c"):
             await orders.publish(body)
         tables.age()
-        to.letters.clear()
-        to.fail = lambda letter: LinkBroken("on the wire") if letter.body == b"b" else None
+        to.messages.clear()
+        to.fail = lambda message: LinkBroken("on the wire") if message.body == b"b" else None
         with pytest.raises(LinkBroken, match="on the wire"):
             await outbox.republish()
         to.fail = lambda _: None
@@ -144,9 +143,8 @@ async def test_a_connection_that_breaks_ends_it_and_what_was_sent_counts(tables:
     assert to.bodies == [b"a", b"b", b"c"]
 
 
-async def test_a_cancelled_one_lets_the_next_one_go(tables: RecordTables) -> None:
-    """Nothing is held: another instance sends at once."""
-    outbox, to = tables.outbox(min_age=0), Sent()
+async def test_a_cancelled_republish_releases_the_lock(tables: RecordTables) -> None:
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         await orders.publish(b"a")
@@ -166,16 +164,15 @@ async def test_a_cancelled_one_lets_the_next_one_go(tables: RecordTables) -> Non
     assert to.bodies == [b"a", b"a"]
 
 
-async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
-    """Between two pages: the lock file is deleted, or its session is ended."""
-    outbox, to = tables.outbox(min_age=0), Sent()
+async def test_losing_the_lock_stops_republishing_after_the_current_page(tables: RecordTables) -> None:
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     outbox.register("orders", to)
     tables.fill(101)
     tables.age()
     async with outbox.broker.connect():
 
-        def taken(letter: OutgoingMessage) -> None:
-            if letter.body == b"50":
+        def break_lock(message: OutgoingMessage) -> None:
+            if message.body == b"50":
                 if tables.lite:
                     (lock,) = Path(tables.url.removeprefix("sqlite:///")).parent.glob("*.outbox-outbox-lock")
                     lock.unlink()
@@ -189,15 +186,14 @@ async def test_a_lock_that_is_taken_away_ends_it(tables: RecordTables) -> None:
                         "WHERE state = 'idle in transaction' AND datname = current_database()"
                     )
 
-        to.fail = taken
+        to.fail = break_lock
         with pytest.raises(LinkBroken, match=r"after 100 record.s. because the outbox lock was lost"):
             await outbox.republish()
-    assert len(to.letters) == 100
+    assert len(to.messages) == 100
 
 
-async def test_it_runs_in_the_background(tables: RecordTables, caplog: Any) -> None:
-    """At the start, where a failure is raised; then again and again, where one is told."""
-    outbox, to = tables.outbox(min_age=0), Sent()
+async def test_run_raises_a_failure_at_startup_and_logs_later_ones(tables: RecordTables, caplog: Any) -> None:
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(outbox.broker.connect())
@@ -208,19 +204,21 @@ async def test_it_runs_in_the_background(tables: RecordTables, caplog: Any) -> N
                 await nursery.start(outbox.run)
         assert isinstance(raised.value.exceptions[0], PublishNotAccepted)
         to.fail = lambda _: None
-        to.letters.clear()
+        to.messages.clear()
         caplog.clear()
         async with trio.open_nursery() as nursery:
             await nursery.start(lambda *, task_status: outbox.run(every=0.02, task_status=task_status))
             assert to.bodies == [b"a"]
-            await until(lambda: len(to.letters) >= 3)
-            to.fail = lambda _: LinkBroken("weather")
+            await until(lambda: len(to.messages) >= 3)
+            to.fail = lambda _: LinkBroken("transient failure")
             await until(lambda: caplog.records)
             to.fail = lambda _: None
-            count = len(to.letters)
-            await until(lambda: len(to.letters) > count)
+            count = len(to.messages)
+            await until(lambda: len(to.messages) > count)
             nursery.cancel_scope.cancel()
-    assert caplog.records[0].getMessage() == "outbox republishing failed and will be retried in 0.02 s: weather"
+    assert (
+        caplog.records[0].getMessage() == "outbox republishing failed and will be retried in 0.02 s: transient failure"
+    )
 
 
 INSTANCE = """
@@ -244,14 +242,13 @@ trio.run(main)
 
 @pytest.mark.slow
 async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_path: Path) -> None:
-    """As two instances of a service that start at once."""
     tables.fill(130)
     tables.age()
     carrier = tmp_path / "carrier.db"
     with closing(sqlite3.connect(carrier)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY, payload BLOB, headers TEXT, lease REAL)")
-    said: list[int] = []
+    counts: list[int] = []
 
     async def instance() -> None:
         done = await trio.run_process(
@@ -259,14 +256,14 @@ async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_pat
             capture_stdout=True,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
         )
-        said.append(int(done.stdout))
+        counts.append(int(done.stdout))
 
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(instance)
             nursery.start_soon(instance)
 
-    assert sorted(said) == [0, 130]
+    assert sorted(counts) == [0, 130]
     with closing(sqlite3.connect(carrier)) as connection:
         rows = connection.execute("SELECT payload FROM orders ORDER BY id").fetchall()
     assert rows == [(str(number).encode(),) for number in range(130)]
@@ -275,7 +272,7 @@ async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_pat
 @pytest.mark.sqlite
 @settings(max_examples=sized(fast=5, full=15, long=100), derandomize=True)
 @given(
-    letters=st.lists(
+    messages=st.lists(
         st.tuples(
             st.binary(max_size=20),
             st.dictionaries(st.text(max_size=5), st.binary(max_size=5), max_size=3),
@@ -284,49 +281,50 @@ async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_pat
         max_size=5,
     )
 )
-def test_a_letter_is_sent_again_as_it_was(letters: list[tuple[bytes, dict[str, bytes], str | None]]) -> None:
-    """As a law: body, headers and key, in their order, each with the id of its record."""
+def test_republishing_preserves_body_headers_key_and_order(
+    messages: list[tuple[bytes, dict[str, bytes], str | None]],
+) -> None:
     with TemporaryDirectory() as folder:
         path = Path(folder) / "o.db"
         sqlite3.connect(path).close()
         tables = RecordTables(f"sqlite:///{path}").create()
 
-        async def main() -> Sent:
-            outbox, to = tables.outbox(min_age=0), Sent()
+        async def main() -> FakePublisher:
+            outbox, to = tables.outbox(min_age=0), FakePublisher()
             orders = outbox.register("orders", to)
             async with outbox.broker.connect():
-                for body, headers, key in letters:
+                for body, headers, key in messages:
                     await orders.publish(body, headers, key=key)
-                assert await outbox.republish() == len(letters)
+                assert await outbox.republish() == len(messages)
             return to
 
         to = trio.run(main)
-    for sent in (to.letters[: len(letters)], to.letters[len(letters) :]):
+    for sent in (to.messages[: len(messages)], to.messages[len(messages) :]):
         assert [(each.body, dict(each.headers), each.key) for each in sent] == [
             (body, {**headers, OUTBOX_ID: str(number).encode(), FINGERPRINT: ANY}, key)
-            for number, (body, headers, key) in enumerate(letters, 1)
+            for number, (body, headers, key) in enumerate(messages, 1)
         ]
 
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_connections_that_are_ended_are_weather(database: str) -> None:
-    """All but the lock's: what is asked then is asked once more on the next connection, and nobody hears of it."""
+async def test_a_statement_is_retried_after_its_connection_is_terminated(database: str) -> None:
+    """The connection that holds the outbox lock stays open."""
     tables = RecordTables(database).create()
-    outbox, to = tables.outbox(min_age=0), Sent()
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         for body in (b"a", b"b"):
             await orders.publish(body)
-        to.letters.clear()
+        to.messages.clear()
 
-        def ended(_: OutgoingMessage) -> None:
+        def terminate_connections(_: OutgoingMessage) -> None:
             tables.run(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'idle' "
                 "AND datname = current_database() AND pid <> pg_backend_pid()"
             )
 
-        to.fail = ended
+        to.fail = terminate_connections
         with trio.fail_after(20):
             assert await outbox.republish() == 2
             assert await outbox.tracked(answering(Ack()))(make_delivery(1)) == Ack()
@@ -335,8 +333,7 @@ async def test_connections_that_are_ended_are_weather(database: str) -> None:
 
 
 @pytest.mark.sqlite
-async def test_a_name_that_only_looks_like_another(tmp_path: Path) -> None:
-    """Where the column takes ORDERS for orders, the record of a name that is not registered is left alone."""
+async def test_names_match_exactly_under_a_case_insensitive_collation(tmp_path: Path) -> None:
     path = tmp_path / "o.db"
     sqlite3.connect(path).close()
     tables = RecordTables(f"sqlite:///{path}")
@@ -345,7 +342,7 @@ async def test_a_name_that_only_looks_like_another(tmp_path: Path) -> None:
         connection.executescript(ddl)
         connection.cursor().execute("INSERT INTO outbox (name, payload) VALUES ('ORDERS', x'61'), ('orders', x'62')")
         connection.commit()
-    outbox, to = tables.outbox(min_age=0), Sent()
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     outbox.register("orders", to)
     async with outbox.broker.connect():
         assert await outbox.republish() == 1
@@ -354,18 +351,18 @@ async def test_a_name_that_only_looks_like_another(tmp_path: Path) -> None:
 
 @pytest.mark.sqlite
 @pytest.mark.slow
-async def test_a_file_that_others_keep_locked_is_waited_for(tmp_path: Path) -> None:
+async def test_publish_waits_for_a_locked_sqlite_file(tmp_path: Path) -> None:
     path = tmp_path / "o.db"
     sqlite3.connect(path).close()
     tables = RecordTables(f"sqlite:///{path}").create()
-    outbox, to = tables.outbox(min_age=0), Sent()
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect(), trio.open_nursery() as nursery:
         other = sqlite3.connect(path, isolation_level=None)
         other.execute("BEGIN IMMEDIATE")
         nursery.start_soon(orders.publish, b"a")
         await trio.sleep(0.3)
-        assert to.letters == []
+        assert to.messages == []
         other.execute("ROLLBACK")
         other.close()
         await until(lambda: to.bodies == [b"a"])

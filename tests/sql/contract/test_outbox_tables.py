@@ -1,4 +1,4 @@
-"""The record tables of an outbox: what is refused by name, and what odd ones are served."""
+"""Outbox tables: invalid ones are refused with a reason, and unusual ones work."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from links.errors import LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table
 from settlement import Ack, Delivery
-from tests.support.outbox_fixtures import BOTH, RECORDS, RecordTables, Sent, answering, made, make_delivery
+from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, RecordTables, answering, made, make_delivery
 
 pytestmark = pytest.mark.slow
 
@@ -29,13 +29,12 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:
 
 @settings(max_examples=20, derandomize=True)
 @given(names=st.lists(st.text(min_size=1, max_size=5), unique=True, max_size=4), known=st.text(min_size=1, max_size=5))
-def test_a_name_is_registered_once(names: list[str], known: str) -> None:
-    """S-14.7, as a law: who was registered is refused again; who was not is refused everywhere else."""
+def test_a_name_must_be_registered_exactly_once(names: list[str], known: str) -> None:
     outbox = Outbox(RECORDS, SqlBroker("sqlite:///never.db"))
     for name in names:
-        outbox.register(name, Sent())
+        outbox.register(name, FakePublisher())
         with pytest.raises(ValueError, match="already registered"):
-            outbox.register(name, Sent())
+            outbox.register(name, FakePublisher())
     if known not in names:
         with pytest.raises(ValueError, match="is not registered with this outbox"):
             outbox.record_statement(known, b"")
@@ -59,13 +58,13 @@ def test_a_name_is_registered_once(names: list[str], known: str) -> None:
     ],
     ids=str,
 )
-def test_a_description_that_is_none(given: dict[str, Any], why: str) -> None:
+def test_an_invalid_table_description_is_rejected(given: dict[str, Any], why: str) -> None:
     roles: dict[str, Any] = {"table": "outbox", "id": "id", "name": "name", "payload": "payload", "sent_at": "sent_at"}
     with pytest.raises(ValueError, match=why):
         OutboxTable(**(roles | given))
 
 
-def test_arguments_that_are_none() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     broker = SqlBroker("sqlite:///never.db")
     wrong: list[tuple[type[Exception], str, Callable[[], object]]] = [
         (TypeError, "table must be an OutboxTable", lambda: Outbox(Table("t", id="id"), broker)),  # type: ignore[arg-type]
@@ -74,21 +73,21 @@ def test_arguments_that_are_none() -> None:
         (ValueError, "header must be a non-empty string", lambda: Outbox(RECORDS, broker, header="")),
     ]
     outbox = Outbox(RECORDS, broker)
-    outbox.register("orders", Sent())
+    outbox.register("orders", FakePublisher())
 
-    no: Any = object()
+    not_a_connection: Any = object()
 
-    def plain(_: Delivery[bytes]) -> None: ...
+    def synchronous(_: Delivery[bytes]) -> None: ...
 
     wrong += [
-        (ValueError, "name must be a non-empty string", lambda: outbox.register("", Sent())),
+        (ValueError, "name must be a non-empty string", lambda: outbox.register("", FakePublisher())),
         (TypeError, "to must be a Publisher", lambda: outbox.register("x", "orders")),  # type: ignore[arg-type]
-        (TypeError, "handler must be an async function", lambda: outbox.tracked(plain)),  # type: ignore[arg-type]
+        (TypeError, "handler must be an async function", lambda: outbox.tracked(synchronous)),  # type: ignore[arg-type]
         (ValueError, "name must be a non-empty string", lambda: outbox.tracked(answering(Ack()), name="")),
         (
             TypeError,
             "connection must be a sqlite3 connection, not builtins.object",
-            lambda: outbox.record(no, "orders", b""),
+            lambda: outbox.record(not_a_connection, "orders", b""),
         ),
         (ValueError, "style must be", lambda: outbox.record_statement("orders", b"", style="qmark")),  # type: ignore[arg-type]
         (ValueError, "body must be bytes or str", lambda: outbox.record_statement("orders", 3)),  # type: ignore[arg-type]
@@ -98,7 +97,7 @@ def test_arguments_that_are_none() -> None:
             call()
 
 
-WRONG: list[tuple[str | None, str, str]] = [
+UNSUITABLE: list[tuple[str | None, str, str]] = [
     ("DROP TABLE outbox", "DROP TABLE outbox", "there is no such table; create it"),
     (
         "DROP TABLE outbox; CREATE VIEW outbox AS SELECT 1 AS id",
@@ -160,18 +159,17 @@ WRONG: list[tuple[str | None, str, str]] = [
 ]
 
 
-def _wrong() -> list[Any]:
-    """Of each dialect: a statement of the table of the test, or its columns; and why it is refused."""
+def _unsuitable_tables() -> list[Any]:
+    """Return `(dialect, statement or column list that breaks the table, expected error)` parameters."""
     server = [pytest.mark.postgres, pytest.mark.servers]
     found: list[Any] = [
-        pytest.param("sqlite", lite, why, marks=pytest.mark.sqlite) for lite, _, why in WRONG if lite is not None
+        pytest.param("sqlite", lite, why, marks=pytest.mark.sqlite) for lite, _, why in UNSUITABLE if lite is not None
     ]
-    return found + [pytest.param("postgresql", text, why, marks=server) for _, text, why in WRONG]
+    return found + [pytest.param("postgresql", text, why, marks=server) for _, text, why in UNSUITABLE]
 
 
-@pytest.mark.parametrize(("tables", "text", "why"), _wrong(), indirect=["tables"])
-async def test_a_table_that_cannot_be_one_is_refused(tables: RecordTables, text: str, why: str) -> None:
-    """S-1.5: at start-up, naming table, column and the way out."""
+@pytest.mark.parametrize(("tables", "text", "why"), _unsuitable_tables(), indirect=["tables"])
+async def test_an_unsuitable_table_is_refused_with_a_reason(tables: RecordTables, text: str, why: str) -> None:
     if "{" in text:
         columns = "headers TEXT, lane TEXT, " + ("" if "processed" in text else "processed_at REAL, ")
         text = "DROP TABLE outbox; CREATE TABLE outbox (" + columns + text
@@ -184,7 +182,7 @@ async def test_a_table_that_cannot_be_one_is_refused(tables: RecordTables, text:
         )
     tables.run(*text.split("; "))
     outbox = tables.outbox()
-    outbox.register("orders", Sent())
+    outbox.register("orders", FakePublisher())
     async with outbox.broker.connect():
         with pytest.raises(LinkRefused, match=why) as raised:
             await outbox.republish()
@@ -193,8 +191,8 @@ async def test_a_table_that_cannot_be_one_is_refused(tables: RecordTables, text:
 
 @pytest.mark.sqlite
 @pytest.mark.parametrize("times", ["REAL", "INTEGER", "TEXT"])
-async def test_every_form_of_a_time_on_sqlite(tmp_path: Path, times: str) -> None:
-    """And a time that is none as its column holds it has passed: nothing waits for ever."""
+async def test_every_time_column_type_works_on_sqlite(tmp_path: Path, times: str) -> None:
+    """An invalid time counts as past, so that no record waits forever."""
     from links.sql.sqlite.times import DEFAULTS  # noqa: PLC0415
 
     path = tmp_path / "o.db"
@@ -205,27 +203,26 @@ async def test_every_form_of_a_time_on_sqlite(tmp_path: Path, times: str) -> Non
         f"{DEFAULTS[times]}, processed_at {times})"
     )
     outbox = tables.outbox(OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at"))
-    to = Sent()
+    to = FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         await orders.publish(b"a")
         assert await outbox.republish() == 0
         assert await outbox.republish(min_age=0) == 1
         for odd in ("NULL", "'yesterday'", "x'00'"):
-            tables.run(f"UPDATE outbox SET sent_at = {odd}")  # noqa: S608 -- our own
+            tables.run(f"UPDATE outbox SET sent_at = {odd}")  # noqa: S608 -- test constants
             assert await outbox.republish() == 1
             assert await outbox.republish() == 0
 
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_a_payload_of_text_or_json_on_postgresql(database: str) -> None:
-    """A body is bytes here and text there; one that is no UTF-8 is not accepted."""
+async def test_text_and_json_payloads_must_be_utf8_on_postgresql(database: str) -> None:
     tables = RecordTables(database)
     for number, kind in enumerate(("text", "jsonb")):
         table = attrs.evolve(RECORDS, table=f"outbox{number}")
         tables.create(table).run(f"ALTER TABLE outbox{number} ALTER payload TYPE {kind} USING NULL")
-        outbox, to = tables.outbox(table, min_age=0), Sent()
+        outbox, to = tables.outbox(table, min_age=0), FakePublisher()
         orders = outbox.register("orders", to)
         with psycopg.connect(database) as connection:
             outbox.record(connection, "orders", '"ä"')
@@ -239,11 +236,11 @@ async def test_a_payload_of_text_or_json_on_postgresql(database: str) -> None:
 
 @pytest.mark.postgres
 @pytest.mark.servers
-async def test_behind_a_pooler_too(pooled: str, database: str) -> None:
-    """The lock is a transaction's, so it needs no session of its own."""
+async def test_republish_works_through_a_connection_pooler(pooled: str, database: str) -> None:
+    """The lock is transaction-scoped, so it needs no dedicated session."""
     RecordTables(database).create()
     tables = RecordTables(pooled)
-    outbox, to = tables.outbox(min_age=0), Sent()
+    outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         await orders.publish(b"a")
@@ -251,10 +248,10 @@ async def test_behind_a_pooler_too(pooled: str, database: str) -> None:
 
 
 @pytest.mark.parametrize("dialect", BOTH[:2])
-async def test_a_trigger_that_ignores_a_record_is_told(
+async def test_a_record_suppressed_by_a_trigger_raises_and_is_not_sent(
     dialect: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """Nothing is sent that is not recorded. On MySQL and MariaDB a trigger cannot."""
+    """MySQL and MariaDB triggers cannot suppress an INSERT."""
     tables = made(dialect, tmp_path, request).create()
     if tables.lite:
         tables.run("CREATE TRIGGER t BEFORE INSERT ON outbox BEGIN SELECT RAISE(IGNORE); END")
@@ -263,7 +260,7 @@ async def test_a_trigger_that_ignores_a_record_is_told(
             "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'",
             "CREATE TRIGGER t BEFORE INSERT ON outbox FOR EACH ROW EXECUTE FUNCTION no()",
         )
-    outbox, to = tables.outbox(), Sent()
+    outbox, to = tables.outbox(), FakePublisher()
     orders = outbox.register("orders", to)
     async with outbox.broker.connect():
         with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
@@ -273,18 +270,18 @@ async def test_a_trigger_that_ignores_a_record_is_told(
         pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"),
     ):
         outbox.record(connection, "orders", b"a")
-    assert to.letters == []
+    assert to.messages == []
 
 
-async def test_names_of_columns_are_quoted(tables: RecordTables) -> None:
-    """A table whose every name is a word of SQL, or holds what drivers read as a parameter."""
+async def test_table_and_column_names_are_quoted(tables: RecordTables) -> None:
+    """Each name is a reserved word or looks like a driver's placeholder."""
     odd = OutboxTable(
         'or"d`er%s :x', id="select", name="from", payload="wh%(v0)s", sent_at="a:v1", processed_at="group"
     )
     tables.create(odd) if not tables.lite else tables.run(
-        *[each.replace("\n", " ") for each in _plain(tables.outbox(odd).ddl())]
+        *[each.replace("\n", " ") for each in _split_statements(tables.outbox(odd).ddl())]
     )
-    outbox, to = tables.outbox(odd, min_age=0), Sent()
+    outbox, to = tables.outbox(odd, min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
     with tables.connection() as connection:
         assert outbox.record(connection, "orders", b"a") == 1
@@ -298,6 +295,6 @@ async def test_names_of_columns_are_quoted(tables: RecordTables) -> None:
     assert to.bodies == [b"b", b"a", b"a", b"b", b"b"]
 
 
-def _plain(ddl: str) -> list[str]:
+def _split_statements(ddl: str) -> list[str]:
     lines = [line for line in ddl.splitlines() if not line.strip().startswith("--")]
     return list(filter(str.strip, "\n".join(lines).split(";")))

@@ -1,6 +1,6 @@
-"""`broker.purge`: rows that nobody needs any more are deleted, in batches, and no other."""
+"""`broker.purge` deletes old finished rows and dead letters in batches, and leaves all other rows."""
 
-# ruff: noqa: S608 -- the tests' own names
+# ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
@@ -28,47 +28,47 @@ POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
 MYSQL = [pytest.mark.mysql, pytest.mark.servers]
 
 
-class Lite:
-    """SQLite, with the calls of PostgresTables; `ago(n)` is so many seconds ago as a column holds it."""
+class Sqlite:
+    """A SQLite queue table. `ago(n)` returns the time `n` seconds ago in the format of its columns."""
 
     def __init__(self, path: Path, times: str, *, grouped: bool) -> None:
-        self.kit = Database(path, times, grouped=grouped, marks=True).create()
+        self.tables = Database(path, times, grouped=grouped, marks=True).create()
         self.times = times
 
     def ago(self, seconds: float) -> Any:
         return stored(now() - seconds, self.times)
 
     def add(self, **values: Any) -> None:
-        places = ", ".join(["?"] * len(values))
-        self.kit.run(f"INSERT INTO jobs ({', '.join(values)}) VALUES ({places})", *values.values())
+        placeholders = ", ".join(["?"] * len(values))
+        self.tables.run(f"INSERT INTO jobs ({', '.join(values)}) VALUES ({placeholders})", *values.values())
 
 
 class Postgres:
     def __init__(self, url: str, *, grouped: bool) -> None:
-        self.kit = PostgresTables(url, grouped=grouped, marks=True).create()
+        self.tables = PostgresTables(url, grouped=grouped, marks=True).create()
 
     def ago(self, seconds: float) -> Any:
-        ((moment,),) = self.kit.run("SELECT now() - make_interval(secs => %s)", seconds)
+        ((moment,),) = self.tables.run("SELECT now() - make_interval(secs => %s)", seconds)
         return moment
 
     def add(self, **values: Any) -> None:
-        self.kit.add_to("jobs", **values)
+        self.tables.add_to("jobs", **values)
 
 
 class Mysql:
     def __init__(self, url: str, *, grouped: bool, stamps: bool = False) -> None:
-        self.kit = MysqlTables(url, grouped=grouped, marks=True, stamps=stamps).create()
+        self.tables = MysqlTables(url, grouped=grouped, marks=True, stamps=stamps).create()
 
     def ago(self, seconds: float) -> Any:
-        ((moment,),) = self.kit.run("SELECT UTC_TIMESTAMP(6) - INTERVAL %s SECOND", seconds)
+        ((moment,),) = self.tables.run("SELECT UTC_TIMESTAMP(6) - INTERVAL %s SECOND", seconds)
         return moment
 
     def add(self, **values: Any) -> None:
-        self.kit.add_to("jobs", **values)
+        self.tables.add_to("jobs", **values)
 
 
-World = Lite | Postgres | Mysql
-Make = Callable[..., World]
+Backend = Sqlite | Postgres | Mysql
+BackendFactory = Callable[..., Backend]
 
 
 @pytest.fixture(
@@ -78,161 +78,157 @@ Make = Callable[..., World]
         *(pytest.param(kind, marks=MYSQL) for kind in KINDS),
     ]
 )
-def make(request: pytest.FixtureRequest, tmp_path: Path) -> Make:
-    def made(*, grouped: bool = False) -> World:
+def make(request: pytest.FixtureRequest, tmp_path: Path) -> BackendFactory:
+    def create(*, grouped: bool = False) -> Backend:
         if request.param == "postgres":
             return Postgres(request.getfixturevalue("database"), grouped=grouped)
         if request.param in KINDS:
             return Mysql(request.getfixturevalue("mysql_databases")(request.param), grouped=grouped)
-        return Lite(tmp_path / "q.db", request.param, grouped=grouped)
+        return Sqlite(tmp_path / "q.db", request.param, grouped=grouped)
 
-    return made
+    return create
 
 
 @asynccontextmanager
-async def opened(world: World) -> AsyncGenerator[SqlBroker, None]:
-    broker = world.kit.broker()
+async def opened(backend: Backend) -> AsyncGenerator[SqlBroker, None]:
+    broker = backend.tables.broker()
     async with broker.connect():
         yield broker
 
 
-def time_of(world: World) -> str:
-    if isinstance(world, Lite):
-        return world.times
-    return "timestamptz" if isinstance(world, Postgres) else "datetime(6)"
+def time_type(backend: Backend) -> str:
+    if isinstance(backend, Sqlite):
+        return backend.times
+    return "timestamptz" if isinstance(backend, Postgres) else "datetime(6)"
 
 
-def payloads(world: World) -> list[bytes]:
-    return [row["payload"] for row in world.kit.rows()]
+def payloads(backend: Backend) -> list[bytes]:
+    return [row["payload"] for row in backend.tables.rows()]
 
 
-async def test_finished_rows_go_when_they_are_old(make: Make) -> None:
-    """Those that are not finished, that are finished since, and that are leased, stay: whatever else is old of them."""
-    world = make()
-    old, young = world.ago(2 * DAY), world.ago(DAY / 2)
-    world.add(payload=b"old", processed_at=old)
-    world.add(payload=b"older", processed_at=world.ago(900 * DAY), retry_after=young)
-    world.add(payload=b"young", processed_at=young)
-    world.add(payload=b"unfinished", retry_after=old)
-    world.add(payload=b"leased", processed_at=old, locked_until=world.ago(-1000))
-    world.add(payload=b"was leased", processed_at=old, locked_until=old)
-    async with opened(world) as broker:
-        assert await broker.purge(world.kit.table(), older_than=timedelta(days=1)) == 3
-        assert payloads(world) == [b"young", b"unfinished", b"leased"]
-        assert await broker.purge(world.kit.table(), older_than=DAY) == 0
-        assert await broker.purge(world.kit.table(), older_than=0) == 1
-    assert payloads(world) == [b"unfinished", b"leased"]
+async def test_only_old_finished_rows_without_a_live_lease_are_purged(make: BackendFactory) -> None:
+    backend = make()
+    old, young = backend.ago(2 * DAY), backend.ago(DAY / 2)
+    backend.add(payload=b"old", processed_at=old)
+    backend.add(payload=b"older", processed_at=backend.ago(900 * DAY), retry_after=young)
+    backend.add(payload=b"young", processed_at=young)
+    backend.add(payload=b"unfinished", retry_after=old)
+    backend.add(payload=b"leased", processed_at=old, locked_until=backend.ago(-1000))
+    backend.add(payload=b"was leased", processed_at=old, locked_until=old)
+    async with opened(backend) as broker:
+        assert await broker.purge(backend.tables.table(), older_than=timedelta(days=1)) == 3
+        assert payloads(backend) == [b"young", b"unfinished", b"leased"]
+        assert await broker.purge(backend.tables.table(), older_than=DAY) == 0
+        assert await broker.purge(backend.tables.table(), older_than=0) == 1
+    assert payloads(backend) == [b"unfinished", b"leased"]
 
 
-async def test_what_a_queue_has_finished_is_purged(make: Make) -> None:
-    """The time is the one that a settlement writes; what is in hand stays and is settled afterwards."""
-    world = make()
+async def test_a_settled_row_is_purged_and_a_row_in_flight_is_kept(make: BackendFactory) -> None:
+    backend = make()
     for body in (b"a", b"b"):
-        world.add(payload=body)
-    async with open_link(world.kit.broker().queue(world.kit.table())) as link:
+        backend.add(payload=body)
+    async with open_link(backend.tables.broker().queue(backend.tables.table())) as link:
         first, second = await link.receive(2)
         assert await link.settle([settlement_for(first, Finish())]) == [None]
-        async with opened(world) as broker:
+        async with opened(backend) as broker:
             await trio.sleep(0.01)
-            assert await broker.purge(world.kit.table(), older_than=0.0) == 1
-        assert payloads(world) == [b"b"]
+            assert await broker.purge(backend.tables.table(), older_than=0.0) == 1
+        assert payloads(backend) == [b"b"]
         assert await link.settle([settlement_for(second, Finish())]) == [None]
 
 
-async def test_a_group_or_all_of_them(make: Make) -> None:
-    """`group` narrows it down; without one the whole table is meant."""
-    world = make(grouped=True)
+async def test_purge_covers_all_groups_unless_one_is_given(make: BackendFactory) -> None:
+    backend = make(grouped=True)
     for group in ("a", "b", "c"):
-        world.add(payload=group.encode(), grp=group, processed_at=world.ago(DAY))
-    async with opened(world) as broker:
-        assert await broker.purge(world.kit.table(), older_than=1.0, group="b") == 1
-        assert payloads(world) == [b"a", b"c"]
-        assert await broker.purge(world.kit.table(), older_than=1.0) == 2
+        backend.add(payload=group.encode(), grp=group, processed_at=backend.ago(DAY))
+    async with opened(backend) as broker:
+        assert await broker.purge(backend.tables.table(), older_than=1.0, group="b") == 1
+        assert payloads(backend) == [b"a", b"c"]
+        assert await broker.purge(backend.tables.table(), older_than=1.0) == 2
 
 
-async def test_many_rows_go_in_batches(make: Make) -> None:
-    """2,500 between others that stay: all of them, three transactions of 1,000 at most."""
-    world = make()
-    world.add(payload=b"first")
-    old = world.ago(DAY)
-    if isinstance(world, Lite):
-        world.kit.run(
+async def test_rows_are_deleted_in_batches_of_a_thousand(make: BackendFactory) -> None:
+    backend = make()
+    backend.add(payload=b"first")
+    old = backend.ago(DAY)
+    if isinstance(backend, Sqlite):
+        backend.tables.run(
             "WITH RECURSIVE n(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 2500) "
             "INSERT INTO jobs (payload, processed_at) SELECT CASE n WHEN 1200 THEN x'01' ELSE x'00' END, ? FROM n",
             old,
         )
-        world.kit.run("UPDATE jobs SET processed_at = NULL WHERE payload = x'01'")
+        backend.tables.run("UPDATE jobs SET processed_at = NULL WHERE payload = x'01'")
         deletions: list[tuple[Any, ...]] = []
-    elif isinstance(world, Mysql):
+    elif isinstance(backend, Mysql):
         digits = " UNION ALL ".join(f"SELECT {digit} AS d" for digit in range(10))
         tens = ", ".join(f"({digits}) AS {name}" for name in "abcd")
         number = "a.d * 1000 + b.d * 100 + c.d * 10 + d.d"
-        world.kit.run(
+        backend.tables.run(
             f"INSERT INTO jobs (payload, processed_at) SELECT IF({number} = 1200, '1', '0'), %s FROM {tens} "
             f"WHERE {number} BETWEEN 1 AND 2500 ORDER BY {number}",
             old,
         )
-        world.kit.run("UPDATE jobs SET processed_at = NULL WHERE payload = '1'")
+        backend.tables.run("UPDATE jobs SET processed_at = NULL WHERE payload = '1'")
         deletions = []
     else:
-        world.kit.run(
+        backend.tables.run(
             "INSERT INTO jobs (payload, processed_at) SELECT CASE n WHEN 1200 THEN '1' ELSE '0' END::bytea, %s "
             "FROM generate_series(1, 2500) n",
             old,
         )
-        world.kit.run("UPDATE jobs SET processed_at = NULL WHERE payload = '1'")
-        world.kit.run("CREATE TABLE gone (n bigint)")
-        world.kit.run(
+        backend.tables.run("UPDATE jobs SET processed_at = NULL WHERE payload = '1'")
+        backend.tables.run("CREATE TABLE gone (n bigint)")
+        backend.tables.run(
             "CREATE FUNCTION gone() RETURNS trigger LANGUAGE plpgsql AS "
             "$$ BEGIN INSERT INTO gone SELECT count(*) FROM o; RETURN NULL; END $$"
         )
-        world.kit.run("CREATE TRIGGER gone AFTER DELETE ON jobs REFERENCING OLD TABLE AS o EXECUTE FUNCTION gone()")
+        backend.tables.run(
+            "CREATE TRIGGER gone AFTER DELETE ON jobs REFERENCING OLD TABLE AS o EXECUTE FUNCTION gone()"
+        )
         deletions = [(1000,), (1000,), (499,)]
-    async with opened(world) as broker:
-        assert await broker.purge(world.kit.table(), older_than=1.0) == 2499
-    assert len(payloads(world)) == 2
+    async with opened(backend) as broker:
+        assert await broker.purge(backend.tables.table(), older_than=1.0) == 2499
+    assert len(payloads(backend)) == 2
     if deletions:
-        assert world.kit.run("SELECT n FROM gone ORDER BY n DESC") == deletions
+        assert backend.tables.run("SELECT n FROM gone ORDER BY n DESC") == deletions
 
 
-async def test_dead_letters_go_by_a_time_of_their_own(make: Make) -> None:
-    """Since when they are dead, and not since when they were due; what a consumer of them has leased stays."""
-    world = make()
-    kind = time_of(world)
-    world.kit.run(f"ALTER TABLE jobs ADD COLUMN died_at {kind}")
-    old = world.ago(2 * DAY)
-    world.add(payload=b"old", died_at=old, retry_after=world.ago(0))
-    world.add(payload=b"due long ago", died_at=world.ago(1), retry_after=old)
-    world.add(payload=b"leased", died_at=old, locked_until=world.ago(-1000))
-    world.add(payload=b"nobody knows")
-    async with opened(world) as broker:
-        table = world.kit.table(processed_at=None)
+async def test_dead_letters_are_purged_by_their_dead_since_column(make: BackendFactory) -> None:
+    """The due time is irrelevant, and a leased dead letter is kept."""
+    backend = make()
+    kind = time_type(backend)
+    backend.tables.run(f"ALTER TABLE jobs ADD COLUMN died_at {kind}")
+    old = backend.ago(2 * DAY)
+    backend.add(payload=b"old", died_at=old, retry_after=backend.ago(0))
+    backend.add(payload=b"due long ago", died_at=backend.ago(1), retry_after=old)
+    backend.add(payload=b"leased", died_at=old, locked_until=backend.ago(-1000))
+    backend.add(payload=b"nobody knows")
+    async with opened(backend) as broker:
+        table = backend.tables.table(processed_at=None)
         assert await broker.purge(table, older_than=DAY, dead_since="died_at") == 1
-    assert payloads(world) == [b"due long ago", b"leased", b"nobody knows"]
+    assert payloads(backend) == [b"due long ago", b"leased", b"nobody knows"]
 
 
-async def test_dead_letters_of_a_group_are_no_other_ones(make: Make) -> None:
-    """Where the table has groups, the group is said."""
-    world = make(grouped=True)
-    kind = time_of(world)
-    world.kit.run(f"ALTER TABLE jobs ADD COLUMN died_at {kind}")
+async def test_dead_since_needs_a_group_if_the_table_has_groups(make: BackendFactory) -> None:
+    backend = make(grouped=True)
+    kind = time_type(backend)
+    backend.tables.run(f"ALTER TABLE jobs ADD COLUMN died_at {kind}")
     for group in ("live", "dead"):
-        world.add(payload=group.encode(), grp=group, died_at=world.ago(DAY))
-    async with opened(world) as broker:
+        backend.add(payload=group.encode(), grp=group, died_at=backend.ago(DAY))
+    async with opened(backend) as broker:
         with pytest.raises(ValueError, match="group must be a non-empty string"):
-            await broker.purge(world.kit.table(), older_than=1.0, dead_since="died_at")
-        assert await broker.purge(world.kit.table(), older_than=1.0, dead_since="died_at", group="dead") == 1
-    assert payloads(world) == [b"live"]
+            await broker.purge(backend.tables.table(), older_than=1.0, dead_since="died_at")
+        assert await broker.purge(backend.tables.table(), older_than=1.0, dead_since="died_at", group="dead") == 1
+    assert payloads(backend) == [b"live"]
 
 
-async def test_what_cannot_be_purged_is_refused(make: Make) -> None:
-    """With the way out, and nothing deleted."""
-    world = make()
-    world.add(payload=b"x", processed_at=world.ago(DAY))
-    table: Table[bytes] = world.kit.table()
-    async with opened(world) as broker:
+async def test_an_invalid_purge_is_refused_and_deletes_nothing(make: BackendFactory) -> None:
+    backend = make()
+    backend.add(payload=b"x", processed_at=backend.ago(DAY))
+    table: Table[bytes] = backend.tables.table()
+    async with opened(backend) as broker:
         with pytest.raises(ValueError, match=r"has no processed_at column, .*dead_since="):
-            await broker.purge(world.kit.table(processed_at=None), older_than=1.0)
+            await broker.purge(backend.tables.table(processed_at=None), older_than=1.0)
         with pytest.raises(ValueError, match=r"not 'retry_after', which is the retry_after column"):
             await broker.purge(table, older_than=1.0, dead_since="retry_after")
         with pytest.raises(ValueError, match="older_than must be a finite number of seconds, 0 or more"):
@@ -243,49 +239,48 @@ async def test_what_cannot_be_purged_is_refused(make: Make) -> None:
             LinkRefused, match=r"table 'jobs' failed after deleting 0 row\(s\): .*there is no column 'died_at'"
         ):
             await broker.purge(table, older_than=1.0, dead_since="died_at")
-        world.kit.run("ALTER TABLE jobs ADD COLUMN died_at date")
+        backend.tables.run("ALTER TABLE jobs ADD COLUMN died_at date")
         with pytest.raises(LinkRefused, match=r"column 'died_at' is .*but must be"):
             await broker.purge(table, older_than=1.0, dead_since="died_at")
         with pytest.raises(LinkRefused, match="there is no such table"):
-            await broker.purge(world.kit.table("none"), older_than=1.0)
+            await broker.purge(backend.tables.table("none"), older_than=1.0)
     with pytest.raises(NotConnected):
         await broker.purge(table, older_than=1.0)
-    assert payloads(world) == [b"x"]
+    assert payloads(backend) == [b"x"]
 
 
-async def test_a_row_that_the_database_keeps(make: Make) -> None:
-    """A trigger that refuses: the batch stays whole, the error names the table; the batches before it are gone."""
-    world = make()
-    old = world.ago(DAY)
-    if isinstance(world, Lite):
-        world.kit.run(
+async def test_a_trigger_error_rolls_back_the_whole_batch(make: BackendFactory) -> None:
+    backend = make()
+    old = backend.ago(DAY)
+    if isinstance(backend, Sqlite):
+        backend.tables.run(
             "CREATE TRIGGER keep BEFORE DELETE ON jobs WHEN OLD.payload = 'keep' BEGIN SELECT RAISE(ABORT, 'kept'); END"
         )
-    elif isinstance(world, Mysql):
-        world.kit.run(
+    elif isinstance(backend, Mysql):
+        backend.tables.run(
             "CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW BEGIN IF OLD.payload = 'keep' THEN "
             "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'kept'; END IF; END"
         )
     else:
-        world.kit.run(
+        backend.tables.run(
             "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN IF OLD.payload = 'keep' THEN "
             "RAISE 'kept'; END IF; RETURN OLD; END $$"
         )
-        world.kit.run("CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION keep()")
-    world.add(payload=b"x", processed_at=old)
-    keep: Any = "keep" if isinstance(world, Lite) else b"keep"
-    world.add(payload=keep, processed_at=old)
-    async with opened(world) as broker:
+        backend.tables.run("CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION keep()")
+    backend.add(payload=b"x", processed_at=old)
+    keep: Any = "keep" if isinstance(backend, Sqlite) else b"keep"
+    backend.add(payload=keep, processed_at=old)
+    async with opened(backend) as broker:
         with pytest.raises(OperationFailed, match=r"purge of table 'jobs' failed after deleting 0 row\(s\): .*kept"):
-            await broker.purge(world.kit.table(), older_than=1.0)
-        assert len(payloads(world)) == 2
-        world.kit.run("DROP TRIGGER keep" + (" ON jobs" if isinstance(world, Postgres) else ""))
-        assert await broker.purge(world.kit.table(), older_than=1.0) == 2
+            await broker.purge(backend.tables.table(), older_than=1.0)
+        assert len(payloads(backend)) == 2
+        backend.tables.run("DROP TRIGGER keep" + (" ON jobs" if isinstance(backend, Postgres) else ""))
+        assert await broker.purge(backend.tables.table(), older_than=1.0) == 2
 
 
 @pytest.mark.sqlite
-async def test_values_and_ids_that_sqlite_alone_has(tmp_path: Path) -> None:
-    """A time in another unit is no old one; ids of every class and texts that are no UTF-8 are walked through."""
+async def test_sqlite_ids_of_any_type_are_purged_and_invalid_times_are_kept(tmp_path: Path) -> None:
+    """The ids include text that is not UTF-8. A time in another unit does not count as old."""
     database = Database(tmp_path / "q.db")
     database.run("CREATE TABLE jobs (id PRIMARY KEY, done REAL, lease REAL)")
     table = Table("jobs", id="id", locked_until="lease", processed_at="done")
@@ -300,8 +295,7 @@ async def test_values_and_ids_that_sqlite_alone_has(tmp_path: Path) -> None:
 
 
 @pytest.mark.sqlite
-async def test_a_cancelled_purge_stands_between_two_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was deleted is deleted, whole batches; the rest is there."""
+async def test_a_cancelled_purge_stops_between_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     database = Database(tmp_path / "q.db", marks=True).create()
     database.run(
         "WITH RECURSIVE n(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 3000) "
@@ -323,22 +317,20 @@ async def test_a_cancelled_purge_stands_between_two_batches(tmp_path: Path, monk
 class TestPostgres:
     pytestmark = POSTGRES
 
-    async def test_a_row_that_somebody_has_locked_is_skipped(self, database: str) -> None:
-        """Nobody is waited for; the next purge has it."""
-        world = Postgres(database, grouped=False)
+    async def test_a_locked_row_is_skipped_until_the_next_purge(self, database: str) -> None:
+        backend = Postgres(database, grouped=False)
         for body in (b"a", b"b"):
-            world.add(payload=body, processed_at=world.ago(DAY))
-        async with opened(world) as broker:
+            backend.add(payload=body, processed_at=backend.ago(DAY))
+        async with opened(backend) as broker:
             with psycopg.connect(database) as connection:
                 connection.execute("SELECT FROM jobs WHERE payload = 'a' FOR UPDATE")
                 with trio.fail_after(30):
-                    assert await broker.purge(world.kit.table(), older_than=1.0) == 1
-            assert payloads(world) == [b"a"]
-            assert await broker.purge(world.kit.table(), older_than=1.0) == 1
+                    assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
+            assert payloads(backend) == [b"a"]
+            assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
 
     @pytest.mark.parametrize("kind", ["uuid", "text", 'varchar(40) COLLATE "C"', "date"])
-    async def test_ids_of_other_types_and_odd_names(self, kind: str, database: str) -> None:
-        """Two batches and more, in the order of that type."""
+    async def test_batches_work_with_non_integer_ids_and_quoted_names(self, kind: str, database: str) -> None:
         tables = PostgresTables(database)
         tables.run(f'CREATE TABLE "o%s""d:x" ("i%d" {kind} PRIMARY KEY, "do""ne" timestamptz)')
         value = {"uuid": "gen_random_uuid()", "date": "date '2000-01-01' + n"}.get(kind, "md5(n::text)")
@@ -349,7 +341,7 @@ class TestPostgres:
             assert await broker.purge(table, older_than=3600.0) == 2100
 
     async def test_a_time_without_a_zone_is_refused(self, database: str) -> None:
-        """It would mean another time in another session."""
+        """Its meaning would depend on the session's time zone."""
         tables = PostgresTables(database)
         tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, done timestamp)")
         broker = tables.broker()
@@ -362,8 +354,7 @@ class TestMysql:
     pytestmark = MYSQL
 
     @pytest.mark.parametrize("kind", ["VARCHAR(40)", "BINARY(32)", "DECIMAL(30, 2)", "DATETIME(6)"])
-    async def test_ids_of_other_types_and_odd_names(self, kind: str, mysql_database: str) -> None:
-        """Two batches and more, in the order of that type."""
+    async def test_batches_work_with_non_integer_ids_and_quoted_names(self, kind: str, mysql_database: str) -> None:
         tables = MysqlTables(mysql_database)
         tables.run(f'CREATE TABLE `o%s"d``:x` (`i%d` {kind} PRIMARY KEY, `do"ne` DATETIME(6))')
         value = {"DECIMAL(30, 2)": "n / 4", "DATETIME(6)": "'2000-01-01' + INTERVAL n DAY"}.get(
@@ -379,8 +370,8 @@ class TestMysql:
             table = Table('o%s"d`:x', id="i%d", processed_at='do"ne')
             assert await broker.purge(table, older_than=3600.0) == 2100
 
-    async def test_a_time_of_the_sessions_own_zone_is_refused(self, mysql_database: str) -> None:
-        """Its default says that it is no UTC; TIMESTAMP is an instant with any default."""
+    async def test_a_datetime_in_the_session_time_zone_is_refused(self, mysql_database: str) -> None:
+        """DEFAULT NOW() shows that a DATETIME is not in UTC. A TIMESTAMP is unambiguous with any default."""
         tables = MysqlTables(mysql_database, marks=True).create()
         table = tables.table(processed_at=None)
         tables.run("ALTER TABLE jobs ADD died_at DATETIME DEFAULT NOW()")
@@ -395,15 +386,15 @@ class TestMysql:
             assert await broker.purge(table, older_than=1e300, dead_since="died_at") == 0
             assert await broker.purge(table, older_than=DAY, dead_since="died_at") == 1
 
-    async def test_a_row_that_somebody_has_locked_is_skipped(self, mysql_database: str) -> None:
-        """Nobody is waited for, also where times are TIMESTAMP; the next purge has it."""
-        world = Mysql(mysql_database, grouped=False, stamps=True)
+    async def test_a_locked_row_is_skipped_until_the_next_purge(self, mysql_database: str) -> None:
+        """This test also covers TIMESTAMP columns."""
+        backend = Mysql(mysql_database, grouped=False, stamps=True)
         for body in (b"a", b"b"):
-            world.kit.run("INSERT INTO jobs (payload, processed_at) VALUES (%s, NOW(6) - INTERVAL 1 DAY)", body)
-        async with opened(world) as broker:
+            backend.tables.run("INSERT INTO jobs (payload, processed_at) VALUES (%s, NOW(6) - INTERVAL 1 DAY)", body)
+        async with opened(backend) as broker:
             with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
                 cursor.execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
                 with trio.fail_after(30):
-                    assert await broker.purge(world.kit.table(), older_than=1.0) == 1
-                assert payloads(world) == [b"a"]
-            assert await broker.purge(world.kit.table(), older_than=1.0) == 1
+                    assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
+                assert payloads(backend) == [b"a"]
+            assert await broker.purge(backend.tables.table(), older_than=1.0) == 1

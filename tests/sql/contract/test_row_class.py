@@ -1,4 +1,4 @@
-"""Row mode into the user's own class: attrs, dataclass, msgspec Struct; on SQLite and PostgreSQL."""
+"""Row mode with an attrs class, a dataclass or a msgspec Struct, on SQLite and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ class Data:
 
 
 def struct(name: str, *fields: Any, **options: Any) -> Any:
-    """A Struct, where msgspec is installed."""
+    """Define a Struct, or skip the test if msgspec is not installed."""
     pytest.importorskip("msgspec")
-    made = import_module("msgspec").defstruct(name, list(fields), **options)
-    made.__module__ = __name__
-    return made
+    cls = import_module("msgspec").defstruct(name, list(fields), **options)
+    cls.__module__ = __name__
+    return cls
 
 
 def amounts() -> Any:
@@ -62,8 +62,8 @@ def amounts() -> Any:
 # --- the class
 
 
-def test_which_classes_there_are() -> None:
-    """Each field by its name, the argument that takes it, and whether it must be given."""
+def test_fields_of_supports_attrs_dataclasses_and_structs() -> None:
+    """Each field name maps to its argument name and whether it is required."""
     expected = {"id": ("id", True), "amount": ("amount", True), "_note": ("note", False), "tags": ("tags", False)}
     assert fields_of(Attrs) == expected
     assert fields_of(Data) == expected | {"_note": ("_note", False)}
@@ -73,15 +73,15 @@ def test_which_classes_there_are() -> None:
 
 @pytest.mark.parametrize("kind", [Attrs, Data])
 def test_a_row_becomes_an_instance(kind: type[Any]) -> None:
-    """A column that no field has is left out, a field without a column keeps its default."""
-    made = maker(kind)({"id": 1, "amount": 2.5, "_note": "x", "locked_until": None, "seen": 9})
-    assert (made, made.seen) == (kind(1, 2.5, "x"), 0)
+    """Extra columns are ignored, and a field without a column keeps its default."""
+    instance = maker(kind)({"id": 1, "amount": 2.5, "_note": "x", "locked_until": None, "seen": 9})
+    assert (instance, instance.seen) == (kind(1, 2.5, "x"), 0)
     with pytest.raises(ValueError, match="amount"):
         maker(kind)({"id": 1, "amount": -1.0})
 
 
-def test_a_struct_converts_what_a_database_holds() -> None:
-    """Columns by field name; SQLite's 0 and 1 are a bool, its texts times and UUIDs; NULL is no int."""
+def test_a_struct_converts_database_values() -> None:
+    """SQLite stores booleans as integers, and times and UUIDs as text."""
     one = uuid.uuid4()
     kind = struct("All", ("id", uuid.UUID), ("paid", bool), ("at", dt.datetime), ("sum_of", Decimal), rename="camel")
     row = {"id": str(one), "paid": 1, "at": "2026-11-30T12:00:00Z", "sum_of": "1.50", "other": object()}
@@ -93,8 +93,7 @@ def test_a_struct_converts_what_a_database_holds() -> None:
 
 
 @pytest.mark.parametrize("row", [dict, int, "Order", Attrs(1, 1.0), None.__class__], ids=str)
-def test_another_class_is_refused(row: Any) -> None:
-    """When the table is described; the way out is a decoder."""
+def test_an_unsupported_row_class_is_rejected(row: Any) -> None:
     with pytest.raises(ValueError, match=r"row must be an attrs class, a dataclass or a msgspec.Struct, not .*decode"):
         Table("orders", id="id", row=row)
 
@@ -109,8 +108,8 @@ class Unfinished(Abstract):
     id: int
 
 
-def test_a_class_that_no_row_becomes_is_refused() -> None:
-    """Else each row would be a decode failure, and dropped: an abstract class, and a Struct that is an array."""
+def test_abstract_classes_and_array_like_structs_are_rejected() -> None:
+    """Otherwise every row would fail to decode and be dropped."""
     abstract: Any = Unfinished
     with pytest.raises(ValueError, match=r"Unfinished.* is abstract"):
         Table("orders", id="id", row=abstract)
@@ -129,7 +128,7 @@ class Scaled:
 
 
 @dataclasses.dataclass(init=False)
-class Made:
+class CustomInit:
     id: int
     amount: int = 0
 
@@ -137,11 +136,10 @@ class Made:
         self.id, self.unit = id, unit
 
 
-def test_what_a_dataclass_is_called_with() -> None:
-    """An InitVar, or an argument of an __init__ of its own, is a column too: without one no row could be made."""
+def test_initvars_and_custom_init_arguments_are_read_from_columns() -> None:
     assert lacking(Scaled, ["id", "amount"]) == ["scale"]
     assert maker(Scaled)({"id": 1, "scale": 3, "amount": 2, "other": 0}) == Scaled(1, 3, 2)
-    assert (lacking(Made, ["id"]), maker(Made)({"id": 1, "unit": "g"}).unit) == (["unit"], "g")
+    assert (lacking(CustomInit, ["id"]), maker(CustomInit)({"id": 1, "unit": "g"}).unit) == (["unit"], "g")
 
 
 T = TypeVar("T")
@@ -158,8 +156,7 @@ class Triple(Pair[str]):
     third: int = 3
 
 
-def test_generics_aliases_and_what_is_inherited() -> None:
-    """By the field's name, whatever the argument is called and wherever the field comes from."""
+def test_generic_aliased_and_inherited_fields_match_by_field_name() -> None:
     assert lacking(Triple, ["id", "second"]) == ["_second"]
     assert maker(Triple)({"id": 1, "_second": "x", "third": 4}) == Triple(id=1, other="x", third=4)
     assert maker(Pair)({"id": 1, "_second": 2}) == Pair(1, 2)
@@ -169,8 +166,7 @@ def test_generics_aliases_and_what_is_inherited() -> None:
     assert maker(child)({"id": "1", "amount": "2.5", "Betrag": 9}) == child(1, 2.5)
 
 
-def test_a_payload_is_no_row() -> None:
-    """A table has one or the other."""
+def test_row_and_payload_are_mutually_exclusive() -> None:
     both: dict[str, Any] = {"payload": "body", "row": Attrs}
     with pytest.raises(ValueError, match="cannot be combined with a payload column"):
         Table("orders", id="id", **both)
@@ -179,8 +175,8 @@ def test_a_payload_is_no_row() -> None:
 # --- the queue
 
 
-class Place:
-    """A queue table `orders` with the columns id, amount, note and a lease, in one of the two databases."""
+class OrdersTable:
+    """The queue table `orders`, on SQLite or PostgreSQL."""
 
     def __init__(self, path: Path, database: str | None) -> None:
         self.url = database or f"sqlite:///{path / 'q.db'}"
@@ -202,31 +198,30 @@ class Place:
         pytest.param("postgres", marks=[pytest.mark.postgres, pytest.mark.servers]),
     ]
 )
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Place:
-    return Place(tmp_path, None if request.param == "sqlite" else request.getfixturevalue("database"))
+def orders(request: pytest.FixtureRequest, tmp_path: Path) -> OrdersTable:
+    return OrdersTable(tmp_path, None if request.param == "sqlite" else request.getfixturevalue("database"))
 
 
-async def test_the_message_is_an_instance(place: Place) -> None:
-    """S-1.2, row mode; the body is the row as JSON, as it is for a dict; the lease is empty as there."""
-    place.run("INSERT INTO orders (amount, _note) VALUES (2.5, 'x')")
+async def test_the_message_is_an_instance(orders: OrdersTable) -> None:
+    """As without a row class, the body is the row as JSON, with a null lease."""
+    orders.run("INSERT INTO orders (amount, _note) VALUES (2.5, 'x')")
     table = Table("orders", id="id", locked_until="lock", row=Attrs)
-    async with open_link(SqlBroker(place.url).queue(table)) as link:
+    async with open_link(SqlBroker(orders.url).queue(table)) as link:
         (received,) = await link.receive(1)
         assert received.unreadable is None
         assert received.delivery.message == Attrs(1, 2.5, "x")
         assert received.delivery.body == b'{"id": 1, "amount": 2.5, "_note": "x", "lock": null}'
 
 
-async def test_values_that_do_not_fit_are_a_decode_failure(place: Place) -> None:
-    """S-4.9: of that row alone; the policy answers, and the others go on."""
-    place.run("INSERT INTO orders (amount) VALUES (1), (-1), (NULL), (4)")
+async def test_invalid_values_are_a_decode_failure_of_that_row_only(orders: OrdersTable) -> None:
+    orders.run("INSERT INTO orders (amount) VALUES (1), (-1), (NULL), (4)")
     seen: list[Attrs] = []
 
     async def handler(delivery: Delivery[Attrs]) -> Outcome:
         seen.append(delivery.message)
         return Ack()
 
-    queue = SqlBroker(place.url, poll_interval=0.05).queue(Table("orders", id="id", locked_until="lock", row=Attrs))
+    queue = SqlBroker(orders.url, poll_interval=0.05).queue(Table("orders", id="id", locked_until="lock", row=Attrs))
     subscription = Subscription(queue, handler, policy=Policy(on_undecodable=Drop()))
     async with open_runtime(subscription) as runtime:
         await until(lambda: runtime.ledger("orders").acked == 2, 10)
@@ -234,10 +229,9 @@ async def test_values_that_do_not_fit_are_a_decode_failure(place: Place) -> None
     assert seen == [Attrs(1, 1.0), Attrs(4, 4.0)]
 
 
-async def test_a_field_without_a_column_is_refused(place: Place) -> None:
-    """S-12.3: at start-up, by name, with the way out; one that has a default is none."""
-    place.run("ALTER TABLE orders RENAME amount TO total")
-    queue = SqlBroker(place.url).queue(Table("orders", id="id", locked_until="lock", row=Data))
+async def test_a_required_field_without_a_column_is_refused_on_attach(orders: OrdersTable) -> None:
+    orders.run("ALTER TABLE orders RENAME amount TO total")
+    queue = SqlBroker(orders.url).queue(Table("orders", id="id", locked_until="lock", row=Data))
     with pytest.raises(
         LinkRefused,
         match=r"'orders': there is no column 'amount' for the required field of that name in Data.*id, total",
@@ -246,10 +240,9 @@ async def test_a_field_without_a_column_is_refused(place: Place) -> None:
             pass
 
 
-async def test_a_struct_of_a_row(place: Place) -> None:
-    """As the others, by msgspec's own conversion."""
-    place.run("INSERT INTO orders (amount) VALUES (2)")
+async def test_a_row_is_delivered_as_a_struct(orders: OrdersTable) -> None:
+    orders.run("INSERT INTO orders (amount) VALUES (2)")
     kind = amounts()
-    async with open_link(SqlBroker(place.url).queue(Table("orders", id="id", locked_until="lock", row=kind))) as link:
+    async with open_link(SqlBroker(orders.url).queue(Table("orders", id="id", locked_until="lock", row=kind))) as link:
         (received,) = await link.receive(1)
         assert received.delivery.message == kind(1, 2.0)

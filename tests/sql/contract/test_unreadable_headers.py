@@ -1,4 +1,4 @@
-"""Empty headers are no headers, and by default a row with unreadable headers is neither deleted nor in the way."""
+"""Empty header values mean no headers. By default, a row with unreadable headers is kept and skipped."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
 
-forms = pytest.mark.parametrize("form", FORMS)
-on_sqlite = pytest.mark.parametrize("form", [each for each in FORMS if "sqlite" in str(each.id)])
+all_variants = pytest.mark.parametrize("variant", FORMS)
+on_sqlite = pytest.mark.parametrize("variant", [each for each in FORMS if "sqlite" in str(each.id)])
 BAD = "[1]"
 
 
-def filled(form: str, request: pytest.FixtureRequest, *headers: str, size: int = 1, **shape: Any) -> Backend:
-    backend = Backend.of(form, size, request, **shape).create()
+def filled(variant: str, request: pytest.FixtureRequest, *headers: str, size: int = 1, **shape: Any) -> Backend:
+    backend = Backend.of(variant, size, request, **shape).create()
     for each in headers:
         backend.run("INSERT INTO jobs (payload, headers) VALUES (?, ?)", b"body", each)
     return backend
@@ -54,13 +54,13 @@ async def ack(delivery: Delivery[bytes]) -> Outcome:
     return Ack()
 
 
-@forms
+@all_variants
 @pytest.mark.parametrize("size", [1, 3])
 async def test_the_row_stays_unchanged_and_the_queue_goes_on(
-    form: str, size: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
+    variant: str, size: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=600)
-    backend = filled(form, request, BAD, BAD, BAD, "null", BAD, "[]", " [ ] ", size=size)
+    backend = filled(variant, request, BAD, BAD, BAD, "null", BAD, "[]", " [ ] ", size=size)
     backend.run("UPDATE jobs SET payload = NULL WHERE id = 2")  # a second defect must not get the row dropped
     before = [row for row in backend.rows() if row["id"] in {1, 2, 3, 5}]
     queue = backend.tables.broker(600).queue(
@@ -75,12 +75,12 @@ async def test_the_row_stays_unchanged_and_the_queue_goes_on(
     assert ledger().balanced
 
 
-@forms
+@all_variants
 async def test_a_repaired_row_is_delivered(
-    form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
+    variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=0.01, longest=0.01)
-    backend = filled(form, request, BAD)
+    backend = filled(variant, request, BAD)
     attempts: list[int] = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
@@ -96,9 +96,11 @@ async def test_a_repaired_row_is_delivered(
 
 @on_sqlite
 @pytest.mark.parametrize(("choice", "left", "dead"), [("drop", 0, 0), ("table", 0, 1), ("publisher", 1, 0)])
-async def test_the_policy_decides(form: str, choice: str, left: int, dead: int, request: pytest.FixtureRequest) -> None:
+async def test_the_policy_decides(
+    variant: str, choice: str, left: int, dead: int, request: pytest.FixtureRequest
+) -> None:
     """A dead-letter table gets the row whole. A publisher would lose the headers, so the row stays."""
-    backend = filled(form, request, "{broken", "null")
+    backend = filled(variant, request, "{broken", "null")
     policy = {
         "drop": Policy(on_undecodable=Drop()),
         "table": Policy(max_attempts=1, dead_letter="dead"),
@@ -110,10 +112,10 @@ async def test_the_policy_decides(form: str, choice: str, left: int, dead: int, 
     assert [row["headers"] for row in backend.rows("dead")] == ["{broken"] * dead
 
 
-@pytest.mark.parametrize("form", [*ON_POSTGRES[:2], pytest.param("sqlite lease", marks=pytest.mark.sqlite)])
-async def test_with_custom_claim_and_fetch(form: str, request: pytest.FixtureRequest) -> None:
+@pytest.mark.parametrize("variant", [*ON_POSTGRES[:2], pytest.param("sqlite lease", marks=pytest.mark.sqlite)])
+async def test_with_custom_claim_and_fetch(variant: str, request: pytest.FixtureRequest) -> None:
     """A custom claim has no list of rows to skip, and a custom fetch gives jsonb already parsed."""
-    backend = filled(form, request, BAD, "[]", "{}")
+    backend = filled(variant, request, BAD, "[]", "{}")
     claim = (
         "UPDATE jobs SET locked_until = :until, attempt = attempt + 1 WHERE id IN (SELECT id FROM jobs WHERE "
         "locked_until IS NULL OR locked_until <= :now ORDER BY id LIMIT :limit) RETURNING id"
@@ -130,10 +132,10 @@ async def test_with_custom_claim_and_fetch(form: str, request: pytest.FixtureReq
 
 @on_sqlite
 async def test_more_rows_than_can_be_tracked_do_not_spin(
-    form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
+    variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=600, most=1)
-    backend = filled(form, request, BAD, BAD)
+    backend = filled(variant, request, BAD, BAD)
     async with serving(backend, ack, queue=backend.tables.broker(600).queue(backend.table(), claim=backend.claim)):
         await until(lambda: len(reads) >= 2, 30)
         with trio.fail_after(20):
@@ -141,12 +143,12 @@ async def test_more_rows_than_can_be_tracked_do_not_spin(
     assert len(reads) == len(backend.rows()) == 2
 
 
-@pytest.mark.parametrize("form", [each for each in FORMS if "advisory" not in str(each.id)])
+@pytest.mark.parametrize("variant", [each for each in FORMS if "advisory" not in str(each.id)])
 async def test_a_fifo_group_keeps_its_order(
-    form: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
+    variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:
     skip_with(monkeypatch, first=0.01, longest=0.01)
-    backend = filled(form, request, BAD, "null", grouped=True)
+    backend = filled(variant, request, BAD, "null", grouped=True)
     backend.run("UPDATE jobs SET grp = 'g'")
     handled: list[str | None] = []
 
