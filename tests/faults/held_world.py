@@ -183,6 +183,6 @@ class HeldWorld(PinnedWorld):
         """Each was handed over, or there is a reason."""
         claims = self.claims()
         excused = Counter((key, attempt) for key, attempt, pid, last in claims if pid in self.faults.broken or last)
-        kept = sum("an attempt stays counted" in line for line in self.said)
+        kept = sum("could not restore the attempt count" in line for line in self.said)
         made = Counter((key, attempt) for key, attempt, _, _ in claims)
         self.judge_received(made, excused, kept * self.scenario.size)

@@ -33,7 +33,7 @@ __all__ = ["LeasedScenario", "LeasedWorld", "Life", "Scenario", "TableWorld", "p
 LONGEST = 120.0
 """Seconds in which the lives under a storm end, or hang."""
 
-KEPT = re.compile(r"could not let go (\d+) rows")
+KEPT = re.compile(r"could not release (\d+) row")
 """So a link says that it leaves rows leased."""
 
 

@@ -37,7 +37,7 @@ from tests.faults.table_world import LeasedScenario, LeasedWorld
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-BEHIND = re.compile(r": (\d+) verbs are said behind a claim")
+BEHIND = re.compile(r": retrying (\d+) settlement")
 """They met a lock of others', so their places have not returned yet."""
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres.py"
 

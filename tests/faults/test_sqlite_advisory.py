@@ -231,7 +231,7 @@ class World(SqliteWorld, PinnedWorld):
         claims = self.run("SELECT id, attempt, life FROM claims ORDER BY rowid")
         careless = self.faults.broken | self.faults.full
         excused = self.stolen + Counter((key, attempt) for key, attempt, life in claims if life in careless)
-        kept = sum("an attempt stays counted" in line for line in self.said)
+        kept = sum("could not restore the attempt count" in line for line in self.said)
         self.judge_received(Counter((key, attempt) for key, attempt, _ in claims), excused, kept * self.scenario.size)
 
 
