@@ -1,10 +1,11 @@
-"""The story on an `EmbeddedBroker` that tells it what it does.
+"""Record the history of a run on an instrumented `EmbeddedBroker`.
 
-The broker stamps each message that it hands out with a number, as a delivery annotation, which no copy may carry on. By
-it both sides of one hand-over are known as the same. A verb gets no answer here, so that what was written may be
-unknown, and proved is what is booked (`exact` is false). Beside the invariants of tests/faults/history.py: there are
-never more deliveries with a link than its credit, *released* is what no handler began, and the attempt is the count of
-copies, the broker's count and one.
+The broker numbers each delivery in a delivery annotation, which lets the history match the broker's view with the
+client's. A retry copy must not carry that annotation. AMQP does not acknowledge dispositions, so the result of one that
+was written may be unknown, and the ledger records only confirmed ones (`exact` is false).
+
+In addition to the invariants in history.py: a link never holds more deliveries than its credit, a delivery is released
+only if its handler never started, and the attempt is the copy count plus the broker's count plus one.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ from tests.faults.world import DEAD, QUEUE
 __all__ = ["GRAVEYARD", "AmqpHistory", "AmqpRules", "WatchedBroker", "is_sequence", "virtual_wall", "watched_broker"]
 
 GRAVEYARD = "graveyard"
-"""Where the broker puts what is rejected."""
+"""The broker's dead-letter queue for rejected messages."""
 _NAME: Final = re.compile(rb"(?:m|bad|x)[0-9]{4}")
-"""Each message has one, as its message-id; a copy has the same."""
+"""Matches the name of a message, which is also its message-id. A retry copy keeps the name."""
 _STAMP: Final = "x-opt-hand-over"
 _HEADER_CODE: Final = b"\x00\x53\x70"
 _EPOCH: Final = 1.7e9
@@ -54,11 +55,11 @@ _SAYS: Final = {State.ACCEPTED: Say.ACCEPTED, State.REJECTED: Say.REJECTED, Stat
 
 
 class AmqpRules(Rules):
-    """Of `settlement.amqp`."""
+    """The expected decisions of `settlement.amqp`."""
 
     accept, reject, back = Accepted(), Rejected(), Modified()
     counts = True
-    """The broker's count is asked for."""
+    """Whether the source uses the broker's delivery count."""
 
     def again(self, counted: bool) -> Expectation:
         if self.at_most_once:
@@ -92,18 +93,18 @@ class AmqpRules(Rules):
 
 
 class UncountedRules(AmqpRules):
-    """Where the broker's count is not asked for."""
+    """Rules for a source that ignores the broker's delivery count."""
 
     counts = False
 
 
 def is_sequence(name: bytes) -> bool:
-    """Has this message a body that the transport cannot read?"""
+    """Return whether the message has an amqp-sequence body, which the transport cannot read."""
     return name.startswith(b"bad") and name[-1] % 2 == 0
 
 
 class AmqpHistory(History):
-    """Hears a `WatchedBroker`."""
+    """Records the events of a `WatchedBroker`."""
 
     exact = False
     broker: EmbeddedBroker
@@ -111,7 +112,7 @@ class AmqpHistory(History):
     def __init__(self, *, at_most_once: bool = False) -> None:
         super().__init__(QUEUE, DEAD, at_most_once=at_most_once)
         self.bases: dict[Message, int] = {}
-        """The copies that each message counts."""
+        """The number of earlier attempts that each message carries as a retry copy."""
 
     def find(self, delivery: Delivery[Any]) -> HandOver:
         raw: bytes = delivery._handle.raw
@@ -121,7 +122,7 @@ class AmqpHistory(History):
         return self.handed[found[0]]
 
     def on_disposition(self, message: Message, disposition: Disposition | None) -> None:
-        """A client has said this."""
+        """Record a disposition from a client."""
         it = self.present[message]
         if disposition is not None and disposition.state is State.RELEASED:
             self.on_returned(message, "taken back" if it.taken_back else "released", spent=False)
@@ -139,21 +140,21 @@ class AmqpHistory(History):
         it.counted = delivery.redelivery_count is not None
         says = not it.first or it.message.raw.startswith(_HEADER_CODE)
         count = it.count if says and (it.rules.counts or is_sequence(it.name)) else None
-        self.check(delivery.redelivery_count == count, f"{delivery.redelivery_count}, and {count} is the count: {it}")
+        self.check(delivery.redelivery_count == count, f"count {delivery.redelivery_count}, expected {count}: {it}")
         base = it.attempt - 1 - (count or 0)
         known = self.bases.setdefault(it.message, base)
-        self.check(base == known, f"copies count {base}, and counted {known} before: {it}")
+        self.check(base == known, f"the copy count changed from {known} to {base}: {it}")
         if it.message not in self.copies:
-            self.check(base == 0, f"{base} copies, and it is none: {it}")
+            self.check(base == 0, f"an original message has a copy count of {base}: {it}")
         elif it.first:
             of = [each.attempt for each in self.handed if each.name == it.name and each.publishes("copy")]
-            self.check(base in of, f"a copy counts {base}, those that were copied {of}: {it}")
+            self.check(base in of, f"copy count {base} is not among the copied attempts {of}: {it}")
 
     def judge_broker(self) -> None:
         queue = self.broker.store.queue(QUEUE)
         assert (len(queue), len(queue.delayed), queue.unsettled) == (0, 0, 0), "the queue is not empty"
         rejected = Counter(each.name for each in self.handed if each.said is Say.REJECTED)
-        assert Counter(self.stored[GRAVEYARD]) == rejected, "the broker's own dead letters"
+        assert Counter(self.stored[GRAVEYARD]) == rejected, "dead letters differ from the rejected messages"
 
 
 class WatchedStore(Store):
@@ -168,7 +169,7 @@ class WatchedStore(Store):
 
 
 class WatchedBroker(EmbeddedBroker):
-    """Tells the story what it does."""
+    """An embedded broker that reports to the history."""
 
     latest: WatchedBroker
 
@@ -189,7 +190,7 @@ class WatchedBroker(EmbeddedBroker):
         super().leave(consumer, failed=failed)
 
     def end_sessions(self, peer: ServerConnection, at_most: int) -> None:
-        """End some sessions of a connection: their links are gone with them."""
+        """End up to `at_most` sessions of a connection, along with their links."""
         sessions = dict.fromkeys(link.session for link in [*peer.consumers, *peer.producers])
         for session in [*sessions][:at_most]:
             peer.engine.end(session, Condition("amqp:internal-error"))
@@ -198,7 +199,7 @@ class WatchedBroker(EmbeddedBroker):
         peer.hurry()
 
     def take_back(self, peer: ServerConnection, state: State, at_most: int) -> None:
-        """Say this of deliveries that a client holds, as RabbitMQ's consumer timeout does; the client settles them."""
+        """Set the state of deliveries that a client holds, as RabbitMQ's consumer timeout does."""
         sent = {known: pointer for pointer, (_, known) in peer.engine._reader.sent.items()}
         held = [each for consumer in peer.consumers.values() for each in consumer.unsettled.items() if each[0] in sent]
         for number, message in held[:at_most]:
@@ -218,17 +219,17 @@ class _WatchedPeer(ServerConnection):
     broker: WatchedBroker
 
     def _dispatch_events(self) -> None:
-        super()._dispatch_events()  # what came at once is one: a disposition, and behind it its credit
+        super()._dispatch_events()  # check afterwards, since a disposition and its credit arrive together
         story = self.broker.story
         for consumer in self.consumers.values():
             limit = max(each.limit for each in story.consumers)
-            # what a drain has passed over has ended for us, and goes back with the detach
+            # Deliveries skipped by a drain already have a final status and return on detach.
             held = [each for each in consumer.unsettled.values() if story.present[each].line is None]
-            story.check(len(held) <= limit, f"{len(held)} with a link, of {limit}")
+            story.check(len(held) <= limit, f"a link holds {len(held)} deliveries, the limit is {limit}")
 
 
 def _name_of(raw: bytes) -> bytes:
-    """The message's name; empty: it has none."""
+    """Return the name of the message, or empty bytes if it has none."""
     found = _NAME.search(raw)
     return b"" if found is None else found[0]
 
@@ -243,7 +244,7 @@ def _stamped(raw: bytes, number: int) -> bytes:
 
 @contextmanager
 def virtual_wall() -> Generator[None]:
-    """Inside, the wall clock is trio's: a broker's own delay runs in virtual time, too."""
+    """Make the wall clock follow trio's clock, so that broker-side delays run in virtual time."""
     wall = SimpleNamespace(time=lambda: _EPOCH + trio.current_time())
     with pytest.MonkeyPatch.context() as patch:
         for module in (links.amqp.embedded.exchange, links.amqp.link, links.amqp.publisher):
@@ -253,7 +254,7 @@ def virtual_wall() -> Generator[None]:
 
 @contextmanager
 def watched_broker() -> Generator[None]:
-    """Inside, one `WatchedBroker` works: its messages are stamped, and the wall clock is trio's."""
+    """Install the patches that a single `WatchedBroker` needs: numbered deliveries and a virtual wall clock."""
     send = AmqpPublisher.send
 
     async def sending(publisher: AmqpPublisher, letter: OutgoingMessage) -> None:

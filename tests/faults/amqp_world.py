@@ -1,4 +1,4 @@
-"""The world of AMQP: an embedded broker, cables to it that fail, and what an operator does to the broker."""
+"""The AMQP world: an embedded broker with network faults and operator actions."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ _CLOSED = Condition("amqp:unauthorized-access", "it is closed")
 
 @attrs.frozen
 class AmqpOptions:
-    """What a queue on AMQP lets a user choose, and how far away it is."""
+    """Source options and network latency."""
 
     delays: Delays = Copies()
     at_most_once: bool = False
     count: str = "broker"
     durable: bool = True
-    """Messages have a header section, so that the broker counts from the first delivery on."""
+    """Whether messages have a header section, so that the delivery count is known from the first delivery."""
     credit: int | None = None
     latency: float = 0.01
     heartbeat: float = 4.0
     longest = 30.0
-    """A pause of a handler, in seconds."""
+    """The longest time that a handler sleeps, in seconds."""
 
 
 class AmqpWorld(World):
-    """One broker, and the cables to it."""
+    """An embedded broker and the simulated connections to it."""
 
     mark = "amqp"
     faults = (
@@ -102,7 +102,7 @@ class AmqpWorld(World):
         """For `AmqpBroker(connect=…)`."""
         await trio.lowlevel.checkpoint()
         if self.down:
-            raise ConnectionBroken("nobody is there")
+            raise ConnectionBroken("the broker is down")
         cable = Cable(self.server.connect_in_memory(), self.latency)
         self.cables = [each for each in self.cables if not each.is_cut] + [cable]
         self.nursery.start_soon(cable.carry)
@@ -129,7 +129,7 @@ class AmqpWorld(World):
         return make(delays=delays, at_most_once=options.at_most_once, **rules)
 
     def put(self, name: bytes) -> None:
-        """As its publisher encodes it, but for those whose body is a sequence."""
+        """Store a message as the publisher would encode it, or with a sequence body if `is_sequence` is true."""
         raw = encode(OutgoingMessage(name, {"message-id": name}), durable=self.options.durable)
         if is_sequence(name):
             data = raw.index(b"\x00\x53\x75")
@@ -138,9 +138,9 @@ class AmqpWorld(World):
 
     async def hushed(self) -> None:
         for cable in self.cables:
-            assert cable.is_cut, "a connection is left"
+            assert cable.is_cut, "a connection is still open"
         with trio.fail_after(40.0):
-            while self.server.peers:  # the broker hears of it, at the latest by the silence
+            while self.server.peers:  # the broker notices by its idle timeout at the latest
                 await trio.sleep(0.1)
 
     @property
@@ -150,11 +150,11 @@ class AmqpWorld(World):
 
     async def until_empty(self) -> None:
         quiet = 0
-        while quiet < 30:  # and no copy follows
+        while quiet < 30:  # a retry copy may still arrive
             quiet = quiet + 1 if self.is_empty else 0
             await trio.sleep(0.1)
 
-    # --- weather
+    # --- faults
 
     def detach(self, *addresses: str) -> None:
         for peer in self.server.peers:
@@ -162,7 +162,7 @@ class AmqpWorld(World):
                 peer.detach(address, _GONE)
 
     def close_dead(self) -> None:
-        """The dead letter is refused."""
+        """Refuse links to the dead-letter queue."""
         self.server.refuse(DEAD, _CLOSED)
 
     def freeze(self, cable: Cable, name: str) -> None:
@@ -176,7 +176,7 @@ class AmqpWorld(World):
         for cable in [each for each in self.cables if not each.is_cut]:
             if name == "cut":
                 cable.cut()
-            elif name in ("freeze_out", "freeze_back"):  # for good: silence ends it
+            elif name in ("freeze_out", "freeze_back"):  # never thawed: the idle timeout ends the connection
                 self.freeze(cable, name)
         for peer in self.server.peers[:]:
             match name:
@@ -263,7 +263,7 @@ class AmqpWorld(World):
                 raise ValueError(name)
 
     def later(self, seconds: list[float], name: str) -> None:
-        """In one of so many seconds another fault follows."""
+        """Inject another fault after a delay drawn from `seconds`."""
 
         async def following(after: float) -> None:
             await trio.sleep(after)

@@ -1,7 +1,4 @@
-"""A cable between a client and a broker in this process, in virtual time: bytes take their time, stay away, are lost.
-
-What was sent and has not come through when the cable is cut never comes: it was written, and nobody has seen it.
-"""
+"""A simulated in-process network connection that can delay, stall or lose bytes in virtual time."""
 
 from __future__ import annotations
 
@@ -34,7 +31,7 @@ class Way:
 
 
 class Cable(trio.abc.Stream):
-    """The client's end, over its end of a pair of memory streams. `carry` is to be run beside it."""
+    """The client's end of the connection, wrapping a memory stream. Run `carry` in a background task."""
 
     def __init__(self, stream: trio.abc.Stream, latency: float = 0.0) -> None:
         assert isinstance(stream, trio.StapledStream)
@@ -47,7 +44,7 @@ class Cable(trio.abc.Stream):
         self._more = trio.Event()
 
     def cut(self) -> None:
-        """Both ends hear of it at once; what is under way is lost."""
+        """Close both ends immediately and discard the bytes in transit."""
         self.is_cut = True
         self._stream.send_stream.close()
         self._stream.receive_stream.close()
@@ -56,7 +53,7 @@ class Cable(trio.abc.Stream):
         self._more.set()
 
     async def carry(self) -> None:
-        """Bring what was sent to the broker, until the cable is cut."""
+        """Forward sent bytes to the broker until the cable is cut."""
         while not self.is_cut:
             if not self._under_way:
                 self._more = trio.Event()

@@ -1,6 +1,7 @@
-"""Does each fault of a weather really befall somebody? They stand between the library and its driver, and both change.
+"""Check that each fault is really injected.
 
-A fault that is ordered and fits no call is fair weather, and all seeds pass in that.
+The faults hook in between the library and its driver. If either changes, a fault may stop matching any call, and every
+seed would pass without testing it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ __all__ = ["each_of"]
 
 
 def each_of(names: Sequence[str]) -> Callable[[Mapping[int, TableWorld], str, float], Awaitable[None]]:
-    """To be run in the place of `play`: one life that meets these, one behind the other, and is judged."""
+    """Return a replacement for `play` that injects these faults in turn into one runtime and verifies the result."""
 
     async def played(worlds: Mapping[int, TableWorld], again: str, within: float) -> None:
         async with trio.open_nursery() as nursery:
@@ -28,7 +29,7 @@ def each_of(names: Sequence[str]) -> Callable[[Mapping[int, TableWorld], str, fl
 
 async def _meet(world: Any, names: Sequence[str], within: float) -> None:
     async def order() -> None:
-        await world.begun.wait()  # an attachment that fails is tried again, later each time
+        await world.begun.wait()  # faults during attach would cause ever longer backoffs
         for name in names:
             world.faults.order(name)
 

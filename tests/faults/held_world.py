@@ -1,16 +1,14 @@
-"""What the weathers of row locks and advisory locks of a server have in common: draws, probes, and the judge.
+"""Scenarios, probes and checks shared by test_postgres_locks.py and test_mysql_locks.py.
 
-Each dialect says how to ask its server (tests/faults/test_postgres_locks.py, test_weather_mysql_pinned.py). What is
-true here beyond what the judge of all tables says:
+In addition to the invariants of all queue tables:
 
-1. A row in work is held by the connection that its handler was given it by, and by nobody else: asked of the server
-   all the time. Under a row lock a row is in work once, under an advisory lock a key is.
-2. What a handler wrote is there once where its delivery was acked, never where it was not, and where that is unknown it
-   is there if the row has ended with it.
-3. Under a row lock an attempt is spent by what was booked as retried or delayed, and by nothing else; a batch is
-   settled as a whole, or none of it is, where no verb of its own was refused. Under an advisory lock each attempt was
-   handed over, or given back, or its connection ended.
-4. While there is nothing to do, no connection holds a lock or has a transaction.
+1. A row being processed is locked by the connection that claimed it, which a probe checks continuously. No two
+   handlers have the same row (row locks) or the same key (advisory locks) at once.
+2. A handler's write is committed once if its delivery was acked, and not otherwise. If the status is unknown, the
+   write is committed only together with the row's settlement.
+3. With row locks, only a retried or delayed delivery uses an attempt, and a batch is settled atomically unless one of
+   its settlements is refused. With advisory locks, each claim was delivered, was released or lost its connection.
+4. An idle connection holds no lock and has no open transaction.
 """
 
 from __future__ import annotations
@@ -32,19 +30,18 @@ from tests.faults.table_world import Happened
 __all__ = ["FORMS", "HeldScenario", "HeldWorld", "draw"]
 
 FORMS: Mapping[str, ClaimStrategy] = {"row_lock": RowLock(), "advisory": AdvisoryLock("order-{lane}")}
-"""How rows are claimed."""
 _SETTLED = (FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
 
 @attrs.frozen(kw_only=True)
 class HeldScenario(PinnedScenario):
-    """One draw."""
+    """A scenario with the name of its claim strategy."""
 
     form: str
 
 
 def draw(rng: Random, form: str, weather: Mapping[bool, Sequence[str]]) -> HeldScenario:
-    """A scenario; `weather`: what may befall it, where it is quiet, and where it is not."""
+    """Draw a scenario. `fault_choices` maps each value of `no_triggers` to the faults to draw from."""
     quiet = rng.random() < 0.5
     faults = weather[quiet]
     capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
@@ -79,36 +76,38 @@ class HeldWorld(PinnedWorld):
         super().__init__(scenario, seed, faults)
         self.keyed = scenario.form == "advisory"
 
-    # --- what each dialect has of its own
+    # --- dialect hooks
 
     def free_rows(self, works: list[Work]) -> list[Work]:
-        """Those that a stranger can lock."""
+        """Return the items whose rows another client can lock."""
         raise NotImplementedError
 
     def free_keys(self, works: list[Work]) -> list[Work]:
-        """Those whose connections do not hold their keys."""
+        """Return the items whose connections do not hold their keys."""
         raise NotImplementedError
 
     def held(self) -> Sequence[Any]:
-        """What connections of ours hold, or have open, where they have nothing to do."""
+        """Return the locks and open transactions of the library's connections."""
         raise NotImplementedError
 
     def alone(self) -> Sequence[Any]:
-        """Notes whose row has ended otherwise than by their delivery's transaction."""
+        """Return the notes that were not committed by the transaction that finished their row."""
         raise NotImplementedError
 
     def claims(self) -> Sequence[tuple[int, int, int, Any]]:
-        """Id, attempt and connection of each claim, and was it one of the last that this connection made?"""
+        """Return the id, attempt and connection of each claimed row, and whether it was in that connection's last
+        claim.
+        """
         raise NotImplementedError
 
     def settlements(self) -> Sequence[tuple[int, int, Any]]:
-        """Id and attempt of what a delivery became, and what tells the transaction that did it."""
+        """Return the row id, attempt and transaction identifier of each settlement."""
         raise NotImplementedError
 
-    # --- weather
+    # --- faults
 
     async def storm(self) -> None:
-        """As of a world; all the time the server is asked whether what is in work is held."""
+        """Inject the faults while checking that the rows being processed stay locked."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.probe)
             await super().storm()
@@ -121,22 +120,21 @@ class HeldWorld(PinnedWorld):
             works = list(self.working)
             for work in await trio.to_thread.run_sync(ask, works):
                 if work in self.working and not self.is_excused(work):
-                    self.wrong.append(f"{work} is in work, and held by nobody")
+                    self.wrong.append(f"{work} is being processed without a lock")
             await trio.sleep(0.06)
 
     async def until_done(self) -> None:
-        """As of a world; and nothing is held by connections that have nothing to do."""
+        """Wait until the queue is empty, then check that idle connections hold nothing."""
         await super().until_done()
         with trio.move_on_after(5) as bound:
             while await trio.to_thread.run_sync(self.held):
                 await trio.sleep(0.02)
         if bound.cancelled_caught:
-            self.wrong.append("locks are held, or transactions open, and nothing is in work")
+            self.wrong.append("idle connections hold locks or have open transactions")
 
-    # --- the end
+    # --- verification
 
     def judge_claims(self, total: Counter[str]) -> None:
-        """As of a world."""
         self.judge_notes()
         if self.keyed and not self.scenario.quiet:
             self.judge_attempts_of_claims()
@@ -146,17 +144,17 @@ class HeldWorld(PinnedWorld):
                 self.judge_attempts(total)
 
     def judge_notes(self) -> None:
-        """What was written stands or falls with the row, by one transaction."""
+        """Check that a handler's write commits or rolls back with the settlement of its row."""
         self.judge_works()
         here = {key for (key,) in self.run(self.here.replace("payload", "id", 1))}
         early = [(call, key) for call, key, *_ in self.run("SELECT * FROM notes") if key in here]
-        assert not early, f"notes (call, id) whose row is here: {early}"
+        assert not early, f"notes (call, id) whose row is still queued: {early}"
         if not self.scenario.quiet:
             alone = self.alone()
-            assert not alone, f"notes (call, id) whose row ended otherwise: {alone}"
+            assert not alone, f"notes (call, id) whose row was finished by another transaction: {alone}"
 
     def judge_attempts(self, total: Counter[str]) -> None:
-        """A crash spends none."""
+        """Check that only retries use an attempt; a crash does not."""
         told = "jobs" if self.scenario.quiet else "audit WHERE what = 'gone'"
         left = "" if self.scenario.quiet else self.here.replace("payload", "attempt") + " UNION ALL "
         quiet_dead = " UNION ALL SELECT attempt FROM dead" if self.scenario.quiet and not self.scenario.grouped else ""
@@ -164,23 +162,23 @@ class HeldWorld(PinnedWorld):
             f"SELECT COALESCE(sum(attempt - 1), 0) FROM ({left}SELECT attempt FROM {told}{quiet_dead}) a"  # noqa: S608
         )
         said = total["retried"] + total["delayed"]
-        assert said <= spent <= said + total["unknown"], f"{said} booked, {spent} attempts spent, {total}"
+        assert said <= spent <= said + total["unknown"], f"{said} recorded, {spent} attempts used, {total}"
 
     def judge_batches(self) -> None:
-        """One transaction for what was answered together."""
+        """Check that each batch was settled in one transaction."""
         by: dict[tuple[int, int], set[Any]] = defaultdict(set)
         if not self.scenario.quiet:
             for key, attempt, which in self.settlements():
                 by[key, attempt].add(which)
         for batch in self.batches if not self.closed else ():
             settled = {work.line in _SETTLED for work in batch}
-            assert len(settled) == 1, f"a part was settled: {batch}"
+            assert len(settled) == 1, f"only part of the batch was settled: {batch}"
             if settled == {True} and not self.scenario.quiet:
                 together = [by[int(work.delivery.id), work.delivery.attempt] for work in batch]
                 assert set.intersection(*together), f"settled by several transactions: {together}, {batch}"
 
     def judge_attempts_of_claims(self) -> None:
-        """Each was handed over, or there is a reason."""
+        """Check that each claimed row was delivered, unless a fault explains why not."""
         claims = self.claims()
         excused = Counter((key, attempt) for key, attempt, pid, last in claims if pid in self.faults.broken or last)
         kept = sum("could not restore the attempt count" in line for line in self.said)

@@ -1,4 +1,4 @@
-"""What must be true of a run at its end, on any transport: the invariants of tests/faults/history.py."""
+"""End-of-run checks of the invariants listed in history.py."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ __all__ = ["Verdict", "judge"]
 
 @attrs.frozen
 class Verdict:
-    """What a test may go on asking."""
+    """Totals for further assertions."""
 
     calls: Counter[bytes]
     """Handler calls for each message."""
     doubled: int
-    """Messages that there are too many, all together."""
+    """The number of duplicate messages."""
     vanished: int
-    """Messages that are gone (each is counted as lost)."""
+    """The number of missing messages, each of which must be recorded as lost."""
     lost: int
-    """What the books say of that."""
+    """The number of messages that the ledgers record as lost."""
 
 
 def judge(story: History) -> Verdict:
-    """Raise `AssertionError` for what does not hold."""
+    """Raise `AssertionError` if an invariant is violated."""
     assert not story.wrong, "\n".join(story.wrong)
     story.judge_broker()
     for each in story.handed:
@@ -46,34 +46,34 @@ def judge(story: History) -> Verdict:
 
 
 def _judge_ends(story: History, it: HandOver) -> None:
-    """1 and 8: the two sides of one hand-over."""
-    assert (it.said is None) == bool(it.returned), f"neither said nor back, or both: {it}"
+    """Check that the broker and the runtime agree about a delivery (invariants 1 and 8)."""
+    assert (it.said is None) == bool(it.returned), f"must be either settled or returned: {it}"
     if it.by is None:
-        assert not story.exact, f"delivered, and not taken: {it}"
-        assert it.said is None or story.at_most_once or it.taken_back, f"said, and nobody has taken it: {it}"
+        assert not story.exact, f"delivered but not received: {it}"
+        assert it.said is None or story.at_most_once or it.taken_back, f"settled but never received: {it}"
         return
     fate = it.fate
-    assert it.line is not None, f"not booked: {it}"
+    assert it.line is not None, f"no final status: {it}"
     if not it.by.size and isinstance(it.ending, Outcome | DeadLetter):
-        assert fate is not None, f"answered, and no plan was made: {it}"
+        assert fate is not None, f"no plan for the handler's result: {it}"
     if it.line in SAID:
         assert fate is not None, f"{it.line} without a plan: {it}"
         right = [(fate.line, it.rules.says(fate.verb)), *[(FinalStatus.RETRIED, Say.BACK)] * bool(fate.before)]
-        assert story.at_most_once or (it.line, it.said) in right, f"booked, and something else was said: {it}"
-        assert it.line in [line for line, _ in right], f"booked something else: {it}"
+        assert story.at_most_once or (it.line, it.said) in right, f"wrong status or settlement: {it}"
+        assert it.line in [line for line, _ in right], f"wrong final status: {it}"
     elif it.line is FinalStatus.UNKNOWN:
-        assert fate is not None, f"unknown without an order: {it}"
-        assert fate.verb is not None, f"unknown without a verb: {it}"
+        assert fate is not None, f"unknown without a plan: {it}"
+        assert fate.verb is not None, f"unknown without a settlement action: {it}"
     elif it.line is FinalStatus.SUPERSEDED:
-        assert it.taken_back or story.exact, f"superseded, and nobody took it: {it}"
-        assert it.said is None or it.taken_back, f"said, and booked as superseded: {it}"
+        assert it.taken_back or story.exact, f"superseded but not taken back: {it}"
+        assert it.said is None or it.taken_back, f"settled but recorded as superseded: {it}"
     else:
         assert it.line is (FinalStatus.REFUSED if story.at_most_once else FinalStatus.UNSETTLED), f"{it}"
-        assert it.said is None or story.at_most_once or it.taken_back, f"said, and not booked so: {it}"
+        assert it.said is None or story.at_most_once or it.taken_back, f"settled but not recorded: {it}"
 
 
 def _judge_counts(story: History) -> tuple[int, int]:
-    """2 and 3: what was published, and why; how many are too many, and how many are gone."""
+    """Check the published messages (invariants 2 and 3) and return the numbers of duplicate and missing ones."""
     doubled = vanished = 0
     for what, address in (("copy", story.queue), ("dead", story.dead)):
         due, may, keeps = Counter[bytes](), Counter[bytes](), Counter[bytes]()
@@ -95,14 +95,14 @@ def _judge_counts(story: History) -> tuple[int, int]:
                 or each.line is FinalStatus.UNKNOWN
                 or (story.at_most_once and each.line is each.fate.line)
             ):
-                may[each.name] += 1  # at most once: accepted, and the broker has not heard it
+                may[each.name] += 1  # at most once: the broker did not receive the accept
         stored, sent = Counter(story.stored[address]), story.sent[address]
         for name in dict.fromkeys([*stored, *due, *sent]):
             told = sent.get(name, "")
             excess = stored[name] - due[name] - (told == "confirmed")
-            assert stored[name] >= keeps[name], f"{name!r} was accepted for a letter to {address} that is not there"
+            assert stored[name] >= keeps[name], f"{name!r} was accepted, but its copy is missing from {address}"
             most = may[name] + story.unconfirmed[address, name] + (told == "unknown")
-            assert excess <= most, f"{name!r}: {excess} too many at {address}, {most} have a reason"
+            assert excess <= most, f"{name!r}: {excess} duplicates at {address}, only {most} explained"
             doubled += max(0, excess - (told == "unknown"))
             vanished += max(0, -excess)
     for address in story.sent.keys() - {story.queue, story.dead}:
@@ -112,20 +112,20 @@ def _judge_counts(story: History) -> tuple[int, int]:
     confirmed = {name for name, told in story.sent[story.queue].items() if told == "confirmed"}
     for published in story.published:
         came = [name for name in dict.fromkeys(story.stored[story.queue]) if name in confirmed.intersection(published)]
-        assert came == [name for name in published if name in confirmed], f"published {published}, came {came}"
+        assert came == [name for name in published if name in confirmed], f"published {published}, stored {came}"
     there = len(story.stored[story.queue]) - len(confirmed) + len(story.stored[story.dead]) * story.at_most_once
-    assert sum(each.folded.published for each in story.consumers) <= there, "copies booked that are not there"
+    assert sum(each.folded.published for each in story.consumers) <= there, "recorded copies are missing"
     return doubled, vanished
 
 
 def _judge_books(story: History, consumer: Consumer) -> None:
-    """4: they balance, and say what happened."""
+    """Check that the ledger balances and matches the history (invariant 4)."""
     ledger = story.ledgers[consumer.name]
     assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"
     assert (ledger.in_flight, ledger.waiting) == (0, 0), f"{ledger.deliveries}; {ledger.copies}"
-    assert ledger == consumer.folded, "the books are not the fold of the events"
+    assert ledger == consumer.folded, "the ledger does not match the events"
     own = [each for each in story.handed if each.by is consumer]
     assert ledger.received == len(own)
     after = [each for each in own if each.fate is not None and each.fate.after]
     assert ledger.owed == sum(each.line in (each.fate and each.fate.line, FinalStatus.UNKNOWN) for each in after)
-    assert consumer.running == 0, "a handler runs on"
+    assert consumer.running == 0, "a handler is still running"

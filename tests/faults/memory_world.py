@@ -1,4 +1,4 @@
-"""The world of memory: a broker that logs what it does, leases, and weather by plain calls."""
+"""The in-memory world: a broker with an event log, leases and synchronous fault injection."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ __all__ = ["MemoryOptions", "MemoryWorld"]
 
 @attrs.frozen
 class MemoryOptions:
-    """What a queue in memory lets a user choose."""
+    """The options of an in-memory queue."""
 
     delays: Native | Copies = Native()
     lease: float | None = None
@@ -47,16 +47,16 @@ class MemoryOptions:
 
     @property
     def longest(self) -> float:
-        """A pause of a handler, in seconds: beyond its lease, if there is one."""
+        """The longest time that a handler sleeps, in seconds. It exceeds the lease, if there is one."""
         return 60.0 if self.lease is None else 2.5 * self.lease
 
 
 class MemoryRules(Rules):
-    """Of `settlement.memory`."""
+    """The expected decisions of `settlement.memory`."""
 
     accept, reject, back = Accept(), Reject(), PutBack()
 
-    def again(self, counted: bool) -> Expectation:  # noqa: ARG002 -- everything counts here
+    def again(self, counted: bool) -> Expectation:  # noqa: ARG002 -- this broker always counts
         return Expectation(FinalStatus.RETRIED, PutBack())
 
     def later(self, delay: float, counted: bool) -> Expectation:  # noqa: ARG002
@@ -66,22 +66,21 @@ class MemoryRules(Rules):
 
 
 class MemoryHistory(History):
-    """Hears the broker's own log."""
+    """Records the entries of the broker's log."""
 
     main: MemoryBroker
 
     def __init__(self) -> None:
         super().__init__(QUEUE, DEAD)
         self.names: dict[str, bytes] = {}
-        """Of the messages in the queue, by id."""
+        """Message names by id."""
         self.hand_overs: dict[tuple[str, int], HandOver] = {}
-        """The last ones with this id and attempt."""
+        """The latest delivery for each id and attempt."""
 
     def find(self, delivery: Delivery[Any]) -> HandOver:
         return self.hand_overs[delivery.id, delivery.attempt]
 
     def hear(self, entry: Any) -> None:
-        """The log goes on."""
         if entry.queue != QUEUE:
             return
         match entry:
@@ -100,7 +99,7 @@ class MemoryHistory(History):
                 self.check(attempt == expected, f"the attempt is not {expected}: {it}")
             case Settled(_, id, verb):
                 it = self.on_said(id, MemoryRules().says(verb))
-                self.check(verb in (it.fate and it.fate.verb, PutBack()), f"{verb} was said: {it}")
+                self.check(verb in (it.fate and it.fate.verb, PutBack()), f"unexpected {verb}: {it}")
             case Returned(_, id, why, counted):
                 self.on_returned(id, why, spent=counted)
             case SettlementFailed(_, id, "refused"):
@@ -109,15 +108,15 @@ class MemoryHistory(History):
                 pass
 
     def judge_broker(self) -> None:
-        assert self.main.unsettled(QUEUE) == 0, f"in somebody's hands at the end: {self.main.held(QUEUE)}"
+        assert self.main.unsettled(QUEUE) == 0, f"still unsettled at the end: {self.main.held(QUEUE)}"
         assert self.main.log is not None
         fates = replay(each for each in self.main.log if each.queue == QUEUE)
         assert (fates.unsettled, fates.stored) == ((), ())
-        assert self.main.store(QUEUE).is_empty, "the second life did not finish"
+        assert self.main.store(QUEUE).is_empty, "the final runtime did not empty the queue"
 
 
 class Log(list[Any]):
-    """A broker's, which the story hears."""
+    """A broker log that forwards its entries to the history."""
 
     def __init__(self, story: MemoryHistory) -> None:
         super().__init__()
@@ -155,7 +154,7 @@ class WatchedPublisher(MemoryPublisher):
 
 
 class WatchedBroker(MemoryBroker):
-    """Tells the story what it stores, and has a log that does the rest."""
+    """Reports stored messages to the history. `Log` reports the other events."""
 
     def __init__(self, name: str, story: MemoryHistory, rng: Random) -> None:
         super().__init__(name, rng=rng)
@@ -243,10 +242,10 @@ class MemoryWorld(World):
     async def until_empty(self) -> None:
         await self.main.until_empty(QUEUE)
 
-    # --- weather
+    # --- faults
 
     def take_back(self, at_most: int) -> None:
-        """The other side takes back what is in hand, and says so."""
+        """Take back deliveries that are in flight and notify their links."""
         held = [(link, received) for link in self.main.store(QUEUE).links for received in link.unsettled]
         for link, received in held[:at_most]:
             assert isinstance(link, MemoryLink)
@@ -316,7 +315,7 @@ class MemoryWorld(World):
                 main.slow_extensions(QUEUE, rng.choice([0.0, 0.1, 1.0]))
             case "hanging_extensions":
                 main.slow_extensions(QUEUE, math.inf)
-            case "stuck":  # what waits behind a settlement loses its lease there
+            case "stuck":  # leases expire while deliveries wait for a slow settlement
                 self.slow_settlements(10.0)
                 main.slow_extensions(QUEUE, math.inf)
             case "slow_publishes":
@@ -341,8 +340,8 @@ class MemoryWorld(World):
         self.main.admit_connection()
         self.main.break_connects(-self.main._broken_connects)
         self.story.stolen = True
-        if self.options.lease is None:  # what a verdict left unsettled comes back with the end of its link
+        if self.options.lease is None:  # without a lease, unsettled messages return only when the link closes
             self.main.sever(QUEUE)
-        if self.hanging:  # what hangs now would hang for ever
+        if self.hanging:  # calls that are already hanging would never return
             self.main.sever_connection()
             self.foreign.sever_connection()

@@ -1,9 +1,7 @@
-"""Faults between `links.sql` and a MySQL or MariaDB, and what the database itself writes down of each row.
+"""Connection faults and audit triggers for MySQL and MariaDB.
 
-`faulty_connections` lets a connection to a watched database break before a message that writes, amid it or behind it,
-when its answer is lost; what was ordered by `Faults.order` befalls the next one that it fits. Everything else befalls
-on the server: tests/faults/mysql_world.py. A broker of ours is told from a thief by its user, one connection from
-another by its number.
+`faulty_connections` breaks a connection before, during or after a round trip that writes. Server-side faults are in
+mysql_world.py. The audit identifies the broker under test by its user name, and connections by their ids.
 """
 
 from __future__ import annotations
@@ -24,12 +22,12 @@ __all__ = ["FAULTS", "OURS", "PINNED", "QUIET", "Faults", "audit", "faulty_conne
 
 FAULTS = ("sever", "cut_amid", "lose_answer", "lose_verdict", "deadlock")
 PINNED = (*FAULTS, "kill_before_commit", "kill_behind_commit", "kill_amid")
-"""Those of forms that hold a connection: it may be killed amid what it is told."""
+"""The faults for claim strategies with a dedicated connection, which can also be killed between statements."""
 OURS = "life"
 """The user of a broker under test."""
 
 QUIET = ["CREATE TABLE notes (number INT, id BIGINT, pid BIGINT)"]
-"""Of a table without triggers, of which nothing is written down. `notes` is for handlers; `pid` as in the audit."""
+"""The schema without audit triggers. Handlers write to `notes`; `pid` is the connection id."""
 
 _TABLE = """CREATE TABLE audit (
     n BIGINT AUTO_INCREMENT PRIMARY KEY, what VARCHAR(20), id BIGINT, attempt INT, payload LONGBLOB,
@@ -40,12 +38,12 @@ _FINISHES = re.compile(r"^DELETE FROM |`processed_at` = ")
 
 
 def audit(*, grouped: bool, marks: bool, leased: bool) -> list[str]:
-    """What becomes of each row, in the test's own table: rows are only added, so nobody waits there for anybody.
+    """Return the DDL that logs each row change to an append-only table, which avoids lock contention.
 
-    `pid` is a connection's number; a thief's is 0. `until`: when a lease ends, in seconds as `at`.
+    `pid` is the connection id, or 0 for other clients. `at` and `until` (the lease expiry) are Unix times.
     """
     note = (
-        "INSERT INTO audit (what, id, attempt, payload, pid, at, until) VALUES ('{what}', {row}.id, {count}.attempt, "  # noqa: S608 -- the test's own words
+        "INSERT INTO audit (what, id, attempt, payload, pid, at, until) VALUES ('{what}', {row}.id, {count}.attempt, "  # noqa: S608 -- no external input
         f"{{row}}.payload, IF(USER() LIKE '{OURS}@%', CONNECTION_ID(), 0), UNIX_TIMESTAMP(NOW(6)), {{until}});"
     )
     told = {what: note.format(what=what, row="NEW", count="NEW", until="NULL") for what in ("gone", "buried", "freed")}
@@ -73,27 +71,27 @@ def audit(*, grouped: bool, marks: bool, leased: bool) -> list[str]:
 
 
 class Faults:
-    """What shall befall the connections to one database. Used in trio and in threads."""
+    """The pending faults for the connections to one database. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._ordered: list[str] = []
         self.happened: list[str] = []
         self.broken: set[int] = set()
-        """Connections that broke, or were rolled back: what they have claimed last may be known to nobody."""
+        """Connections that broke or were rolled back. The client may never have seen their last claim."""
 
     def order(self, name: str) -> None:
-        """Let this befall the next message that it fits."""
+        """Inject this fault into the next matching round trip."""
         with self._lock:
             self._ordered.append(name)
 
     def clear(self) -> None:
-        """Fair weather."""
+        """Discard the pending faults."""
         with self._lock:
             self._ordered.clear()
 
     def should_inject(self, name: str) -> bool:
-        """Does it happen now?"""
+        """Consume this fault and return True if it is pending."""
         with self._lock:
             if name not in self._ordered:
                 return False
@@ -103,14 +101,14 @@ class Faults:
 
 
 def _commit(texts: Sequence[str]) -> int | None:
-    """Which of these commits? Under an advisory lock one verb that stands alone before the unlocking does."""
+    """Return the index of the statement that commits. A single statement before RELEASE_LOCK autocommits."""
     if "COMMIT" in texts:
         return texts.index("COMMIT")
     return 0 if len(texts) == 2 and texts[1].startswith("DO RELEASE_LOCK") else None
 
 
 def _fatal(texts: Sequence[str], number: int, faults: Faults) -> Sequence[str]:
-    """The same statements, with the server's end of the connection among them, where that is due."""
+    """Return the statements, with a KILL inserted if such a fault is pending."""
     kill = f"KILL {number}"
     if (at := _commit(texts)) is not None:
         if faults.should_inject("kill_before_commit"):
@@ -122,7 +120,7 @@ def _fatal(texts: Sequence[str], number: int, faults: Faults) -> Sequence[str]:
 
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
-    """Inside, connections of `links.sql` to these databases, by name, have faults."""
+    """Inject faults into the connections of `links.sql` to the named databases."""
     say: Any = MysqlSession.say
     execute: Any = MysqlSession.execute
 
@@ -132,11 +130,11 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
     def lost(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
         faults.broken.add(session.server.number)
         session.close()
-        session.done = 0  # nothing was heard
+        session.done = 0  # no result was received
         return pymysql.OperationalError(2013, "the answer was lost (by the test)")
 
     def undone(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
-        """As a deadlock's victim is."""
+        """Roll back as the server does for a deadlock victim."""
         faults.broken.add(session.server.number)
         say(session, "ROLLBACK")
         session.done = 0
@@ -153,7 +151,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         number = session.server.number
         if faults.should_inject("sever"):
             shut(session, faults, socket.SHUT_RDWR)
-        elif faults.should_inject("cut_amid"):  # the server hears it, and may still be at it while others go on
+        elif faults.should_inject("cut_amid"):  # the server receives the statements and may still be running them
             shut(session, faults, socket.SHUT_RD)
         elif faults.should_inject("deadlock"):
             raise undone(session, faults)

@@ -1,4 +1,4 @@
-"""The world of the weathers on MySQL and MariaDB, whatever holds a row: its tables, what befalls it, who runs it."""
+"""The MySQL and MariaDB world, shared by all claim strategies."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.support.mysql_tables import MysqlTables
 __all__ = ["MysqlWorld", "run_worlds"]
 
 _PATIENT = "SET SESSION lock_wait_timeout = 3, innodb_lock_wait_timeout = 3, time_zone = '+00:00'"
-"""Of a stranger, who shall not wait for ever."""
+"""Keeps the test's connections from waiting indefinitely for locks."""
 
 
 class MysqlWorld(ServerWorld):
-    """A database. `leased`: its rows have a locked_until."""
+    """One database. `leased` is true if the table has a locked_until column."""
 
     leased = True
 
@@ -48,47 +48,43 @@ class MysqlWorld(ServerWorld):
         for statement in self.audit(shape):
             self.run(statement)
         self.locked = False
-        """Rows were, some time."""
+        """Whether a fault has locked rows at any time."""
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
-        """As of a world; always by one connection, since a new one is slow, and the judge blocks all other worlds."""
+        """Run a statement on a shared connection: connecting is slow, and verification blocks the other worlds."""
         with self._asking, self._asker.cursor() as cursor:
             cursor.execute(statement)
             return list(cursor.fetchall())
 
     def close(self) -> None:
-        """Ask no more."""
         self._asker.close()
 
     def prepare(self) -> None:
-        """Change the rows, before anything is written down of them."""
+        """Modify the rows before the audit triggers are installed."""
 
     def audit(self, shape: Mapping[str, bool]) -> list[str]:
-        """What is made of tables and triggers of the test's own."""
+        """Return the DDL of the audit tables and triggers."""
         return audit(**shape)
 
     def claim(self) -> ClaimStrategy:
-        """How rows are claimed."""
+        """Return the claim strategy."""
         raise NotImplementedError
 
     def queue(self) -> SqlQueue[bytes]:
-        """As of a world."""
         broker = SqlBroker(self.ours, poll_interval=0.03)
         return broker.queue(self.tables.table(), group=self.group, claim=self.claim(), limit=self.scenario.limit)
 
     def connected(self, what: str) -> str:
-        """A query for connections of ours."""
         return f"SELECT {what} FROM information_schema.PROCESSLIST WHERE DB = '{self.database}' AND USER = '{OURS}'"  # noqa: S608
 
     @contextlib.contextmanager
     def stranger(self, **more: Any) -> Generator[Any, None, None]:
-        """A cursor of somebody else, at READ COMMITTED, in autocommit where nothing else is said."""
+        """Yield a cursor on a separate connection, at READ COMMITTED and by default in autocommit mode."""
         with connect(self.tables.url, init_command=_PATIENT, **more) as connection, connection.cursor() as cursor:
             cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
             yield cursor
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         match name:
             case "sever_link":
                 self.severed += 1
@@ -103,7 +99,7 @@ class MysqlWorld(ServerWorld):
                 self.faults.order(name)
 
     def close_dead(self) -> None:
-        """Nothing becomes a dead letter any more; where others let nobody alter the table in time, it does."""
+        """Make dead-lettering fail, unless creating the trigger times out on a lock."""
         self.closed = True
         what, when = ("UPDATE ON jobs", "NEW.grp = 'dead'") if self.scenario.grouped else ("INSERT ON dead", "TRUE")
         body = f"BEGIN IF {when} THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'closed'; END IF; END"
@@ -112,7 +108,6 @@ class MysqlWorld(ServerWorld):
             cursor.execute(f"CREATE TRIGGER shut BEFORE {what} FOR EACH ROW {body}")
 
     def reopen(self) -> None:
-        """As of a world."""
         self.run("DROP TRIGGER IF EXISTS shut")
 
     def lock(self, name: str, seconds: float) -> None:
@@ -128,7 +123,7 @@ class MysqlWorld(ServerWorld):
                 self.kill("STATE LIKE 'Waiting for table%'", most=None)
 
     def kill(self, which: str, most: int | None) -> None:
-        """End connections of ours, whatever they do."""
+        """Kill the library's connections that match the condition `which`."""
         limit = "" if most is None else f" LIMIT {most}"
         found = self.run(
             f"SELECT ID FROM information_schema.PROCESSLIST WHERE DB = '{self.database}' AND USER = '{OURS}' "  # noqa: S608
@@ -137,7 +132,7 @@ class MysqlWorld(ServerWorld):
         for (number,) in found:
             self.faults.broken.add(number)
             self.faults.happened.append("killed")
-            with contextlib.suppress(pymysql.OperationalError):  # it has ended meanwhile
+            with contextlib.suppress(pymysql.OperationalError):  # already closed
                 self.run(f"KILL {number}")
 
 
@@ -148,7 +143,7 @@ def run_worlds(
     again: str,
     played: Any = play,
 ) -> None:
-    """Play these, by their seeds, each in a database of its own."""
+    """Run the scenarios, which are keyed by seed, each in a separate database."""
     with contextlib.ExitStack() as databases:
         urls = [databases.enter_context(a_database(server)) for _ in scenarios]
         worlds = {seed: made(url, each, seed) for url, (seed, each) in zip(urls, scenarios.items(), strict=True)}

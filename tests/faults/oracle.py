@@ -1,8 +1,7 @@
-"""What each answer of a handler means: rules that were typed by hand, and no code of ours.
+"""An independent model of how each handler result must be settled.
 
-They stand beside `settlement.memory`, `settlement.amqp` and `settlement.policy`, which decide the same, so that a test
-can hold what was decided, said and booked against what the handler really answered. Values are imported from there,
-never a decision. What a transport has of its own (how a retry is said) its world adds.
+It duplicates the decisions of `settlement.memory`, `settlement.amqp` and `settlement.policy` so that tests can compare
+the two. Import only values from those modules, never logic. Each world adds its transport's rules for retries.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ __all__ = ["CUT", "Call", "Cut", "Ending", "Expectation", "Rules", "Say", "is_cu
 
 
 class Cut:
-    """The handler was cancelled from around it: whatever it answered, nothing is said."""
+    """The handler was cancelled from outside, so its result must not be settled."""
 
     def __repr__(self) -> str:
-        return "cut"
+        return "interrupted"
 
 
 CUT = Cut()
@@ -32,7 +31,7 @@ Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast | Cu
 
 
 class Say(Enum):
-    """What a broker hears: two verbs that finish a message, and one that puts it back."""
+    """A settlement as the broker sees it. Two actions remove the message and one requeues it."""
 
     ACCEPTED = "accepted"
     REJECTED = "rejected"
@@ -41,40 +40,40 @@ class Say(Enum):
 
 @attrs.frozen
 class Expectation:
-    """What must become of one delivery. `before`, `after`: what is published, `copy` or `dead`; and is there a wait?"""
+    """The expected plan for a delivery. `before` and `after` are "copy", "dead" or empty."""
 
     line: FinalStatus
     verb: object
-    """None: nothing is said."""
+    """The settlement action, or None if nothing is sent."""
     before: str = ""
-    """Published in front of the verb; where that fails until a drain's end, it is put back instead."""
+    """Published before settling. If that still fails at the end of a drain, the message is requeued instead."""
     after: str = ""
     waits: bool = False
 
     def publishes(self, what: str) -> bool:
-        """Does it publish a `copy`, a `dead` letter?"""
+        """Return whether the plan publishes `what`, which is "copy" or "dead"."""
         return what in (self.before, self.after)
 
 
 @attrs.define(eq=False)
 class Call:
-    """One call of a handler, with so many deliveries, and what it really answered."""
+    """One handler call with `count` deliveries, and its result."""
 
     count: int
     result: object = None
     failure: BaseException | None = None
     cut: bool = False
-    """At its end the scope around it was cancelled: the grace was over, a lease lost, everything cancelled."""
+    """Whether an enclosing scope was cancelled (grace period over, lease lost, runtime cancelled) when it ended."""
 
 
 @attrs.frozen(kw_only=True)
 class Rules:
-    """What a subscription was told, in the test's own words."""
+    """The model's copy of a subscription's configuration."""
 
     accept: ClassVar[object]
     reject: ClassVar[object]
     back: ClassVar[object]
-    """The verbs of the transport; the last one without a delay."""
+    """The transport's action for requeueing without a delay."""
 
     cap: int | None = None
     dead: bool = False
@@ -84,17 +83,17 @@ class Rules:
     on_error: Any = None
     failures: Mapping[type[Exception], Ending] = {}
     bad: bytes | None = None
-    """How a body begins that cannot be decoded."""
+    """The prefix of undecodable bodies."""
     on_undecodable: Ending = Drop()
     limited: bool = False
-    """Is there a time limit, `within`?"""
+    """Whether the handler has a time limit (`within`)."""
 
     def undecodable(self, body: bytes) -> bool:
-        """Must no handler see this?"""
+        """Return whether the body must never reach a handler."""
         return self.bad is not None and body.startswith(self.bad)
 
     def endings(self, call: Call) -> Sequence[Ending]:
-        """What the call means, for each of its deliveries."""
+        """Return the result of the call for each of its deliveries."""
         count, result = call.count, call.result
         if call.cut:
             return [CUT] * count
@@ -111,7 +110,10 @@ class Rules:
         return result if isinstance(result, Ack | Retry | RetryAfter | Drop) else self._failed(TypeError())
 
     def _failed(self, error: BaseException) -> Ending:
-        """`Cancelled` is here that of the time limit; the groups in these tests never agree on another answer."""
+        """Apply the failure policy.
+
+        `Cancelled` here comes from the time limit. Exception groups in these tests always fall through to `on_error`.
+        """
         found = self.failures.get(type(error)) if isinstance(error, Exception) else None
         if found is None:
             found = self.on_error
@@ -121,7 +123,7 @@ class Rules:
         return ending
 
     def becomes(self, ending: Ending, attempt: int, *, counted: bool) -> Expectation:
-        """What the ending of a delivery of this attempt must become. `counted`: by the broker."""
+        """Return the expected plan. `counted` is true if the broker counts attempts."""
         last = self.cap is not None and attempt >= self.cap
         retried = isinstance(ending, Retry | RetryAfter)
         if isinstance(ending, DeadLetter) or (retried and self.dead and (last or self.cap is None)):
@@ -140,22 +142,22 @@ class Rules:
         )
 
     def again(self, counted: bool) -> Expectation:
-        """A retry below the cap."""
+        """Return the expected plan for a `Retry` below the retry limit."""
         raise NotImplementedError
 
     def later(self, delay: float, counted: bool) -> Expectation:
-        """One with a delay."""
+        """Return the expected plan for a `RetryAfter` below the retry limit."""
         raise NotImplementedError
 
     def says(self, verb: object) -> Say | None:
-        """What the broker hears of it; None: nothing."""
+        """Return the action that the broker should see, if any."""
         heard = {type(self.accept): Say.ACCEPTED, type(self.reject): Say.REJECTED, type(self.back): Say.BACK}
         return heard.get(type(verb))
 
 
 def is_cut(rules: Rules) -> bool:
-    """At the end of a handler, in its task: is the scope around it cancelled? Its own time limit is not meant."""
-    status: Any = getattr(trio.lowlevel.current_task(), "_cancel_status")  # noqa: B009 -- there is no public way
+    """Return whether the calling handler has been cancelled by anything other than its time limit."""
+    status: Any = getattr(trio.lowlevel.current_task(), "_cancel_status")  # noqa: B009 -- trio has no public API for this
     if rules.limited:
         status = status._parent
     cut: bool = status.effectively_cancelled

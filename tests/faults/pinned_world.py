@@ -1,7 +1,7 @@
-"""What the weathers of the forms that hold a row while it is in work have in common: who works on what, and notes.
+"""Handler tracking shared by the claim strategies that lock a row while it is processed.
 
-A handler may write notes by `links.sql.transaction`. Half of the tables have no trigger at all, since a settlement is
-another one then; they are judged by what is in them.
+Handlers may write to a `notes` table through `links.sql.transaction`. Half of the queue tables have no triggers,
+because the library then settles differently. Those are verified by their contents alone.
 """
 
 from __future__ import annotations
@@ -27,28 +27,26 @@ __all__ = ["PinnedScenario", "PinnedWorld", "Work"]
 
 @attrs.frozen(kw_only=True)
 class PinnedScenario(Scenario):
-    """One draw."""
+    """A scenario for row locks or advisory locks."""
 
     size: int
-    """Rows of a batch; 1: no batches."""
+    """The batch size, or 1 for single deliveries."""
     lanes: int
-    """Keys of the advisory locks."""
+    """The number of distinct advisory lock keys."""
     writes: bool
     quiet: bool
-    """There are no triggers on the table."""
 
     @property
     def most(self) -> int:
-        """As of a scenario."""
         return self.limit or self.concurrency * self.size
 
 
 @attrs.define(eq=False)
 class Work:
-    """One delivery in the hands of a handler.
+    """One delivery that was passed to a handler.
 
-    `holder`: what holds its row. `call`: its number in the notes; 0: it has written none. `spoiled`: its handler's
-    statement has failed, and that has ended the transaction.
+    `holder` identifies the owner of the lock. `call` is the number of the handler's note, or 0 if it wrote none.
+    `aborted` is true if a failed statement ended the handler transaction.
     """
 
     delivery: Delivery[bytes]
@@ -61,37 +59,36 @@ class Work:
 
 
 class PinnedWorld(TableWorld):
-    """One whose rows are held. `keyed`: by their keys, which are id modulo lanes."""
+    """A world whose rows are locked. If `keyed` is true, they are locked by key (id modulo `lanes`)."""
 
     keyed = True
 
     def __init__(self, scenario: PinnedScenario, seed: int, faults: Happened) -> None:
         super().__init__(scenario, seed, faults)
         self.works: dict[int, Work] = {}
-        """By the identity of the delivery."""
+        """Keyed by `id(delivery)`."""
         self.working: set[Work] = set()
         self.batches: list[list[Work]] = []
-        """Those that were answered."""
+        """The batches whose handler returned without being cancelled."""
         self.calls = 0
 
-    # --- what each dialect has of its own
+    # --- dialect hooks
 
     def holder_of(self, delivery: Delivery[bytes]) -> Any:
-        """What holds this one; the same for all of a batch."""
+        """Return the owner of the delivery's lock, which is the same for a whole batch."""
         raise NotImplementedError
 
     def is_excused(self, work: Work) -> bool:
-        """Has something ended its claim that its handler hears of later, or not at all?"""
+        """Return whether the claim may have ended without the handler knowing yet."""
         raise NotImplementedError
 
     async def note(self, connection: Any, work: Work) -> None:
-        """A note, on the connection that was lent; now and then that is spoiled."""
+        """Write a note in the handler transaction, and occasionally run a statement that fails."""
         raise NotImplementedError
 
     # --- handlers
 
     def subscribed(self, queue: SqlQueue[bytes], life: Life) -> AnySubscription:
-        """As of a world."""
         scenario = self.scenario
         how: dict[str, Any] = {"name": "jobs", "policy": scenario.policy, "concurrency": scenario.concurrency}
         if scenario.size == 1:
@@ -99,7 +96,7 @@ class PinnedWorld(TableWorld):
         return BatchSubscription(queue, partial(self.handle_batch, life), size=scenario.size, **how)
 
     def begin(self, life: Life, deliveries: Sequence[Delivery[bytes]]) -> list[Work]:
-        """These are in work now."""
+        """Record that a handler has started on these deliveries."""
         life.running += 1
         if life.running > self.scenario.concurrency:
             self.wrong.append(f"{life.running} handlers at once")
@@ -110,7 +107,7 @@ class PinnedWorld(TableWorld):
                 same = other.key == work.key if self.keyed else other.delivery.id == delivery.id
                 if same and not self.is_excused(other):
                     self.wrong.append(
-                        f"row {delivery.id} by {work.holder}, beside {other.delivery.id} by {other.holder}"
+                        f"row {delivery.id} ({work.holder}) overlaps with row {other.delivery.id} ({other.holder})"
                     )
             began.append(work)
             self.works[id(delivery)] = work
@@ -120,12 +117,11 @@ class PinnedWorld(TableWorld):
         return began
 
     def end(self, life: Life, works: Iterable[Work]) -> None:
-        """They are in work no more."""
+        """Record that a handler has finished."""
         life.running -= 1
         self.working.difference_update(works)
 
     async def handle_one(self, life: Life, delivery: Delivery[bytes]) -> Outcome | None:
-        """A handler."""
         works = self.begin(life, [delivery])
         try:
             if self.scenario.writes and not life.patient and self.rng.random() < 0.7:
@@ -139,7 +135,6 @@ class PinnedWorld(TableWorld):
     async def handle_batch(
         self, life: Life, deliveries: list[Delivery[bytes]]
     ) -> Outcome | Sequence[Outcome | None] | None:
-        """One of batches."""
         if len(deliveries) > self.scenario.size:
             self.wrong.append(f"a batch of {len(deliveries)}")
         works = self.begin(life, deliveries)
@@ -155,36 +150,33 @@ class PinnedWorld(TableWorld):
         return each
 
     async def write(self, work: Work) -> None:
-        """A note, in the transaction that the delivery's row ends in."""
+        """Write a note in the transaction that settles the delivery."""
         async with links.sql.transaction(work.delivery) as connection:
             self.calls += 1
             work.call = self.calls
             await self.note(connection, work)
 
     def ended(self, entry: Ended, deliveries: Iterable[Delivery[Any]]) -> None:
-        """As of a world."""
         for delivery in deliveries:
             if (work := self.works.get(id(delivery))) is not None:
                 if work.line is not None:
-                    self.wrong.append(f"{work} was booked as {entry.line}, too")
+                    self.wrong.append(f"{work} got a second final status, {entry.line}")
                 work.line = entry.line
 
-    # --- the end
+    # --- verification
 
     def gone(self, here: Counter[bytes]) -> Counter[bytes]:
-        """As of a world."""
         return Counter(self.bodies) - here if self.scenario.quiet else super().gone(here)
 
     def buried(self, dead: Counter[bytes]) -> Counter[bytes]:
-        """As of a world."""
         return dead if self.scenario.quiet else super().buried(dead)
 
     def judge_works(self) -> None:
-        """Each was booked; what was written stands or falls with the row."""
+        """Check that each delivery has a final status, and that its note was committed only with an ack."""
         assert not self.working
         notes = Counter(call for call, *_ in self.run("SELECT * FROM notes"))
         for work in self.works.values():
-            assert work.line is not None, f"{work} was booked as nothing"
+            assert work.line is not None, f"{work} has no final status"
             found = notes.pop(work.call, 0) if work.call else 0
             least, most = (
                 int(work.line is FinalStatus.ACKED),
@@ -192,4 +184,4 @@ class PinnedWorld(TableWorld):
             )
             if work.call:
                 assert least <= found <= most, f"{found} notes of {work}"
-        assert not notes, f"notes of nobody: {notes}"
+        assert not notes, f"notes without a delivery: {notes}"

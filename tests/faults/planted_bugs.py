@@ -1,4 +1,4 @@
-"""Mistakes that are planted in `actors`, for any transport: the weather must notice each."""
+"""Bugs that are patched into `actors` to show that the fault tests detect them on any transport."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def noticed(world: type[World], first: int) -> bool:
 
 
 def named(*mistakes: Mistake) -> dict[str, Mistake]:
-    """By their names."""
+    """Index the bugs by function name."""
     return {each.__name__: each for each in mistakes}
 
 
 def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
-    """A copy is owed when its original is known to be gone; where nobody knows it does not go out."""
+    """Omit the retry copy if the settlement of the original is unknown."""
     republish, ended = InFlight.republish, InFlight.ended
     orders: dict[Any, Any] = {}
 
@@ -59,7 +59,7 @@ def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
 
 
 def unknown_called_unsettled(patch: pytest.MonkeyPatch) -> None:
-    """What was with the link is said to come back for sure."""
+    """Record an interrupted settlement as unsettled instead of unknown."""
     patch.setattr(
         actors.in_flight,
         "FinalStatus",
@@ -68,7 +68,7 @@ def unknown_called_unsettled(patch: pytest.MonkeyPatch) -> None:
 
 
 def dead_letter_skipped(patch: pytest.MonkeyPatch) -> None:
-    """A dead letter that does not get through is passed over."""
+    """Treat a dead letter as published after trying for one second."""
     published = DeadLetterPublisher._publish
 
     async def publishing(steps: DeadLetterPublisher, step: Any) -> bool:
@@ -80,7 +80,7 @@ def dead_letter_skipped(patch: pytest.MonkeyPatch) -> None:
 
 
 def taken_back_and_acked(patch: pytest.MonkeyPatch) -> None:
-    """What the other side took back is booked as if it had been said."""
+    """Record a superseded delivery as acked."""
     lose = InFlight.lose
 
     def losing(hand: InFlight, line: FinalStatus, received: Any) -> bool:
@@ -90,7 +90,7 @@ def taken_back_and_acked(patch: pytest.MonkeyPatch) -> None:
 
 
 def verb_not_repeated(patch: pytest.MonkeyPatch) -> None:
-    """Of what was not applied one is forgotten: each third one."""
+    """Forget to retry every third settlement that was not applied."""
     add = SettlementRetrier.add
     added: list[object] = []
 

@@ -1,9 +1,7 @@
-"""Faults between `links.sql` and a PostgreSQL, and what the database itself writes down of each row.
+"""Connection faults and audit triggers for PostgreSQL.
 
-`faulty_connections` lets a connection to a watched database break before a statement that writes, or behind it, when
-its answer is lost; what was ordered by `Faults.order` befalls the next one that it fits. Everything else befalls on the
-server: tests/faults/test_postgres.py. A broker of ours is told from a thief by its application_name, one
-connection from another by its backend's process.
+`faulty_connections` breaks a connection before or after a statement that writes. Server-side faults are in
+postgres_world.py. The audit identifies the broker under test by its application_name, and connections by backend pid.
 """
 
 from __future__ import annotations
@@ -26,21 +24,20 @@ __all__ = ["AUDIT", "COMMITS", "FAULTS", "OURS", "PINNED", "QUIET", "Faults", "f
 
 FAULTS = ("sever", "lose_answer", "lose_verdict", "deadlock")
 PINNED = ("sever", "lose_answer", "lose_verdict", "end_before_commit", "end_behind_commit", "end_amid")
-"""Those of forms that hold a connection: the server may end it amid what it is told."""
+"""The faults for claim strategies with a dedicated connection, which can also be terminated between statements."""
 _HELD = b"WITH held"
-"""So begins a settlement, an extension or a release."""
+"""The prefix of a statement that settles, extends or releases."""
 OURS = "life"
-"""How the application_name of a broker under test begins."""
+"""The application_name prefix of a broker under test."""
 
 QUIET = """
 CREATE TABLE notes (call integer, id bigint, tx text DEFAULT pg_current_xact_id()::text);
 CREATE FUNCTION closed() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'closed'; END $$;
 """
-"""Of a table without triggers, of which nothing is written down. `notes` is for handlers; `closed` for a trigger that
-the weather makes."""
+"""The schema without audit triggers. Handlers write to `notes`; the `close_dead` fault uses `closed`."""
 
 AUDIT = (
-    QUIET  # noqa: S608 -- the test's own words
+    QUIET  # noqa: S608 -- no external input
     + """
 CREATE TABLE audit (
     what text, id bigint, attempt integer, payload bytea, tx text DEFAULT pg_current_xact_id()::text
@@ -104,7 +101,7 @@ END $$;
 CREATE TRIGGER counted AFTER UPDATE ON jobs FOR EACH STATEMENT EXECUTE FUNCTION counted();
 """
 )
-"""What becomes of each row, in the test's own tables."""
+"""Tables and triggers that log each row change."""
 
 COMMITS = """
 CREATE SEQUENCE refusals MINVALUE -9 START 1;
@@ -119,24 +116,24 @@ FOR EACH ROW EXECUTE FUNCTION refused();
 
 
 class Faults:
-    """What shall befall the connections to one database. Used in trio and in threads: each step is one of Python's."""
+    """The pending faults for the connections to one database. Threads share it through atomic list operations."""
 
     def __init__(self) -> None:
         self._ordered: list[str] = []
         self.happened: list[str] = []
         self.broken: set[int] = set()
-        """Backends whose connection broke: what they have claimed last may be known to nobody."""
+        """Backends whose connection broke. The client may never have seen their last claim."""
 
     def order(self, name: str) -> None:
-        """Let this befall the next statement that it fits."""
+        """Inject this fault into the next matching statement."""
         self._ordered.append(name)
 
     def clear(self) -> None:
-        """Fair weather."""
+        """Discard the pending faults."""
         self._ordered.clear()
 
     def should_inject(self, name: str) -> bool:
-        """Does it happen now?"""
+        """Consume this fault and return True if it is pending."""
         if name not in self._ordered:
             return False
         self._ordered.remove(name)
@@ -145,12 +142,12 @@ class Faults:
 
 
 def _writes(query: object) -> bool:
-    """A claim or a settlement of ours: each begins with what it may touch."""
+    """Return whether the query is a claim or a settlement, judging by its first CTE."""
     return isinstance(query, bytes) and query.startswith((b"WITH due", _HELD))
 
 
 _ENDS = (b"COMMIT", b"ROLLBACK")
-"""Said by themselves."""
+"""These are executed as separate statements."""
 _COMMIT = re.compile(rb"\bCOMMIT\b")
 
 
@@ -162,7 +159,7 @@ _END = b"SELECT pg_terminate_backend(pg_backend_pid())"
 
 
 def _fatal(query: bytes, faults: Faults) -> bytes:
-    """The same statements, with the server's end of the connection among them, where that is due."""
+    """Return the query, with pg_terminate_backend inserted if such a fault is pending."""
     if _commits(query):
         if faults.should_inject("end_before_commit"):
             return _COMMIT.sub(_END + b"; COMMIT", query)
@@ -177,12 +174,12 @@ def _finishes(query: bytes) -> bool:
 
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
-    """Inside, connections of `links.sql` to these databases, by name, have faults."""
+    """Inject faults into the connections of `links.sql` to the named databases."""
     execute: Any = TrioConnection.execute
     pipeline: Any = TrioConnection.pipeline
     say: Any = strings._said
     finishing: WeakKeyDictionary[TrioConnection, bool] = WeakKeyDictionary()
-    """In the pipeline of this connection, is there something that finishes?"""
+    """Whether each connection's pipeline contains a statement that finishes a row."""
 
     def breaks(connection: TrioConnection, faults: Faults, what: str) -> psycopg.OperationalError:
         faults.broken.add(connection.info.backend_pid)
@@ -200,7 +197,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
 
     async def executing(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
         faults = None if connection.closed else watched.get(connection.info.dbname)
-        if faults is not None and query in _ENDS:  # of a form that holds a connection
+        if faults is not None and query in _ENDS:  # on a dedicated connection
             return await strings.results(connection, [query.decode()])
         if faults is None or not _writes(query):
             return await execute(connection, query, *arguments, **options)
@@ -209,7 +206,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         if faults.should_inject("deadlock"):
             raise psycopg.errors.DeadlockDetected("deadlock (by the test)")
         cursor = await execute(connection, query, *arguments, **options)
-        if connection.pgconn.pipeline_status != PipelineStatus.OFF:  # nothing is answered before its end
+        if connection.pgconn.pipeline_status != PipelineStatus.OFF:  # results arrive when the pipeline ends
             finishing[connection] = _finishes(query) or finishing.get(connection, False)
             return cursor
         if faults.should_inject("lose_answer") or (_finishes(query) and faults.should_inject("lose_verdict")):
@@ -219,7 +216,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
     def saying(
         connection: TrioConnection, text: bytes, found: list[Any], heard: Callable[[bytes], None]
     ) -> Generator[Wait, Ready, None]:
-        """As the forms that hold a connection do it."""
+        """Inject faults into the multi-statement queries of dedicated connections."""
         faults = None if connection.closed else watched.get(connection.info.dbname)
         if faults is None:
             yield from say(connection, text, found, heard)
@@ -229,12 +226,12 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         pid = connection.info.backend_pid
         if faults.should_inject("lose_answer") or (_commits(text) and faults.should_inject("lose_verdict")):
             faults.broken.add(pid)
-            with suppress(psycopg.Error):  # that is lost, too
+            with suppress(psycopg.Error):  # an error reply is lost too
                 yield from say(connection, text, found, lambda _: None)
             raise breaks(connection, faults, "the answer was lost")
         told = _fatal(text, faults)
         if told != text:
-            faults.broken.add(pid)  # others know it before it is heard here
+            faults.broken.add(pid)  # other connections see the termination before this one does
         try:
             yield from say(connection, told, found, heard)
         except psycopg.Error:

@@ -1,4 +1,4 @@
-"""The world of the weathers on PostgreSQL, whatever holds a row: its tables, what befalls it, and who runs it."""
+"""The PostgreSQL world, shared by all claim strategies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["PostgresWorld", "run_worlds"]
 
 
 class PostgresWorld(ServerWorld):
-    """A database. `leased`: its rows have a locked_until."""
+    """One database. `leased` is true if the table has a locked_until column."""
 
     leased = True
 
@@ -34,34 +34,30 @@ class PostgresWorld(ServerWorld):
         self.tables.run(self.audit())
         self.lives = 0
         self.locked = False
-        """Rows were, some time."""
+        """Whether a fault has locked rows at any time."""
         self.tables.add(*self.bodies, group=self.group)
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
-        """As of a world."""
         return self.tables.run(statement)
 
     def audit(self) -> str:
-        """What is made of tables and triggers of the test's own."""
+        """Return the DDL of the audit tables and triggers."""
         return AUDIT
 
     def claim(self) -> ClaimStrategy:
-        """How rows are claimed."""
+        """Return the claim strategy."""
         raise NotImplementedError
 
     def queue(self) -> SqlQueue[bytes]:
-        """As of a world."""
         self.lives += 1
         broker = SqlBroker(f"{self.tables.url}?application_name={OURS}{self.lives}", poll_interval=0.03)
         return broker.queue(self.tables.table(), group=self.group, claim=self.claim(), limit=self.scenario.limit)
 
     def connected(self, what: str) -> str:
-        """As of a world on a server."""
         ours = f"datname = current_database() AND application_name LIKE '{OURS}%'"
-        return f"SELECT {what} FROM pg_stat_activity WHERE {ours}"  # noqa: S608 -- the test's own words
+        return f"SELECT {what} FROM pg_stat_activity WHERE {ours}"  # noqa: S608 -- no external input
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         match name:
             case "sever_link":
                 self.severed += 1
@@ -91,7 +87,7 @@ class PostgresWorld(ServerWorld):
                 self.terminate("wait_event_type = 'Lock'", most=None)
 
     def terminate(self, which: str, most: int | None) -> None:
-        """End backends of ours, whatever they do."""
+        """Terminate the library's backends that match the condition `which`."""
         for (pid,) in self.tables.run(
             "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE "  # noqa: S608
             f"'{OURS}%' AND {which} ORDER BY md5(pid::text) LIMIT {'ALL' if most is None else most}"
@@ -101,7 +97,6 @@ class PostgresWorld(ServerWorld):
             self.tables.run("SELECT pg_terminate_backend(%s)", pid)
 
     def reopen(self) -> None:
-        """As of a world."""
         self.tables.run(f"DROP TRIGGER IF EXISTS shut ON {'jobs' if self.scenario.grouped else 'dead'}")
 
 
@@ -112,7 +107,7 @@ def run_worlds(
     again: str,
     played: Any = play,
 ) -> None:
-    """Play these, by their seeds, each in a database of its own."""
+    """Run the scenarios, which are keyed by seed, each in a separate database."""
     with contextlib.ExitStack() as databases:
         urls = [databases.enter_context(a_database(server)) for _ in scenarios]
         worlds = {seed: made(url, each, seed) for url, (seed, each) in zip(urls, scenarios.items(), strict=True)}

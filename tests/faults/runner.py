@@ -1,7 +1,4 @@
-"""Plays a scenario in a world: handlers of some temper, publishers, a storm, lives that compete, and one that finishes.
-
-The same for each transport; what differs is the world's (tests/faults/world.py).
-"""
+"""Run a random scenario in any `World`: runtimes and publishers under faults, then a runtime that empties the queue."""
 
 from __future__ import annotations
 
@@ -32,16 +29,16 @@ __all__ = ["run_seed", "weather"]
 
 
 class Oops(Exception):
-    """What a handler raises."""
+    """Raised by a handler."""
 
 
 class Boom(Exception):
-    """What a block raises."""
+    """Raised in the body of `open_runtime`."""
 
 
 @attrs.frozen
 class Order:
-    """What `decode` makes of a body."""
+    """A decoded message."""
 
     body: bytes
 
@@ -53,7 +50,7 @@ def decode(body: bytes) -> Order:
 
 
 class Play:
-    """One scenario, in its world."""
+    """One run of a scenario."""
 
     def __init__(self, scenario: Scenario, world: World, rng: Random) -> None:
         self.scenario, self.world, self.rng = scenario, world, rng
@@ -65,7 +62,7 @@ class Play:
         self.filled = 0
         self.extra = 0
         self.patient = False
-        """The second life: handlers finish what is left."""
+        """True during the final runtime, whose handlers finish the remaining messages."""
         self.go = trio.Event()
 
     # --- messages
@@ -78,12 +75,12 @@ class Play:
             self.world.put(name)
 
     async def publish_the_rest(self, client: Any) -> None:
-        """A publisher of the user's, in the weather."""
+        """Publish the remaining messages as an application would, subject to faults."""
         published: list[bytes] = []
         self.story.published.append(published)
         while self.filled < len(self.names):
             name = self.names[self.filled]
-            if name.startswith(b"bad"):  # a world may have a form of its own for these
+            if name.startswith(b"bad"):  # a world may encode these specially
                 self.fill(1)
                 continue
             self.filled += 1
@@ -95,7 +92,7 @@ class Play:
     # --- subscriptions
 
     def subscription(self, client: Any) -> AnySubscription:
-        """One more, with a name of its own."""
+        """Create a subscription with a unique name."""
         scenario, buries = self.scenario, self.scenario.dead != "none"
         name = f"consumer {len(self.story.consumers) + 1}"
         source = self.world.source(client)
@@ -127,7 +124,7 @@ class Play:
         return Subscription(source, partial(self.handle_one, consumer, client), **options)
 
     def subscriptions(self, client: Any) -> list[AnySubscription]:
-        """Those of one runtime."""
+        """Create the subscriptions of one runtime."""
         return [self.subscription(client) for _ in range(self.scenario.subscriptions)]
 
     async def handle_one(self, consumer: Consumer, client: Any, delivery: Delivery[Any]) -> Outcome | None:
@@ -149,7 +146,7 @@ class Play:
         return call.result
 
     def outcome(self) -> Outcome | None:
-        """A random one."""
+        """Draw a random outcome."""
         if self.patient and self.rng.random() < 0.9:
             return Ack()
         delay = self.rng.choice([0.0, 0.5, 5.0, 100.0])
@@ -157,7 +154,7 @@ class Play:
         return self.rng.choice([*outcomes, Drop()])
 
     async def answer(self, client: Any, delivery: Delivery[Any]) -> Any:
-        """What a handler may do."""
+        """Act as a handler: sleep, publish, fail or return an outcome at random."""
         rng, scenario = self.rng, self.scenario
         if self.patient:
             return self.outcome()
@@ -173,7 +170,7 @@ class Play:
         pause = rng.choice(pauses[scenario.temper])
         act = rng.random() if scenario.temper == "wild" else 0.0
         if act > 0.97 or scenario.temper == "stubborn":
-            with suppress(trio.Cancelled):  # the handler that swallows
+            with suppress(trio.Cancelled):  # deliberately swallow the cancellation
                 await trio.sleep(pause if scenario.temper == "stubborn" and pause is not None else longest)
         elif act > 0.94:
             try:
@@ -210,10 +207,10 @@ class Play:
         finally:
             raise Oops("failed while it was cancelled")
 
-    # --- until the end
+    # --- running
 
     async def storm(self) -> None:
-        """The programme, then fair weather."""
+        """Inject the scheduled faults, then clear them."""
         if self.scenario.calm:
             return
         if not self.scenario.early:
@@ -226,7 +223,7 @@ class Play:
         self.world.calm_down()
 
     async def until_done(self, runtime: Runtime) -> None:
-        """Nothing is stored, in hand, or waiting."""
+        """Wait until no message is stored, in flight or waiting for a retry."""
         while (
             self.filled < len(self.names)
             or not self.world.is_empty
@@ -235,7 +232,7 @@ class Play:
             await trio.sleep(self.world.idle)
 
     async def __call__(self) -> Verdict:
-        """Play it to its end, let a second life in fair weather finish what is left, and judge."""
+        """Run the scenario, empty the queue with a fault-free runtime, and verify the history."""
         scenario, world = self.scenario, self.world
         with trio.move_on_after(world.long) as hanging:
             async with world.running():
@@ -253,11 +250,11 @@ class Play:
                     await self.until_done(runtime)
                 self.keep_books(again, runtime)
                 await world.hushed()
-        assert not hanging.cancelled_caught, "\n".join(["it hangs", *self.story.wrong])
+        assert not hanging.cancelled_caught, "\n".join(["the run timed out", *self.story.wrong])
         return judge(self.story)
 
     async def lives(self) -> None:
-        """The first lives, of one runtime or of two that compete."""
+        """Run one runtime, or two competing ones, under faults."""
         try:
             shares = self.scenario.runtimes > 1
             around = self.world.connected(self.scenario.close_timeout) if shares else nullcontext()
@@ -268,7 +265,7 @@ class Play:
             self.allowed(error, flat=False)
 
     async def one_life(self) -> None:
-        """One runtime until its end; what leaves it, when, and how."""
+        """Run one runtime, and check that it stops in time and raises only expected errors."""
         scenario, client = self.scenario, self.world.client()
         subscriptions = self.subscriptions(client)
         runtime: Runtime | None = None
@@ -310,12 +307,12 @@ class Play:
         assert trio.current_time() <= bound + 1e-6, f"ended {trio.current_time() - bound:g} s too late"
 
     def keep_books(self, subscriptions: list[AnySubscription], runtime: Runtime | None) -> None:
-        """As they are at the end; a runtime that did not start has empty ones."""
+        """Save the final ledgers. A runtime that did not start gets empty ones."""
         for each in subscriptions:
             self.story.ledgers[each.name] = Ledger() if runtime is None else runtime.ledger(each.name)
 
     def allowed(self, error: BaseException, *, flat: bool = True) -> None:
-        """Is this what may leave a runtime? Re-raises `Cancelled`."""
+        """Re-raise `Cancelled` and any error that the scenario does not allow a runtime to raise."""
         scenario = self.scenario
         found = [leaf for leaf in leaves(error) if not isinstance(leaf, trio.Cancelled)]
         if flat and isinstance(error, BaseExceptionGroup):
@@ -329,8 +326,9 @@ class Play:
             raise rest
 
     def in_fair_weather(self, verdict: Verdict) -> None:
-        """What is exact where nothing went wrong: a drain gives back, and proves what it has said; uncut nothing is
-        said twice.
+        """Check the stronger guarantees of a run without faults.
+
+        A drain releases unhandled messages and confirms its settlements. An uninterrupted run creates no duplicates.
         """
         scenario, story = self.scenario, self.story
         ledgers = [*story.ledgers.values()]
@@ -339,11 +337,11 @@ class Play:
         if scenario.end == "drain" and story.exact:
             for each in story.handed:
                 passed_over = each.line is FinalStatus.UNSETTLED and not each.calls and each.fate is None
-                assert not passed_over or each.returned == "given back", f"not given back by the drain: {each}"
+                assert not passed_over or each.returned == "given back", f"not released by the drain: {each}"
         if scenario.end == "natural" or (scenario.end == "drain" and scenario.close_timeout == 5.0):
             assert not [ledger.deliveries for ledger in ledgers if ledger.unknown]
         if scenario.end != "natural" or any(ledger.unsettled for ledger in ledgers):
-            return  # cut: something may have been on the wire
+            return  # interrupted, possibly with data in transit
         assert (verdict.doubled, verdict.vanished) == (0, 0)
         for ledger in ledgers:
             assert ledger.superseded == 0, ledger.deliveries
@@ -352,11 +350,11 @@ class Play:
             assert max(verdict.calls.values(), default=0) <= scenario.cap, verdict.calls
         for each in story.handed:
             if isinstance(each.notice, CapReached):
-                assert verdict.calls[each.name] == scenario.cap, f"the cap was said to be reached: {each}"
+                assert verdict.calls[each.name] == scenario.cap, f"wrong retry limit notice: {each}"
 
 
 def weather(world: type[World], seed: int, scenario: Scenario) -> tuple[Play, Verdict]:
-    """Play one, with a schedule that comes again."""
+    """Run a scenario with a reproducible schedule."""
 
     async def play() -> tuple[Play, Verdict]:
         rng = seeded_rng(seed)
@@ -368,7 +366,7 @@ def weather(world: type[World], seed: int, scenario: Scenario) -> tuple[Play, Ve
 
 
 def run_seed(world: type[World], seed: int) -> None:
-    """Draw it, play it, and judge; its failure says how to repeat it."""
+    """Draw, run and verify the scenario of a seed. A failure includes the command that reproduces it."""
     scenario = draw(seeded_rng(seed), world)
     try:
         play, verdict = weather(world, seed, scenario)
@@ -376,5 +374,5 @@ def run_seed(world: type[World], seed: int) -> None:
             play.in_fair_weather(verdict)
     except BaseException as error:
         again = f"SETTLEMENT_SEED={seed} tests/run --only {world.mark} -- tests/faults/test_{world.mark}.py"
-        error.add_note(f"{scenario}\nagain: {again}")
+        error.add_note(f"{scenario}\nreproduce with: {again}")
         raise

@@ -1,4 +1,4 @@
-"""Draws a scenario from a seed: subscriptions, handlers of some temper, weather, an end; for every transport."""
+"""Draw a random scenario for any transport: subscriptions, handler behaviour, faults and how the run ends."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ __all__ = ["Scenario", "draw"]
 
 @attrs.frozen
 class Scenario:
-    """One draw; its repr is all there is to know."""
+    """The parameters of one run, all of which appear in the repr."""
 
     options: Any
-    """Of the world."""
+    """Transport options, drawn by the world."""
     concurrency: int
     size: int
     within: float | None
     cap: int | None
     dead: str
-    """`none`, `here`, or `abroad`."""
+    """The dead-letter destination: `none`, `local` or `remote`."""
     on_error: object
     decoding: bool
     subscriptions: int
@@ -32,9 +32,9 @@ class Scenario:
     messages: int
     faults: tuple[tuple[float, str], ...]
     early: bool
-    """The weather begins before the start-up is complete."""
+    """Whether faults begin before start-up is complete."""
     temper: str
-    """Of the handlers: `brisk`, `slow`, `wild`, or `stubborn`, who answer although they were cancelled."""
+    """`fast`, `slow`, `erratic` or `stubborn` (returns an outcome despite being cancelled)."""
     end: str
     """`natural`, `drain`, `cancel`, or `crash`."""
     end_at: float
@@ -43,12 +43,10 @@ class Scenario:
 
     @property
     def calm(self) -> bool:
-        """No weather at all."""
         return not self.faults
 
 
 def draw(rng: Random, world: type[World]) -> Scenario:
-    """A scenario."""
     choice = rng.choice
     calm = rng.random() < 0.2
     span = choice(world.spans)

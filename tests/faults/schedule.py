@@ -1,4 +1,4 @@
-"""How a schedule of trio is made to come again, how large the tests here are, and a log that is read to the end."""
+"""Reproducible trio scheduling, seed selection and test sizes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ SIZE: Literal["fast", "full", "long"] = os.environ.get("SETTLEMENT_TESTS", "full
 
 
 def sized(*, fast: int, full: int, long: int) -> int:
-    """The number for this run's size."""
+    """Return the value for the size selected by SETTLEMENT_TESTS."""
     return {"fast": fast, "full": full, "long": long}[SIZE]
 
 
 def chosen(variable: str, otherwise: Sequence[int]) -> Sequence[int]:
-    """The numbers that the environment asks for (`123`, or `100-199`), else `otherwise`."""
+    """Return the numbers in an environment variable (`123` or `100-199`), or `otherwise` if it is unset."""
     asked = os.environ.get(variable)
     if not asked:
         return otherwise
@@ -48,17 +48,17 @@ def covering_seeds(draw: Callable[[random.Random], Any], *, long: int, at_once: 
 
 
 def seeded_rng(seed: int | None) -> random.Random:
-    """Dice of somebody's own."""
+    """Return an independent random number generator."""
     return random.Random(seed)  # noqa: S311 -- not a secret
 
 
 @contextmanager
 def same_schedule(seed: int) -> Generator[list[str], None, None]:
-    """Inside, `trio.run` takes the same steps each time: its dice and those of `actors` are seeded.
+    """Make `trio.run` deterministic by seeding its scheduler and the jitter of `actors`.
 
-    Log lines are formatted, so that a wrong one is an error; gives those that warn, and those for us alone.
+    Every log record is formatted, so a malformed one raises. Yields the messages logged at DEBUG, WARNING or above.
     """
-    inner: Any = trio._core._run  # there is no public way
+    inner: Any = trio._core._run  # trio has no public API for this
     before = inner._r.getstate(), inner._ALLOW_DETERMINISTIC_SCHEDULING, random.getstate()
     log = logging.getLogger("trio_settlement")
     reader, level, propagate = _Reader(), log.level, log.propagate

@@ -1,4 +1,4 @@
-"""What the worlds of databases on a server have in common: a connection that was cut off may still be at work there."""
+"""The base of worlds on a database server, where a statement can outlive its client connection."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ class ServerWorld(TableWorld):
     """A database on a server."""
 
     alive = 0
-    """Runtimes that run now."""
+    """The number of running runtimes."""
 
     def connected(self, what: str) -> str:
-        """A query for connections of ours."""
+        """Return a query that selects `what` for each of the library's connections."""
         raise NotImplementedError
 
     async def life(self, *, patient: bool = False) -> None:
-        """As of a world; behind the last one the server has nobody of ours: who was cut off may still write there."""
+        """Run a runtime. After the last one, wait for its server sessions to end, since they may still write."""
         self.alive += 1
         try:
             await super().life(patient=patient)
@@ -33,4 +33,4 @@ class ServerWorld(TableWorld):
             with trio.move_on_after(_LONGEST) as bound:
                 while await trio.to_thread.run_sync(self.run, self.connected("*")):
                     await trio.sleep(0.02)
-            assert not bound.cancelled_caught, f"there are connections: {self.run(self.connected('*'))}"
+            assert not bound.cancelled_caught, f"connections remain open: {self.run(self.connected('*'))}"

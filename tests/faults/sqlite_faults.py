@@ -1,8 +1,7 @@
-"""Faults between `links.sql` and its file: a connection that breaks before, within or after a transaction.
+"""SQLite connections that break before, during or after a transaction.
 
-`faulty_connections` lets the connections that `links.sql` opens to a watched file be `Faulty` ones. What was ordered by
-`Faults.order` befalls the next transaction that it fits. Each connection has a number, which its own triggers write
-down with each claim, so that a test can say by SELECT who holds what.
+Each connection has a number that its temporary triggers log with every claim, so a test can query which connection
+holds a row.
 """
 
 from __future__ import annotations
@@ -28,14 +27,13 @@ CREATE TEMP TRIGGER mine AFTER UPDATE OF locked_until ON jobs WHEN NEW.attempt >
 CREATE TEMP TRIGGER holding AFTER UPDATE OF locked_until ON jobs WHEN NEW.locked_until IS NOT NULL
     BEGIN INSERT OR REPLACE INTO holders VALUES (NEW.id, {life}, NEW.locked_until); END;
 """
-"""What a connection of ours writes down of leases; `claims` and `holders` are the test's own tables."""
+"""Triggers that log a connection's leases to the audit tables `claims` and `holders`."""
 COUNTED = """
 CREATE TEMP TRIGGER mine AFTER UPDATE OF attempt ON jobs WHEN NEW.attempt > OLD.attempt
     BEGIN INSERT INTO claims VALUES (NEW.id, NEW.attempt, {life}, (julianday('now') - 2440587.5) * 86400); END;
 """
-"""The same where nothing is leased."""
+"""A trigger that logs claims on a table without leases."""
 UNTOLD = ""
-"""Nothing: then the table has no trigger."""
 
 _lives = count(1)
 
@@ -47,7 +45,7 @@ def _failure(code: int, what: str) -> sqlite3.OperationalError:
 
 
 class Faults:
-    """What shall befall the connections to one file. `told`: what they write down, `LEASED`, `COUNTED` or `UNTOLD`."""
+    """The pending faults for one database file. `triggers` is `LEASED`, `COUNTED` or `NO_TRIGGERS`."""
 
     def __init__(self, told: str = LEASED) -> None:
         self.told = told
@@ -55,24 +53,24 @@ class Faults:
         self._ordered: list[str] = []
         self.happened: list[str] = []
         self.broken: set[int] = set()
-        """Connections that broke, and could not let anything go."""
+        """Connections that broke and could not release their rows."""
         self.full: set[int] = set()
-        """Connections with a transaction that failed: if it was to let go, that comes later, or when leases run out."""
+        """Connections with a failed transaction. A failed release happens later or when the leases expire."""
         self.most: dict[int, int] = {}
         """The most rows that a connection had leased at once."""
 
     def order(self, name: str) -> None:
-        """Let this befall the next transaction that it fits."""
+        """Inject this fault into the next matching transaction."""
         with self._lock:
             self._ordered.append(name)
 
     def clear(self) -> None:
-        """Fair weather."""
+        """Discard the pending faults."""
         with self._lock:
             self._ordered.clear()
 
     def should_inject(self, name: str) -> bool:
-        """Does it happen now?"""
+        """Consume this fault and return True if it is pending."""
         with self._lock:
             if name not in self._ordered:
                 return False
@@ -82,7 +80,7 @@ class Faults:
 
 
 class Faulty(SqliteSession):
-    """A connection that may break. It is one with the file as soon as it was opened, and only then does it."""
+    """A connection that can break, but only after it has been opened successfully."""
 
     faults: Faults
     life = 0
@@ -90,12 +88,12 @@ class Faulty(SqliteSession):
     _before = 0
 
     def watch(self, faults: Faults) -> None:
-        """Count what this connection claims."""
+        """Install the triggers that log this connection's claims."""
         self.faults, self.life = faults, next(_lives)
         self.executescript(faults.told.format(life=self.life))
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
-        """As SQLite does, in its weather."""
+        """Execute a statement, injecting any pending fault that matches it."""
         if sql == "BEGIN IMMEDIATE":
             if self._opened and self.faults.should_inject("sever"):
                 raise self._breaks("severed")
@@ -133,7 +131,7 @@ class Faulty(SqliteSession):
 
 @contextmanager
 def faulty_connections(files: dict[Path, Faults]) -> Generator[None, None, None]:
-    """Inside, what is opened by URI and stands in `files` is `Faulty`; the test's own connections are as they are."""
+    """Make the library's connections to `files` faulty. The test's connections use no URI and are unaffected."""
     connect: Any = sqlite3.connect
 
     def connecting(database: Any, *arguments: Any, **options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The world of the weathers on SQLite, whatever holds a row: its file, what befalls it, and who runs it."""
+"""The SQLite world, shared by all claim strategies."""
 
 from __future__ import annotations
 
@@ -42,40 +42,37 @@ END;
 
 
 class SqliteWorld(TableWorld):
-    """A file, and what was done to it. `told`: what its connections write down."""
+    """One database file. `triggers` is the script that each of the library's connections installs."""
 
     database: Database
 
     def __init__(self, path: Path, scenario: Any, seed: int, told: str) -> None:
         super().__init__(scenario, seed, Faults(told))
-        self.database = self.made(path / "weather.db")
+        self.database = self.made(path / "faults.db")
         self.database.add(*self.bodies, group=self.group)
         with contextlib.closing(Foreigner(self.database).connection) as connection:
             connection.executescript(self.audit())
 
     def made(self, path: Path) -> Database:
-        """The file."""
+        """Create the database file."""
         raise NotImplementedError
 
     def claim(self) -> ClaimStrategy:
-        """How rows are claimed."""
+        """Return the claim strategy."""
         raise NotImplementedError
 
     def audit(self) -> str:
-        """What is made of tables and triggers of the test's own."""
+        """Return the DDL of the audit tables and triggers."""
         return "".join([AUDIT, MARKED * self.scenario.marks, REGROUPED * self.scenario.grouped])
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
-        """As of a world."""
         return self.database.run(statement)
 
     def queue(self) -> SqlQueue[bytes]:
-        """As of a world."""
         scenario = self.scenario
         return self.database.queue(self.claim(), self.group, limit=scenario.limit, poll=0.03)
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         match name:
             case "sever_link":
                 self.severed += 1
@@ -93,7 +90,6 @@ class SqliteWorld(TableWorld):
                 self.faults.order(name)
 
     def reopen(self) -> None:
-        """As of a world."""
         self.database.run("DROP TRIGGER IF EXISTS shut")
 
 
@@ -104,7 +100,7 @@ def run_worlds(
     again: str,
     played: Any = play,
 ) -> None:
-    """Play these, by their seeds, each in a file of its own."""
+    """Run the scenarios, which are keyed by seed, each in a separate file."""
     worlds: dict[int, SqliteWorld] = {}
     for seed, scenario in scenarios.items():
         folder = path / str(seed)

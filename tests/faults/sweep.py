@@ -1,8 +1,8 @@
-"""A small scenario for each way a delivery can go, cut short at every step that trio's scheduler takes in it.
+"""Interrupt small scenarios at every step of trio's scheduler, in any `World`.
 
-The cut is a cancellation from outside, a drain, or a fault that the world knows. Afterwards the invariants of
-tests/faults/history.py hold, nothing but `Cancelled` has left, it has ended in time, no message is lost, and a second
-life finishes what is left. The same for each transport; what differs is the world's (tests/faults/world.py).
+The interruption is a cancellation, a drain or a fault. The runtime must stop in time, raise nothing but `Cancelled`,
+lose no message and keep the invariants in history.py. A second runtime then empties the queue. The names of scenarios
+and actions determine the schedule and the sampled steps.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Answer = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 
 
 def returning(outcome: Outcome | None, pause: float = 0.1, then: Outcome | None = None) -> Answer:
-    """A handler that answers `outcome` at first, then `then`."""
+    """Return a handler that returns `outcome` on the first attempt and `then` on later ones."""
 
     async def answer(delivery: Delivery[Any]) -> Outcome | None:
         await trio.sleep(pause)
@@ -53,10 +53,10 @@ async def failing(delivery: Delivery[Any]) -> Outcome:
 
 
 async def stubborn(delivery: Delivery[Any]) -> Outcome:
-    """Swallows its cancellation, or fails while it is cancelled."""
+    """Swallow a cancellation, or raise another error in its place."""
     try:
         await trio.sleep(1.0)
-    except trio.Cancelled:  # noqa: ASYNC103 -- that is what it is about
+    except trio.Cancelled:  # noqa: ASYNC103 -- deliberate
         if delivery.body == NAMES[1]:
             raise ValueError("failed while it was cancelled") from None  # noqa: ASYNC104
     return Ack()  # noqa: ASYNC104
@@ -68,21 +68,21 @@ class Case:
 
     answer: Answer
     options: Any
-    """Of the world."""
+    """Transport options."""
     policy: Policy = Policy()
     concurrency: int = 2
     size: int = 0
     grace: float = 15.0
     weather: Callable[[Any], None] = lambda _: None
-    """What is wrong in the world from the beginning."""
+    """Sets up the faults that are present from the start."""
     until: float | None = None
-    """When the drain begins; None: when all is done."""
+    """When the drain begins, or None to wait until all messages are finished."""
     publishes: bool = False
-    """The block publishes the messages itself, and each handler one."""
+    """Whether the application publishes the messages, and each handler publishes one more."""
 
 
 class Run:
-    """One run of a case, cut at a step or not."""
+    """One run of a case, optionally interrupted at a step."""
 
     def __init__(self, world: type[World], case: Case, action: str, at: int | None) -> None:
         self.case, self.action = case, action
@@ -129,7 +129,7 @@ class Run:
         return Subscription(source, one, **options)
 
     async def __call__(self) -> None:
-        """The life that is cut, and one that finishes the rest."""
+        """Run the interrupted runtime, then one that empties the queue."""
         case, world = self.case, self.world
         async with world.running():
             case.weather(world)
@@ -150,10 +150,10 @@ class Run:
                 async with open_runtime(again, observers=[self.story.observer], close_timeout=GOODBYE) as second:
                     await world.until_empty()
             self.story.ledgers["again"] = second.ledger("again")
-        if self.action in ("cancel", "drain"):  # it went back by our goodbye
+        if self.action in ("cancel", "drain"):  # messages must return through an orderly close
             assert not [each for each in self.story.handed if each.returned == "broken"]
         verdict = judge(self.story)
-        # where nobody hears the other the goodbye may be over before the silence is
+        # On a stalled connection, the close timeout may expire before the idle timeout.
         assert verdict.lost == 0 or self.action in ("freeze_out", "freeze_back"), "lost"
 
     async def first(self) -> None:
@@ -177,7 +177,7 @@ class Run:
 
     @contextlib.contextmanager
     def refused(self) -> Generator[None]:
-        """A peer that ends the stream in the middle of a login is taken for a stranger, which is final at start-up."""
+        """Allow `LinkRefused` from a stream that ends during login, which looks like a peer with another protocol."""
         try:
             yield
         except ExceptionGroup as group:
@@ -192,7 +192,7 @@ class Run:
                 published.append(name)
                 with contextlib.suppress(LinkBroken, NotConnected, PublishNotAccepted):
                     await self.world.publish(client, self.story.queue, name)
-        with trio.move_on_after(300.0):  # what a verdict left unsettled comes back with the end of its link
+        with trio.move_on_after(300.0):  # unsettled messages may return only when the link closes
             while True:
                 await self.world.until_empty()
                 now = runtime.statistics()["first"]
@@ -203,7 +203,7 @@ class Run:
 
 @attrs.frozen(eq=False)
 class Sweep:
-    """All cases of a world. `file`: whose test says how to repeat a failure."""
+    """All cases of a world. `file` is the test file to name in the reproduction command."""
 
     world: type[World]
     cases: Mapping[str, Case]
@@ -211,30 +211,30 @@ class Sweep:
 
     @property
     def names(self) -> Sequence[str]:
-        """Those that the environment asks for, else all."""
+        """The case selected by SETTLEMENT_SCENARIO, or all cases."""
         return [each for each in self.cases if SCENARIO in (None, each)]
 
     def run(self, name: str, action: str, at: int | None) -> Run:
-        """One run; its failure says how to repeat it."""
+        """Run a case once. A failure includes the command that reproduces it."""
         it = Run(self.world, self.cases[name], action, at)
         with same_schedule(sum(name.encode())), watched_places(), self.world.watched():
             try:
                 trio.run(it, clock=trio.testing.MockClock(autojump_threshold=0), instruments=[it.steps])
             except BaseException as error:
                 error.add_note(
-                    f"scenario {name}, {action} before step {at}\nagain: SETTLEMENT_SCENARIO={name} "
+                    f"scenario {name}, {action} before step {at}\nreproduce with: SETTLEMENT_SCENARIO={name} "
                     f"SETTLEMENT_STEP={at} SETTLEMENT_ACTION={action} tests/run --only {self.world.mark} -- {self.file}"
                 )
                 raise
         return it
 
-    @cache  # noqa: B019 -- there are two of them
+    @cache  # noqa: B019 -- only two instances exist
     def whole(self, name: str) -> int:
-        """How many steps the scenario takes when nobody cuts it."""
+        """Return the number of steps in an uninterrupted run."""
         return self.run(name, "cancel", None).steps.taken
 
     def cut(self, name: str, action: str, every: int) -> int:
-        """Cut the scenario at each step (or every so many); how many points that were."""
+        """Interrupt the scenario at intervals of `every` steps and return the number of runs."""
         points = chosen(
             "SETTLEMENT_STEP", range(1 + sum((name + action).encode()) % every, self.whole(name) + 1, every)
         )
@@ -245,11 +245,11 @@ class Sweep:
     def cancelled(
         self, every: int, part: int, parts: int, enough: int, report_measurement: Callable[[str], None]
     ) -> None:
-        """Cancel a part of the scenarios, at not less than so many points."""
+        """Sweep one share of the scenarios with cancellations, at `enough` points or more."""
         points = {name: self.cut(name, "cancel", every) for name in self.names[part::parts]}
         report_measurement(f"cancelled at {sum(points.values())} points of {len(points)} scenarios: {points}")
         assert SCENARIO or sum(points.values()) >= enough
 
     def struck(self, action: str, every: int, report_measurement: Callable[[str], None]) -> None:
-        """Let something happen to each scenario."""
+        """Sweep every scenario with a drain or a fault."""
         report_measurement(f"{action} at {sum(self.cut(name, action, every) for name in self.names)} points")

@@ -1,8 +1,15 @@
-"""What the weathers of queue tables have in common: lives of a subscription, and the judge of books and rows.
+"""Run subscriptions on a queue table under faults, in real time, and compare their ledgers with the rows.
 
-Each dialect has a world of its own (tests/faults/test_sqlite.py, tests/faults/postgres_world.py), which says
-how to ask its database, what befalls it, and what must be true of its claims. Used by one test at a time, on a real
-clock.
+Each dialect subclasses `TableWorld` with its queries, faults and claim checks. The invariants for leases are:
+
+1. Each message is exactly one of queued, finished or dead-lettered. A row stays leased at the end only if its
+   connection broke, another client stole it, or the link logged that it could not release it before closing.
+2. Every recorded settlement was applied, and every applied one is recorded, possibly as unknown. A message is acked
+   or dropped only if a handler returned that outcome without being cancelled.
+3. Each claim, identified by row id and attempt, was delivered, released (or the failure logged) or stolen, or it
+   expired or lost its connection.
+4. The ledger balances and matches the events. The limits on handlers and deliveries in flight hold. A connection leases
+   no more rows than the limit, apart from those that were lost or could not be settled.
 """
 
 from __future__ import annotations
@@ -31,15 +38,15 @@ from tests.faults.schedule import seeded_rng
 __all__ = ["LeasedScenario", "LeasedWorld", "Life", "Scenario", "TableWorld", "play"]
 
 LONGEST = 120.0
-"""Seconds in which the lives under a storm end, or hang."""
+"""Seconds after which the runtimes under faults are considered hung."""
 
 KEPT = re.compile(r"could not release (\d+) row")
-"""So a link says that it leaves rows leased."""
+"""Matches the warning of a link that closes with rows still leased."""
 
 
 @attrs.frozen(kw_only=True)
 class Scenario:
-    """What every draw has."""
+    """The parameters common to all queue table scenarios."""
 
     messages: int
     grouped: bool
@@ -48,12 +55,12 @@ class Scenario:
     limit: int | None
     policy: Policy
     rivals: int
-    """Runtimes at once, each as a process of its own would be."""
+    """The number of concurrent runtimes, which act like separate processes."""
     faults: tuple[tuple[float, str], ...]
     early: bool = False
-    """Faults and ends count from the beginning, not from the first delivery."""
+    """Whether fault times and `end_at` count from start-up instead of from the first delivery."""
     stubborn: bool
-    """Handlers answer although they were cancelled."""
+    """Whether handlers return an outcome despite being cancelled."""
     end: str
     end_at: float
     grace: float
@@ -66,7 +73,7 @@ class Scenario:
 
     @property
     def longest(self) -> float:
-        """Seconds of the longest work of a handler."""
+        """The longest time that a handler sleeps, in seconds."""
         return 0.3
 
 
@@ -76,13 +83,13 @@ class Happened(Protocol):
     happened: list[str]
 
     def clear(self) -> None:
-        """Fair weather."""
+        """Discard the pending faults."""
         ...
 
 
 @attrs.define(eq=False)
 class Life:
-    """One runtime, and what its handlers answered. `cut`: it was cancelled from outside."""
+    """The counters of one runtime. `finishing` marks the final runtime, which acks every message."""
 
     patient: bool
     cut: bool = False
@@ -93,55 +100,55 @@ class Life:
 
 
 class TableWorld:
-    """A database, what was booked about it, and what was done to it."""
+    """A database, its faults and the ledgers of the runtimes that consumed from it."""
 
     def __init__(self, scenario: Scenario, seed: int, faults: Happened) -> None:
         self.scenario: Any = scenario
         self.faults: Any = faults
         self.said: Sequence[str] = ()
-        """The warnings of all worlds."""
+        """The log messages of all concurrent worlds."""
         self.rng = seeded_rng(seed)
         self.group = "orders" if scenario.grouped else None
         self.begun = trio.Event()
-        """Something was received."""
+        """Set at the first delivery."""
         self.bodies = [b"%d" % number for number in range(scenario.messages)]
         self.ledgers: list[tuple[Ledger, Ledger]] = []
         self.received: Counter[tuple[int, int]] = Counter()
-        """Deliveries that were taken, by the id and the attempt of their claim."""
+        """Received deliveries, by the row id and attempt of their claim."""
         self.wrong: list[str] = []
-        """What a handler or an observer saw."""
+        """Violations seen by handlers and observers."""
         self.severed = 0
         self.closed = False
-        """The dead letter was, some time."""
+        """Whether the dead-letter destination was closed at any time."""
         here = ["1=1", *["processed_at IS NULL"] * scenario.marks, *["grp <> 'dead'"] * scenario.grouped]
-        self.here = f"SELECT payload FROM jobs WHERE {' AND '.join(here)}"  # noqa: S608 -- the test's own words
+        self.here = f"SELECT payload FROM jobs WHERE {' AND '.join(here)}"  # noqa: S608 -- no external input
 
-    # --- what each dialect has of its own
+    # --- dialect hooks
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
-        """One statement of somebody else; its rows."""
+        """Run a statement as another client and return its rows."""
         raise NotImplementedError
 
     def queue(self) -> SqlQueue[bytes]:
-        """The queue, on a broker of its own."""
+        """Return the queue on a new broker."""
         raise NotImplementedError
 
     def fault(self, name: str, seconds: float) -> None:
-        """Let it happen; in a thread, as another process does it."""
+        """Inject a fault. This runs in a thread, to act like another process."""
         raise NotImplementedError
 
     def reopen(self) -> None:
-        """The dead letter."""
+        """Reopen the dead-letter destination."""
         raise NotImplementedError
 
     def judge_claims(self, total: Counter[str]) -> None:
-        """Is what was claimed in order? `total`: the books of all lives."""
+        """Check the claims against `total`, the sum of all ledgers."""
         raise NotImplementedError
 
-    # --- lives
+    # --- runtimes
 
     def subscription(self, life: Life) -> AnySubscription:
-        """To a queue that can be severed."""
+        """Create a subscription whose link the `sever_link` fault can break."""
         queue = self.queue()
         attach = queue.attach
 
@@ -155,7 +162,7 @@ class TableWorld:
         return self.subscribed(queue, life)
 
     def subscribed(self, queue: SqlQueue[bytes], life: Life) -> AnySubscription:
-        """A subscription of this life to the queue."""
+        """Create the subscription for a runtime."""
         scenario = self.scenario
         handler = partial(self.handle, life)
         return Subscription(queue, handler, name="jobs", policy=scenario.policy, concurrency=scenario.concurrency)
@@ -169,7 +176,7 @@ class TableWorld:
                 raise LinkBroken("severed by the test")
 
     async def life(self, *, patient: bool = False) -> None:
-        """One runtime, on a broker of its own; cut, unless it is patient."""
+        """Run a runtime on a new broker until `end_at`, or until the queue is empty if `finishing` is true."""
         scenario, close_timeout = self.scenario, self.scenario.close_timeout
         life = Life(patient)
         runtime: Runtime | None = None
@@ -197,9 +204,9 @@ class TableWorld:
             finally:
                 if runtime is not None:
                     self.ledgers.append((runtime.ledger("jobs"), life.folded))
-        assert life.running == 0, "a handler runs on"
-        assert life.folded.acked <= life.acks, f"{life.folded.acked} acked, {life.acks} answered so"
-        assert life.folded.dropped <= life.drops, f"{life.folded.dropped} dropped, {life.drops} answered so"
+        assert life.running == 0, "a handler is still running"
+        assert life.folded.acked <= life.acks, f"{life.folded.acked} acked, handlers returned {life.acks}"
+        assert life.folded.dropped <= life.drops, f"{life.folded.dropped} dropped, handlers returned {life.drops}"
 
     async def until_done(self) -> None:
         while await trio.to_thread.run_sync(self.run, self.here):
@@ -217,12 +224,12 @@ class TableWorld:
             ended += [ledger.superseded, ledger.unsettled, ledger.unknown]
             held = ledger.received - sum(ended)
             if held > self.scenario.most:
-                self.wrong.append(f"{held} in hand, the limit is {self.scenario.most}")
+                self.wrong.append(f"{held} in flight, the limit is {self.scenario.most}")
         elif isinstance(event.entry, Ended):
             self.ended(event.entry, event.deliveries)
 
     def ended(self, entry: Ended, deliveries: Iterable[Delivery[Any]]) -> None:
-        """These were booked so."""
+        """Called when deliveries get their final status."""
 
     async def handle(self, life: Life, delivery: Delivery[bytes]) -> Outcome | None:
         life.running += 1
@@ -237,7 +244,7 @@ class TableWorld:
 
     @staticmethod
     def answered(life: Life, outcome: Outcome | None) -> None:
-        """The handler's answer; one that was cancelled has answered nothing."""
+        """Count the handler's outcome, unless the handler was cancelled."""
         if not is_cut(Rules()):
             life.acks += isinstance(outcome, Ack | None)
             life.drops += isinstance(outcome, Drop)
@@ -246,7 +253,7 @@ class TableWorld:
         pause = self.rng.choice([0.0, 0.0, 0.01, 0.05, self.scenario.longest])
         try:
             await trio.sleep(pause)
-        except trio.Cancelled:  # noqa: ASYNC103 -- the handler that swallows
+        except trio.Cancelled:  # noqa: ASYNC103 -- deliberate
             if not self.scenario.stubborn:
                 raise
         if self.rng.random() < 0.1:
@@ -262,7 +269,7 @@ class TableWorld:
             with trio.move_on_after(5.0):
                 await self.begun.wait()
 
-    # --- weather
+    # --- faults
 
     async def storm(self) -> None:
         await self.until_begun()
@@ -272,30 +279,29 @@ class TableWorld:
             await trio.to_thread.run_sync(self.fault, name, self.rng.uniform(0.01, 0.25))
 
     def calm_down(self) -> None:
-        """From now on all is well."""
         self.faults.clear()
         self.reopen()
 
-    # --- the end
+    # --- verification
 
     def count(self, what: str) -> Counter[bytes]:
-        """What was written down as this, by its payload."""
+        """Count the audit entries of one kind by payload."""
         return Counter(payload for (payload,) in self.run(f"SELECT payload FROM audit WHERE what = '{what}'"))  # noqa: S608
 
-    def gone(self, here: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- where nothing is written down
-        """How often each has left the queue."""
+    def gone(self, here: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- used by overrides
+        """Count how often each message left the queue."""
         return self.count("gone")
 
-    def buried(self, dead: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- where nothing is written down
-        """How often each has become a dead letter."""
+    def buried(self, dead: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- used by overrides
+        """Count how often each message was dead-lettered."""
         return self.count("buried")
 
     def taken(self) -> Counter[bytes]:
-        """What strangers have finished."""
+        """Count the messages that other clients finished."""
         return Counter()
 
     def judge(self, *, done: bool) -> None:
-        """Hold the books against the database."""
+        """Compare the ledgers with the database."""
         assert not self.wrong, "; ".join(self.wrong)
         here = Counter(payload for (payload,) in self.run(self.here))
         buried_in = "jobs WHERE grp = 'dead'" if self.scenario.grouped else "dead"
@@ -303,78 +309,76 @@ class TableWorld:
         gone = self.gone(here)
         assert self.buried(dead) == dead
         for body in self.bodies:
-            assert here[body] + gone[body] == 1, f"{body!r}: {here[body]} times here, {gone[body]} times gone"
-            assert dead[body] <= gone[body], f"{body!r} is dead and here"
+            assert here[body] + gone[body] == 1, f"{body!r}: {here[body]} queued, {gone[body]} removed"
+            assert dead[body] <= gone[body], f"{body!r} is both dead-lettered and queued"
         if done:
-            assert not here, "the second life did not finish"
+            assert not here, "the final runtime did not empty the queue"
         total = Counter[str]()
         for ledger, folded in self.ledgers:
             assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"
             assert (ledger.in_flight, ledger.owed) == (0, 0)
-            assert ledger == folded, "the books are not the fold of the events"
+            assert ledger == folded, "the ledger does not match the events"
             total.update({field.alias: getattr(ledger, field.name) for field in attrs.fields(Ledger)})
         finished = gone.total() - dead.total() - self.taken().total()
         said = total["acked"] + total["dropped"]
-        assert said <= finished <= said + total["unknown"], f"{said} booked, {finished} finished, {total}"
+        assert said <= finished <= said + total["unknown"], f"{said} recorded, {finished} finished, {total}"
         said = total["dead_lettered"]
-        assert said <= dead.total() <= said + total["unknown"], f"{said} booked, {dead.total()} dead, {total}"
+        assert said <= dead.total() <= said + total["unknown"], f"{said} recorded, {dead.total()} dead, {total}"
         self.judge_claims(total)
 
     def judge_received(self, made: Counter[tuple[int, int]], excused: Counter[tuple[int, int]], spare: int) -> None:
-        """Each claim that was made was handed over, or given back, or is excused; but for so many."""
+        """Check that all but `spare` claims were delivered, released or excused."""
         back = Counter(self.run("SELECT id, attempt FROM audit WHERE what = 'restored'"))
         more = self.received - made
-        assert not more, f"handed over, and not claimed (id, attempt): {more}"
+        assert not more, f"delivered but not claimed (id, attempt): {more}"
         missing = made - self.received - excused - back
-        assert missing.total() <= spare, f"claimed, and not handed over (id, attempt): {missing}"
+        assert missing.total() <= spare, f"claimed but not delivered (id, attempt): {missing}"
 
 
 @attrs.frozen(kw_only=True)
 class LeasedScenario(Scenario):
-    """One of leases."""
+    """A scenario for leases."""
 
     lease: float
 
     @property
     def longest(self) -> float:
-        """As of a scenario."""
         return 0.7 * self.lease
 
 
 class LeasedWorld(TableWorld):
-    """One whose rows are leased, and may be stolen. A trigger has written down each claim."""
+    """A world whose rows are leased and can be stolen. A trigger logs each claim."""
 
     def __init__(self, scenario: LeasedScenario, seed: int, faults: Happened) -> None:
         super().__init__(scenario, seed, faults)
         self.stolen: Counter[tuple[int, int]] = Counter()
-        """Claims that a thief took."""
+        """Claims that another client stole."""
         self.thief: Counter[bytes] = Counter()
-        """What a thief has finished."""
+        """Messages that another client finished."""
 
     def taken(self) -> Counter[bytes]:
-        """As of a world."""
         return self.thief
 
     @property
     def kept(self) -> int:
-        """How many rows links have left leased, and said so."""
+        """The number of rows that links logged as not released."""
         return sum(int(found[1]) for line in self.said if (found := KEPT.search(line)))
 
     def judge_made(self, claims: Sequence[tuple[Any, ...]], careless: set[int]) -> None:
-        """Each claim was handed over, or else there is a reason.
+        """Check that each claimed row was delivered, unless a fault explains why not.
 
-        `claims`: id, attempt, connection and time, in order. `careless`: connections that broke.
+        `claims` lists (id, attempt, connection, time) in order. `broken` holds the connections that failed.
         """
         excused = self.stolen + Counter((key, attempt) for key, attempt, who, _ in claims if who in careless)
         since = {(key, attempt): at for key, attempt, _, at in claims}
         for key, attempt, _, at in claims:
-            if at >= since.get((key, attempt - 1), at) + self.scenario.lease:  # it ran out where it waited
+            if at >= since.get((key, attempt - 1), at) + self.scenario.lease:  # the lease expired before delivery
                 excused[key, attempt - 1] += 1
         self.judge_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.kept)
 
 
 async def play(worlds: Mapping[int, TableWorld], again: str, within: float) -> None:
-    """All of these at once, by their seeds: most of their time they wait. A failure says how to repeat it."""
+    """Run the worlds concurrently, since they mostly wait. A failure includes the command that reproduces it."""
     async with trio.open_nursery() as nursery:
         for seed, world in worlds.items():
             nursery.start_soon(_play, world, again.format(seed=seed), within)
@@ -393,5 +397,5 @@ async def _play(world: TableWorld, again: str, within: float) -> None:
             await world.life(patient=True)
         world.judge(done=True)
     except Exception as error:
-        error.add_note(f"{world.scenario}\nhappened: {world.faults.happened}\nagain: {again}")
+        error.add_note(f"{world.scenario}\ninjected: {world.faults.happened}\nreproduce with: {again}")
         raise

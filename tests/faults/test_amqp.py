@@ -1,8 +1,4 @@
-"""Random weather on `links.amqp`, in virtual time: whatever happens, no message is lost and the books balance.
-
-Each seed draws a scenario, plays it (tests/faults/runner.py) against an `EmbeddedBroker` at the other end of cables
-that fail, and is judged by the invariants of tests/faults/history.py. A failure prints the command that repeats it.
-"""
+"""Random faults on `links.amqp` with an embedded broker, in virtual time. See history.py for the invariants."""
 
 from __future__ import annotations
 
@@ -40,7 +36,6 @@ SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=1, full=20, long=5000)))
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_weather(seed: int) -> None:
-    """Nothing is lost, in any weather; in fair weather nothing is said twice either."""
     run_seed(AmqpWorld, seed)
 
 
@@ -49,7 +44,7 @@ def test_weather(seed: int) -> None:
     "delays", [Copies(), Hold(1, max_delay=3600.0), Native()], ids=lambda each: type(each).__name__
 )
 async def test_a_delay_of_an_hour_in_virtual_time(delays: Delays, autojump_clock: trio.testing.MockClock) -> None:
-    """`RetryAfter` of one hour over the real wire, heartbeats and all, whoever keeps the message meanwhile."""
+    """The connection, with its heartbeats, lasts through the delay under each delay strategy."""
     embedded, times, attempts = EmbeddedBroker(), list[float](), list[int]()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
 
@@ -71,16 +66,16 @@ async def test_a_delay_of_an_hour_in_virtual_time(delays: Delays, autojump_clock
     assert (runtime.ledger("orders").delayed, runtime.ledger("orders").balanced) == (1, True)
 
 
-# --- mistakes that are planted
+# --- planted bugs
 
 
 def booked_when_written(patch: pytest.MonkeyPatch) -> None:
-    """What is said is booked before anybody has seen it."""
+    """Record a settlement before the broker has confirmed it."""
     patch.setattr(AmqpLink, "proves", False)
 
 
 def proved_by_writing(patch: pytest.MonkeyPatch) -> None:
-    """The same, by a proof that is none."""
+    """Treat a flush as a confirmation."""
 
     async def proved(link: AmqpLink) -> None:
         await link.flush()
@@ -89,7 +84,7 @@ def proved_by_writing(patch: pytest.MonkeyPatch) -> None:
 
 
 def publish_sent_again(patch: pytest.MonkeyPatch) -> None:
-    """A publish that broke on the wire is sent again by itself."""
+    """Resend an interrupted publish automatically."""
     send = AmqpPublisher.send
 
     async def sending(publisher: AmqpPublisher, letter: OutgoingMessage) -> None:
@@ -102,7 +97,7 @@ def publish_sent_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def credit_given_once(patch: pytest.MonkeyPatch) -> None:
-    """Places return, and nobody tells the peer."""
+    """Never replenish the link's credit."""
     grant = Receiver.grant
 
     def granting(receiver: Receiver, credit: int) -> None:
@@ -114,7 +109,7 @@ def credit_given_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
-    """What is in hand at the end is accepted, not left."""
+    """Accept the deliveries that are in flight when the link closes."""
     on_arrived, close = Receiver.on_arrived, AmqpLink.close
 
     def arrived(receiver: Receiver, arrivals: Any) -> None:
@@ -131,7 +126,7 @@ def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
 
 
 def copies_not_counted(patch: pytest.MonkeyPatch) -> None:
-    """A copy goes out as its original came."""
+    """Publish a retry copy without updating its attempt count."""
 
     def splicing(raw: bytes, *, user: bytes | None = None, **_: object) -> bytes:
         return copy(raw, user=user)
@@ -140,7 +135,7 @@ def copies_not_counted(patch: pytest.MonkeyPatch) -> None:
 
 
 def too_much_credit(patch: pytest.MonkeyPatch) -> None:
-    """One more place is given back than was free."""
+    """Grant one credit too many."""
     grant = Receiver.grant
     patch.setattr(Receiver, "grant", lambda receiver, credit: grant(receiver, credit + 1))
 
@@ -155,7 +150,7 @@ OWN = planted_bugs.named(
     too_much_credit,
 )
 MISTAKES = {name: each for name, each in (planted_bugs.MISTAKES | OWN).items() if name != "verb_not_repeated"}
-"""The peer does not answer a verb: nothing is *not applied* here."""
+"""AMQP does not acknowledge dispositions, so it never reports one as not applied."""
 FIRST_SEED = {"unknown_called_unsettled": 6, "taken_back_and_acked": 10, "publish_sent_again": 16}
 
 
@@ -165,6 +160,5 @@ FIRST_SEED = {"unknown_called_unsettled": 6, "taken_back_and_acked": 10, "publis
     [pytest.param(name, marks=pytest.mark.long if name == "credit_given_once" else ()) for name in MISTAKES],
 )
 def test_a_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests can fail."""
     MISTAKES[mistake](monkeypatch)
-    assert planted_bugs.noticed(AmqpWorld, FIRST_SEED.get(mistake, 0)), "nobody noticed"
+    assert planted_bugs.noticed(AmqpWorld, FIRST_SEED.get(mistake, 0)), "the bug was not detected"

@@ -1,8 +1,4 @@
-"""The sweep (tests/faults/sweep.py) in memory.
-
-The cut is a cancellation from outside; in the second test it is a drain, a broken link or connection, a lost lease, a
-verb that is not applied, or a delivery that is taken back.
-"""
+"""Cancel, drain or inject a fault at every scheduler step on the in-memory broker. See sweep.py."""
 
 from __future__ import annotations
 
@@ -41,7 +37,7 @@ def unextended(world: MemoryWorld) -> None:
 
 
 def case(answer: Answer, *, brisk: bool = False, **given: Any) -> Case:
-    """A case in a slow world, if it is not `brisk`; the options of the queue beside the rest."""
+    """Build a case from `Case` and queue options. The broker has latency unless `fast` is true."""
     known = MemoryOptions.__annotations__
     options = MemoryOptions(**{name: given.pop(name) for name in [*given] if name in known})
     given.setdefault("weather", (lambda _: None) if brisk else slow)
@@ -79,14 +75,12 @@ SWEEP = Sweep(MemoryWorld, CASES, "tests/faults/test_cancel_sweep.py")
 FAULTS = ("sever", "sever_connection", "expire", "break_calls", "refuse_settlements", "lose_confirmations", "take_back")
 
 
-@pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION asks for another one")
+@pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
 def test_cancelled_at_every_step(report_measurement: Callable[[str], None]) -> None:
-    """A cancellation from outside, whenever it comes, loses nothing, says nothing wrong, and ends in time."""
     SWEEP.cancelled(sized(fast=60, full=5, long=1), 0, 1, sized(fast=30, full=300, long=300), report_measurement)
 
 
-@pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION asks for another one")
+@pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *FAULTS])
 def test_weather_at_every_step(action: str, report_measurement: Callable[[str], None]) -> None:
-    """A drain, a break, a lost lease or confirmation, whenever it comes, loses nothing either."""
     SWEEP.struck(action, sized(fast=60, full=41, long=1), report_measurement)

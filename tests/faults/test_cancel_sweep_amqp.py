@@ -1,8 +1,4 @@
-"""The sweep (tests/faults/sweep.py) on AMQP: on the embedded broker, at the other end of a cable.
-
-The cut is a cancellation from outside; in the second test it is a drain, or something that the network or the broker
-does. Afterwards no connection is left at the broker either.
-"""
+"""Cancel, drain or inject a fault at every scheduler step on AMQP (see sweep.py). No connection may stay open."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ returning = partial(returning_after, pause=0.05)
 
 
 def case(answer: Answer, **given: Any) -> Case:
-    """A case; the options of the queue beside the rest."""
+    """Build a case from `Case` and queue options."""
     known = AmqpOptions.__annotations__
     options = AmqpOptions(**{name: given.pop(name) for name in [*given] if name in known})
     return Case(answer, options, **given)
@@ -59,15 +55,13 @@ BREAKS = ("cut", "sever", "detach", "end_session", "close_connection", "freeze_o
 WORDS = ("take_back", "finish")
 
 
-@pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION asks for another one")
+@pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("quarter", range(4))
 def test_cancelled_at_every_step(quarter: int, report_measurement: Callable[[str], None]) -> None:
-    """A cancellation from outside, whenever it comes, loses nothing, says nothing wrong, and ends in time."""
     SWEEP.cancelled(sized(fast=47, full=83, long=1), quarter, 4, sized(fast=30, full=20, long=1800), report_measurement)
 
 
-@pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION asks for another one")
+@pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *WORDS])
 def test_weather_at_every_step(action: str, report_measurement: Callable[[str], None]) -> None:
-    """A drain, a cut, a silence, whatever the broker ends or takes back, whenever it comes, loses nothing either."""
     SWEEP.struck(action, sized(fast=797, full=797, long=3), report_measurement)

@@ -1,8 +1,4 @@
-"""Random weather on `links.memory`, in virtual time: whatever happens, no message is lost and the books balance.
-
-Each seed draws a scenario, plays it (tests/faults/runner.py) and is judged by the invariants of
-tests/faults/history.py. A failure prints the command that repeats it.
-"""
+"""Random faults on `links.memory`, in virtual time. See history.py for the invariants."""
 
 from __future__ import annotations
 
@@ -27,13 +23,11 @@ FIRST_SEED = {
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_weather(seed: int) -> None:
-    """Nothing is lost, in any weather; in fair weather nothing is said twice either."""
     run_seed(MemoryWorld, seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests can fail."""
     MISTAKES[mistake](monkeypatch)
-    assert noticed(MemoryWorld, FIRST_SEED.get(mistake, 0)), "nobody noticed"
+    assert noticed(MemoryWorld, FIRST_SEED.get(mistake, 0)), "the bug was not detected"

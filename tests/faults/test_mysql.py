@@ -1,10 +1,6 @@
-"""Random weather on MySQL and MariaDB, on a real clock with short times: leases.
+"""Random faults on MySQL and MariaDB with leases, in real time. See table_world.py for the invariants.
 
-As tests/faults/test_postgres.py, of which the scenarios and the judge are the same: connections are killed,
-sockets are cut before a message, amid it or behind it, leases are stolen, rows and the table are locked by others,
-links are severed, the dead letter is closed by a trigger, handlers answer although they were cancelled, and runtimes
-are cut. Each second seed has TIMESTAMP columns. Triggers write down what was done to each row, and by which connection
-(tests/faults/mysql_faults.py).
+The scenarios are those of test_postgres.py. Odd seeds use TIMESTAMP columns.
 """
 
 from __future__ import annotations
@@ -39,20 +35,18 @@ class World(MysqlWorld, LeasedWorld):
     """A database whose rows are leased."""
 
     def claim(self) -> Lease:
-        """As of a world."""
         return Lease(self.scenario.lease)
 
-    # --- weather
+    # --- faults
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         if name.startswith("steal"):
             self.steal(name, seconds)
         else:
             super().fault(name, seconds)
 
     def steal(self, name: str, seconds: float) -> None:
-        """Lease rows that are leased, or finish them."""
+        """Take over or finish leased rows as another client."""
         leased = "SELECT id, attempt, payload FROM jobs WHERE locked_until > UTC_TIMESTAMP(6) ORDER BY id"
         again = "UPDATE jobs SET locked_until = UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND, attempt = attempt + 1"
         with self.stranger(autocommit=False) as cursor:
@@ -67,12 +61,11 @@ class World(MysqlWorld, LeasedWorld):
                     cursor.execute(f"{again} WHERE id = %s", (round(seconds * 1e6), key))
             cursor.connection.commit()
 
-    # --- the end
+    # --- verification
 
     def judge_claims(self, total: Counter[str]) -> None:
-        """As of a world."""
         log = self.run("SELECT what, id, attempt, pid, at, until FROM audit ORDER BY n")
-        claims = [  # since when each is leased: the first message of a claim says so, and the second one writes it
+        claims = [  # a lease starts at the claim's first round trip, although the second one writes it
             (key, attempt, pid, until - self.scenario.lease)
             for what, key, attempt, pid, _, until in log
             if what == "claimed" and pid
@@ -80,13 +73,13 @@ class World(MysqlWorld, LeasedWorld):
         claimer = {(key, attempt): pid for key, attempt, pid, _ in claims}
         with self.stranger() as cursor:
             cursor.execute("SELECT id, attempt FROM jobs WHERE locked_until > UTC_TIMESTAMP(6)")
-            held = {row: claimer.get(row) for row in cursor.fetchall()}  # where a thief holds it: nobody of ours
+            held = {row: claimer.get(row) for row in cursor.fetchall()}  # None if stolen
         ours = {row: pid for row, pid in held.items() if pid and pid not in self.faults.broken}
-        assert len(ours) <= self.kept, f"rows are held by nobody (id, attempt; connection): {ours}"
+        assert len(ours) <= self.kept, f"rows were left leased (id, attempt; connection): {ours}"
         self.judge_made(claims, self.faults.broken)
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
         late += self.kept
-        # a settlement claims for the places that it expects to return, and gives back at once what it has not got
+        # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
         late += sum("; it was not applied and " in line for line in self.said)
         late += sum(int(found[1]) for line in self.said if (found := BEHIND.search(line)))
         holders: dict[int, tuple[int, float]] = {}
@@ -100,7 +93,6 @@ class World(MysqlWorld, LeasedWorld):
 
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_each_fault_happens(kind: Kind, mysqls: Mysqls) -> None:
-    """In one life, one behind the other."""
     scenario = attrs.evolve(draw(seeded_rng(0), WEATHER), messages=40, concurrency=1)
     run_worlds(World, {0: scenario}, mysqls.url(kind), AGAIN, each_of(FAULTS))
 
@@ -110,8 +102,4 @@ def test_each_fault_happens(kind: Kind, mysqls: Mysqls) -> None:
 )
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_weather(kind: Kind, seeds: Sequence[int], mysqls: Mysqls) -> None:
-    """Nothing is lost or said twice, whoever else is at the database, and whenever a runtime is cut.
-
-    Five seeds at a time, each with a database of its own: most of their time they wait.
-    """
     run_worlds(World, {seed: draw(seeded_rng(seed), WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)

@@ -1,10 +1,6 @@
-"""Random weather on the forms of MySQL and MariaDB that hold a connection: row locks and advisory locks, rows, batches.
+"""Random faults on MySQL and MariaDB with row locks and advisory locks. See held_world.py for the invariants.
 
-As tests/faults/test_postgres_locks.py, whose judge is the same (tests/faults/held_world.py), in the weather of
-tests/faults/test_mysql.py: connections are killed amid a message, before its COMMIT and behind it, sockets are
-cut, answers are lost, a deadlock undoes a message or a handler's statement, rows and the table are locked by others.
-Here no trigger can tell a transaction; it is told by its connection. When the last runtime has ended, the server has no
-connection of theirs.
+A trigger cannot identify its transaction here, so the audit uses the connection id instead.
 """
 
 from __future__ import annotations
@@ -42,7 +38,7 @@ WEATHER = dict.fromkeys(
     ),
 )
 SPOILS = ("INSERT INTO notes VALUES ('no number', 0, 0)", "SELECT * FROM nowhere", "COMMIT")
-"""What fails, and changes nothing."""
+"""Statements that fail without changing anything."""
 
 
 class World(MysqlWorld, HeldWorld):
@@ -50,83 +46,75 @@ class World(MysqlWorld, HeldWorld):
 
     leased = False
     asker: Any
-    """The cursor of who probes."""
+    """The cursor that the probe uses."""
     writing: set[Work]
-    """Their handlers are amid `links.sql.transaction`, or were cancelled in it."""
+    """Items whose handler is inside `links.sql.transaction` or was cancelled there."""
 
     def prepare(self) -> None:
-        """As of a world."""
         self.writing = set()
-        self.run(f"UPDATE jobs SET lane = id % {self.scenario.lanes}")  # noqa: S608 -- the test's own words
+        self.run(f"UPDATE jobs SET lane = id % {self.scenario.lanes}")  # noqa: S608 -- no external input
 
     def audit(self, shape: Mapping[str, bool]) -> list[str]:
-        """As of a world."""
         return QUIET if self.scenario.quiet else super().audit(shape)
 
     def claim(self) -> ClaimStrategy:
-        """As of a world."""
         return FORMS[self.scenario.form]
 
     # --- handlers
 
     def holder_of(self, delivery: Delivery[bytes]) -> int | None:
-        """As of a world: its connection's number."""
-        claimed: Any = delivery._handle  # pyright: ignore[reportPrivateUsage] -- the transport's own
+        """Return the connection id."""
+        claimed: Any = delivery._handle  # pyright: ignore[reportPrivateUsage] -- no public accessor
         connection = claimed.slot.pin._connection
         return None if connection is None or connection.closed else connection.session.server.number
 
     def is_excused(self, work: Work) -> bool:
-        """As of a world: a failed statement ends nothing here, but one that is cancelled does, before its handler."""
+        """A failed statement keeps the claim, but a cancelled one ends it before the handler returns."""
         cancelled = work in self.writing and self.holder_of(work.delivery) != work.holder
         return cancelled or work.holder is None or work.holder in self.faults.broken
 
     async def write(self, work: Work) -> None:
-        """As of a world."""
         self.writing.add(work)
         await super().write(work)
         self.writing.remove(work)
 
     async def note(self, connection: Any, work: Work) -> None:
-        """As of a world."""
         note = [work.call, int(work.delivery.id)]
         await connection.execute("INSERT INTO notes VALUES (%s, %s, CONNECTION_ID())", note)
         if self.rng.random() < 0.1:
             with contextlib.suppress(pymysql.DataError, pymysql.ProgrammingError, TransactionUsageError):
                 await connection.execute(self.rng.choice(SPOILS))
 
-    # --- the server is asked
+    # --- server queries
 
     async def storm(self) -> None:
-        """As of a world; who probes has one connection for it, since a new one is slow."""
+        """Keep one connection open for the probe, since connecting is slow."""
         with self.stranger() as self.asker:
             await super().storm()
 
     def free_rows(self, works: list[Work]) -> list[Work]:
-        """As of a world."""
         ids = [int(work.delivery.id) for work in works] or [0]
         try:
             self.asker.execute("SELECT id FROM jobs WHERE id IN %s FOR UPDATE SKIP LOCKED", [ids])
-        except pymysql.OperationalError:  # the table is locked for longer
+        except pymysql.OperationalError:  # timed out on a table lock
             return []
         free = {key for (key,) in self.asker.fetchall()}
         return [work for work in works if int(work.delivery.id) in free]
 
     def keys(self, lanes: Sequence[int]) -> str:
-        """A query for the connections that hold these keys, each; by names that were typed by hand."""
+        """Return a query for the holder of each key. The lock names are spelled out independently of the library."""
         asked = ", ".join(f"IS_USED_LOCK('{self.database}.order-{lane}')" for lane in lanes)
         return f"SELECT {asked or 1}"
 
     def free_keys(self, works: list[Work]) -> list[Work]:
-        """As of a world."""
         self.asker.execute(self.keys([work.key for work in works]))
         held = zip(works, self.asker.fetchone(), strict=False)
         return [work for work, holder in held if holder != work.holder]
 
     def held(self) -> Sequence[Any]:
-        """As of a world."""
         (holders,) = self.run(self.keys(range(self.scenario.lanes)))
         found: list[Any] = [each for each in holders if each is not None]
-        with self.stranger() as cursor:  # INNODB_TRX is as it was long ago, where many ask
+        with self.stranger() as cursor:  # INNODB_TRX is stale when it is queried often
             try:
                 cursor.execute("LOCK TABLES jobs WRITE")
             except pymysql.OperationalError as error:
@@ -134,20 +122,18 @@ class World(MysqlWorld, HeldWorld):
         return found
 
     def alone(self) -> Sequence[Any]:
-        """As of a world."""
         same = "a.what = 'gone' AND a.id = n.id AND a.pid = n.pid"
         return self.run(
             f"SELECT number, n.id FROM notes n WHERE NOT EXISTS (SELECT 1 FROM audit a WHERE {same})"  # noqa: S608
         )
 
     def claims(self) -> Sequence[tuple[Any, ...]]:
-        """As of a world: a claim is as many statements as it has rows."""
+        """A claim runs one statement per row, so the last claim covers up to `size` audit entries."""
         after = "SELECT COUNT(*) FROM audit l WHERE l.what = 'claimed' AND l.pid = c.pid AND l.n > c.n"
         last = f"({after}) < {self.scenario.size}"
         return self.run(f"SELECT id, attempt, pid, {last} FROM audit c WHERE what = 'claimed' AND pid ORDER BY n")  # noqa: S608
 
     def settlements(self) -> Sequence[tuple[Any, ...]]:
-        """As of a world."""
         return self.run(
             "SELECT id, attempt, pid FROM audit WHERE what = 'gone' "
             "UNION SELECT id, attempt - 1, pid FROM audit WHERE what = 'claimed'"
@@ -157,7 +143,7 @@ class World(MysqlWorld, HeldWorld):
 @pytest.mark.parametrize("form", ["row_lock", "advisory"])
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_each_fault_happens(kind: Kind, form: str, mysqls: Mysqls) -> None:
-    """Where there are triggers, and where there are none."""
+    """Covers tables with and without triggers."""
     drawn = attrs.evolve(draw(seeded_rng(0), form, WEATHER), messages=40, size=1)
     scenarios = {int(quiet): attrs.evolve(drawn, quiet=quiet) for quiet in (False, True)}
     run_worlds(World, scenarios, mysqls.url(kind), AGAIN, each_of(PINNED))
@@ -173,5 +159,4 @@ def test_each_fault_happens(kind: Kind, form: str, mysqls: Mysqls) -> None:
 )
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_weather(kind: Kind, form: str, seeds: Sequence[int], mysqls: Mysqls) -> None:
-    """Nothing is lost, done twice at once or said twice, whoever else is at the database; some seeds at a time."""
     run_worlds(World, {seed: draw(seeded_rng(seed), form, WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)

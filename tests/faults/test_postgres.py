@@ -1,19 +1,6 @@
-"""Random weather on PostgreSQL, on a real clock with short times.
+"""Random faults on PostgreSQL with leases, in real time. See table_world.py for the invariants.
 
-Backends are terminated, connections break before a statement or behind it, leases are stolen, rows and the table are
-locked by others, links are severed, the dead letter is closed by a trigger, handlers answer although they were
-cancelled, and runtimes are cut. A seed fixes what happens and when it is meant to; threads and servers are as they are.
-Triggers in the database write down what was done to each row, and by whom (tests/faults/postgres_faults.py), and the
-judgement is made by SELECT. The invariants:
-
-1. Each message is in the queue, finished, or dead, and that once. No row is held at the end, but by a connection that
-   broke, or a thief, or where a link has said in the log that its goodbye was too short for it (a row that is locked).
-2. What was booked was done, and what was done is booked, or *unknown*. Nothing is acked or dropped that no handler has
-   answered so without being cancelled.
-3. Each claim was handed over; or it was given back (or a link has said that it could not be), stolen, ran out, or its
-   connection broke; claim by claim, which have an id and an attempt.
-4. Both books balance and are the fold of their events. Never more handlers than `concurrency`, never more in hand than
-   the limit, and never more rows leased by one connection, but for those that were lost or could not be settled.
+A seed fixes the faults and their intended times, but not the timing of threads or the server.
 """
 
 from __future__ import annotations
@@ -38,7 +25,7 @@ from tests.faults.table_world import LeasedScenario, LeasedWorld
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 BEHIND = re.compile(r": retrying (\d+) settlement")
-"""They met a lock of others', so their places have not returned yet."""
+"""Matches settlements that were blocked by another client's lock and have not freed their slots yet."""
 AGAIN = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres.py"
 
 
@@ -49,7 +36,7 @@ WEATHER = (
 
 
 def draw(rng: Random, faults: Sequence[str] = WEATHER) -> LeasedScenario:
-    """A scenario; `faults`: what may befall it."""
+    """Draw a scenario with faults chosen from `faults`."""
     capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     return LeasedScenario(
         messages=rng.randint(10, 60),
@@ -74,13 +61,11 @@ class World(PostgresWorld, LeasedWorld):
     """A database whose rows are leased."""
 
     def claim(self) -> Lease:
-        """As of a world."""
         return Lease(self.scenario.lease)
 
-    # --- weather
+    # --- faults
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         if name.startswith("steal"):
             self.steal(name, seconds)
         else:
@@ -103,20 +88,19 @@ class World(PostgresWorld, LeasedWorld):
                         (seconds, key),
                     )
 
-    # --- the end
+    # --- verification
 
     def judge_claims(self, total: Counter[str]) -> None:
-        """As of a world."""
         held = self.run(
             "SELECT id, who, pid FROM jobs LEFT JOIN holders USING (id) WHERE locked_until > clock_timestamp()"
         )
         ours = [row for row in held if row[1].startswith(OURS) and row[2] not in self.faults.broken]
-        assert len(ours) <= self.kept, f"rows are held by nobody (id, broker, backend): {ours}"
+        assert len(ours) <= self.kept, f"rows were left leased (id, broker, backend): {ours}"
         claims = self.run("SELECT id, attempt, pid, extract(epoch FROM at)::float8 FROM claims ORDER BY n")
         self.judge_made(claims, self.faults.broken)
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
         late += self.kept
-        # a settlement claims for the places that it expects to return, and gives back at once what it has not got
+        # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
         late += sum("; it was not applied and " in line for line in self.said)
         late += sum(int(found[1]) for line in self.said if (found := BEHIND.search(line)))
         for pid, most in self.run("SELECT pid, n FROM most"):
@@ -124,7 +108,6 @@ class World(PostgresWorld, LeasedWorld):
 
 
 def test_each_fault_happens(postgres: str) -> None:
-    """In one life, one behind the other."""
     run_worlds(
         World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, postgres, AGAIN, each_of(FAULTS)
     )
@@ -132,8 +115,4 @@ def test_each_fault_happens(postgres: str) -> None:
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=300), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], postgres: str) -> None:
-    """Nothing is lost or said twice, whoever else is at the database, and whenever a runtime is cut.
-
-    Five seeds at a time, each with a database of its own: most of their time they wait.
-    """
     run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, postgres, AGAIN)

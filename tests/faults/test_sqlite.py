@@ -1,18 +1,6 @@
-"""Random weather on SQLite, on a real clock with short times.
+"""Random faults on SQLite with leases, in real time. See table_world.py for the invariants.
 
-The file is locked, leases are stolen, links are severed, connections break before, within or after a transaction
-(tests/faults/sqlite_faults.py), the dead letter is closed by a trigger, handlers answer although they were cancelled,
-and runtimes are cut. A seed fixes what happens and when it is meant to; threads and disks are as they are. Triggers in
-the database write down what was done to each row, and by whom, and the judgement is made by SELECT. The invariants:
-
-1. Each message is in the queue, finished, or dead, and that once. No row is held at the end, but by a connection that
-   broke, or a thief, or where a link has said in the log that its goodbye was too short for it (a machine that stalls).
-2. What was booked was done, and what was done is booked, or *unknown*. Nothing is acked or dropped that no handler has
-   answered so without being cancelled.
-3. Each claim was handed over; or it was given back (or a link has said that it could not be), stolen, ran out, or its
-   connection broke; claim by claim, which have an id and an attempt.
-4. Both books balance and are the fold of their events. Never more handlers than `concurrency`, never more in hand than
-   the limit, and never more rows leased by one connection, but for those that were lost or could not be settled.
+A seed fixes the faults and their intended times, but not the timing of threads or the disk.
 """
 
 from __future__ import annotations
@@ -50,7 +38,7 @@ CREATE TRIGGER freed AFTER UPDATE OF locked_until ON jobs WHEN NEW.locked_until 
 
 @attrs.frozen(kw_only=True)
 class SqliteScenario(LeasedScenario):
-    """One draw. `times`: the type of its columns."""
+    """A scenario in which `times` is the type of the time columns."""
 
     times: str
 
@@ -86,22 +74,18 @@ class World(SqliteWorld, LeasedWorld):
         super().__init__(path, scenario, seed, LEASED)
 
     def made(self, path: Path) -> Database:
-        """As of a world."""
         scenario = self.scenario
         return Database(path, times=scenario.times, grouped=scenario.grouped, marks=scenario.marks).create()
 
     def claim(self) -> Lease:
-        """As of a world."""
         return Lease(self.scenario.lease)
 
     def audit(self) -> str:
-        """As of a world."""
         return HOLDERS + super().audit()
 
-    # --- weather
+    # --- faults
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         if name.startswith("steal"):
             self.steal(name, seconds)
         else:
@@ -128,17 +112,16 @@ class World(SqliteWorld, LeasedWorld):
                     connection.execute("UPDATE holders SET life = 0, until = ? WHERE id = ?", (until, key))
             connection.execute("COMMIT")
 
-    # --- the end
+    # --- verification
 
     def judge_claims(self, total: Counter[str]) -> None:
-        """As of a world."""
         careless = self.faults.broken | self.faults.full
         now = stored(time.time(), self.scenario.times)
         held = self.database.run(
             "SELECT jobs.id, life FROM jobs LEFT JOIN holders USING (id) WHERE locked_until > ?", now
         )
         strangers = [(key, life) for key, life in held if life and life not in careless]
-        assert len(strangers) <= self.kept, f"rows are held by nobody (id, connection): {strangers}"
+        assert len(strangers) <= self.kept, f"rows were left leased (id, connection): {strangers}"
         self.judge_made(self.run("SELECT id, attempt, life, at FROM claims ORDER BY rowid"), careless)
         late = total["superseded"] + total["unsettled"] * (self.closed or "full" in self.faults.happened)
         late += self.kept
@@ -149,7 +132,6 @@ class World(SqliteWorld, LeasedWorld):
 
 
 def test_each_fault_happens(tmp_path: Path) -> None:
-    """In one life, one behind the other."""
     run_worlds(
         World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, tmp_path, AGAIN, each_of(FAULTS)
     )
@@ -157,8 +139,4 @@ def test_each_fault_happens(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=400), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
-    """Nothing is lost or said twice, whoever else is at the file, and whenever a runtime is cut.
-
-    Five seeds at a time, each with a database of its own: most of their time they wait.
-    """
     run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, AGAIN)

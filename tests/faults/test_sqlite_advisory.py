@@ -1,17 +1,16 @@
-"""Random weather on the advisory form of SQLite, rows and batches.
+"""Random faults on SQLite with advisory locks.
 
-As tests/faults/test_sqlite.py, of which the judge and most of the weather are the same. A stranger changes or
-finishes rows in work, and deletes the lock file; handlers write by `links.sql.transaction` where one row is in hand.
-Half of the tables have no trigger at all. What is true here beyond what the judge says:
+Another client changes or finishes rows that are being processed, and deletes the lock file. Handlers use
+`links.sql.transaction` in scenarios with one row in flight. In addition to the checks in table_world.py:
 
-1. A key is in work once, whatever breaks, over all runtimes; and who works on a row holds its key all the time, but for
-   a handler that still ends where its runtime was cancelled from outside.
-2. What a handler wrote is there once where its delivery was acked, never where it was not, and where that is unknown it
-   is there if the row has ended by this very claim.
-3. Each attempt was handed over, or given back, or a stranger was at the row, or the connection of its claim broke.
-4. None is superseded, but where a stranger was at the row, its transaction had ended, a verb could not be said, or its
+1. No two handlers in any runtime have the same key at once. The key stays locked until the handler ends, unless the
+   runtime is cancelled from outside.
+2. A handler's write is committed once if its delivery was acked, and not otherwise. If the status is unknown, the
+   write is committed only if the same claim finished the row.
+3. Each claim was delivered, released or stolen, or lost its connection.
+4. A delivery is superseded only if its row was stolen, its transaction was aborted, its settlement failed or its
    runtime was cancelled.
-5. While there is nothing to do no key is held; and in the end nobody holds the file.
+5. No key is held while idle, and the lock file is released at the end.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ import attrs
 import pytest
 import trio
 
-from links.sql.sqlite.keys import _FILES, _File  # pyright: ignore[reportPrivateUsage] -- what this process holds
+from links.sql.sqlite.keys import _FILES, _File  # pyright: ignore[reportPrivateUsage] -- to inspect held locks
 from settlement import Delivery, Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock
@@ -48,7 +47,7 @@ AT_ONCE = 5
 
 @attrs.frozen(kw_only=True)
 class AdvisoryScenario(PinnedScenario):
-    """One draw. `times`: the type of its columns."""
+    """A scenario in which `times` is the type of the time columns."""
 
     times: str
 
@@ -89,46 +88,38 @@ class World(SqliteWorld, PinnedWorld):
     def __init__(self, path: Path, scenario: AdvisoryScenario, seed: int) -> None:
         super().__init__(path, scenario, seed, UNTOLD if scenario.quiet else COUNTED)
         self.stolen: Counter[tuple[int, int]] = Counter()
-        """Claims that a stranger was at."""
+        """Claims whose row another client changed."""
         self.thief: Counter[bytes] = Counter()
-        """What a stranger has finished."""
+        """Messages that another client finished."""
 
     def made(self, path: Path) -> Unleased:
-        """As of a world."""
         scenario = self.scenario
         return Unleased(path, times=scenario.times, grouped=scenario.grouped, marks=scenario.marks).create()
 
     def claim(self) -> AdvisoryLock:
-        """As of a world."""
         return KEY
 
     def audit(self) -> str:
-        """As of a world."""
         ours = f"""
             UPDATE jobs SET lane = id % {self.scenario.lanes};
             CREATE TABLE notes (call INTEGER PRIMARY KEY, id INTEGER);
-        """  # noqa: S608 -- the test's own words
+        """  # noqa: S608 -- no external input
         return ours if self.scenario.quiet else ours + super().audit()
 
     def taken(self) -> Counter[bytes]:
-        """As of a world."""
         return self.thief
 
     # --- handlers
 
     def holder_of(self, delivery: Delivery[bytes]) -> Any:
-        """As of a world: the claim."""
-        return delivery._handle  # pyright: ignore[reportPrivateUsage] -- the transport's own
+        """Return the claim."""
+        return delivery._handle  # pyright: ignore[reportPrivateUsage] -- no public accessor
 
     def is_excused(self, work: Work) -> bool:
-        """As of a world: whatever breaks, a handler has ended before its key is free.
-
-        Where all is cancelled from outside, links and handlers end side by side.
-        """
+        """A key is freed before its handler ends only if the runtime is cancelled, which stops both concurrently."""
         return work.life.cut
 
     async def note(self, connection: Any, work: Work) -> None:
-        """As of a world."""
         note = [work.call, int(work.delivery.id)]
         await connection.execute("INSERT INTO notes VALUES (?, ?)", note)
         if self.rng.random() < 0.1:
@@ -139,10 +130,9 @@ class World(SqliteWorld, PinnedWorld):
             with contextlib.suppress(sqlite3.IntegrityError):
                 await connection.execute("INSERT INTO notes VALUES (?, ?)", note)
 
-    # --- weather
+    # --- faults
 
     def fault(self, name: str, seconds: float) -> None:
-        """As of a world."""
         if name.startswith("steal"):
             self.steal(name)
         elif name == "delete_lock_file":
@@ -151,7 +141,7 @@ class World(SqliteWorld, PinnedWorld):
             super().fault(name, seconds)
 
     def steal(self, name: str) -> None:
-        """Change or finish rows that were claimed, whoever is at them."""
+        """Change or finish claimed rows, ignoring their locks."""
         with contextlib.closing(Foreigner(self.database).connection) as connection:
             connection.execute("BEGIN IMMEDIATE")
             claimed = self.here.replace("payload", "id, attempt, payload", 1) + " AND attempt > 1 ORDER BY id"
@@ -166,7 +156,7 @@ class World(SqliteWorld, PinnedWorld):
             connection.execute("COMMIT")
 
     async def storm(self) -> None:
-        """As of a world; all the time it is looked at whether what is in work is held."""
+        """Inject the faults while the probe runs."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.probe)
             await super().storm()
@@ -174,60 +164,59 @@ class World(SqliteWorld, PinnedWorld):
             nursery.cancel_scope.cancel()
 
     async def probe(self) -> None:
-        """Is the key of each that is in work held by its claim?"""
+        """Check continuously that each row being processed has its key locked."""
         while True:
             for work in self.working:
                 ring = work.holder.slot.pin._ring
                 free = ring is None or int(work.delivery.id) not in ring._rows
                 if free and not self.is_excused(work):
-                    self.wrong.append(f"{work} is in work, and held by nobody")
+                    self.wrong.append(f"{work} is being processed without a lock")
             await trio.sleep(0.01)
 
     def file(self) -> _File | None:
-        """What this process has of the file."""
-        found = os.stat(self.database.path)  # noqa: PTH116 -- as it is kept
+        """Return this process's lock state for the database file."""
+        found = os.stat(self.database.path)  # noqa: PTH116 -- as in the library
         return _FILES.get((found.st_dev, found.st_ino))
 
     async def until_done(self) -> None:
-        """As of a world; and no key is held where there is nothing to do."""
+        """Wait until the queue is empty, then check that no key is held."""
         await super().until_done()
         with trio.move_on_after(5) as bound:
             while (file := self.file()) is not None and file.held:
                 await trio.sleep(0.02)
         if bound.cancelled_caught:
-            self.wrong.append("keys are held, and nothing is in work")
+            self.wrong.append("keys are held while idle")
 
-    # --- the end
+    # --- verification
 
     def judge_claims(self, total: Counter[str]) -> None:
-        """As of a world."""
         assert self.file() is None, "the file is still held"
         self.judge_notes()
         if not (self.closed or self.faults.happened or self.scenario.end == "cancel"):
             lost = self.stolen.total() + sum(work.spoiled for work in self.works.values())
-            assert total["superseded"] <= lost, f"{total['superseded']} superseded, for which there are {lost} reasons"
+            assert total["superseded"] <= lost, f"{total['superseded']} superseded, only {lost} explained"
         if not self.scenario.quiet:
             self.judge_attempts_of_claims()
 
     def judge_notes(self) -> None:
-        """What was written stands or falls with the row."""
+        """Check that a handler's write commits or rolls back with the settlement of its row."""
         self.judge_works()
         for work in self.works.values():
             assert not (work.spoiled and work.line is FinalStatus.ACKED), (
-                f"{work} was acked, and its transaction had ended"
+                f"{work} was acked after its transaction was aborted"
             )
         claim = {work.call: (int(work.delivery.id), work.delivery.attempt + 1) for work in self.works.values()}
         here = {key for (key,) in self.run(self.here.replace("payload", "id", 1))}
         for call, key in self.run("SELECT call, id FROM notes"):
             assert key == claim[call][0]
-            assert key not in here, f"note {call} was written, and row {key} is here"
+            assert key not in here, f"note {call} was committed, but row {key} is still queued"
         if not self.scenario.quiet:
             gone = {*self.run("SELECT id, attempt FROM audit WHERE what = 'gone'")}
             alone = [call for (call,) in self.run("SELECT call FROM notes") if claim[call] not in gone]
-            assert not alone, f"notes whose row ended otherwise: {alone}"
+            assert not alone, f"notes whose row was finished by another claim: {alone}"
 
     def judge_attempts_of_claims(self) -> None:
-        """Each was handed over, or there is a reason."""
+        """Check that each claimed row was delivered, unless a fault explains why not."""
         claims = self.run("SELECT id, attempt, life FROM claims ORDER BY rowid")
         careless = self.faults.broken | self.faults.full
         excused = self.stolen + Counter((key, attempt) for key, attempt, life in claims if life in careless)
@@ -236,11 +225,9 @@ class World(SqliteWorld, PinnedWorld):
 
 
 def test_each_fault_happens(tmp_path: Path) -> None:
-    """In one life, one behind the other."""
     run_worlds(World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40)}, tmp_path, AGAIN, each_of(FAULTS))
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=300, at_once=AT_ONCE), ids=lambda seeds: f"{seeds[0]}")
 def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
-    """Nothing is lost, done twice at once or said twice, whoever else is at the file; some seeds at a time."""
     run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, AGAIN)

@@ -1,7 +1,7 @@
-"""What differs between the transports, as the weather (tests/faults/runner.py) and the sweep ask for it.
+"""The transport-specific interface that runner.py and sweep.py use.
 
-A world has a broker that tells the story, faults by name, and makes sources of whatever options it knows. There are
-two: tests/faults/memory_world.py and tests/faults/amqp_world.py.
+A world has a broker that reports to the history, injects faults by name and creates sources. The implementations are in
+memory_world.py and amqp_world.py.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ QUEUE, DEAD, ELSEWHERE = "orders", "orders.dead", "elsewhere"
 
 
 class World(ABC):
-    """One run's. `options`: what the transport lets a user choose; what they are is the world's own."""
+    """The environment of one run. Each subclass defines the type of its `options`."""
 
     mark: ClassVar[str]
     """For `tests/run --only`."""
     faults: ClassVar[tuple[str, ...]]
     spans: ClassVar[tuple[float, ...]]
-    """Seconds of weather."""
+    """The possible lengths of the fault period, in seconds."""
     messages: ClassVar[tuple[int, int]]
     early: ClassVar[float]
-    """How often the weather begins before the start-up is complete."""
+    """The probability that faults begin before start-up is complete."""
     long: ClassVar[float] = 50_000.0
-    """Virtual seconds after which a run is said to hang."""
+    """Virtual seconds after which a run is considered hung."""
     idle: ClassVar[float] = 0.5
-    """Seconds between two looks at whether all is done."""
+    """Seconds between checks for completion."""
 
     strangers: ClassVar[bool] = False
-    """A peer that ends the stream in the middle of a login is taken for one."""
+    """Whether a stream that ends during login raises `LinkRefused`."""
 
     def __init__(self, options: Any, rng: Random, story: History) -> None:
         self.options = options
@@ -48,43 +48,43 @@ class World(ABC):
     @staticmethod
     @abstractmethod
     def draw(rng: Random) -> Any:
-        """Options."""
+        """Draw random transport options."""
 
     @staticmethod
     def watched() -> AbstractContextManager[None]:
-        """Around a run: what must be patched."""
+        """Return a context manager that installs the patches for a run."""
         return nullcontext()
 
     @abstractmethod
     def running(self) -> AbstractAsyncContextManager[None]:
-        """Let the broker run, for one life after the other."""
+        """Run the broker. This can be entered again after it exits."""
 
-    def connected(self, close_timeout: float) -> AbstractAsyncContextManager[Any]:  # noqa: ARG002 -- for those who need it
-        """A connection that several runtimes share, where they must."""
+    def connected(self, close_timeout: float) -> AbstractAsyncContextManager[Any]:  # noqa: ARG002 -- used by overrides
+        """Open a shared connection, if concurrent runtimes need one."""
         return nullcontext()
 
     @abstractmethod
     def client(self) -> Any:
-        """A broker of one runtime."""
+        """Return the broker object for one runtime."""
 
     @abstractmethod
     def dead(self, *, abroad: bool) -> Publisher | str:
-        """Where dead letters go; `abroad`: on another broker, or over a connection of its own."""
+        """Return the dead-letter destination, on another broker or connection if `remote` is true."""
 
     @abstractmethod
     def source(self, client: Any) -> Source[bytes]:
-        """The queue."""
+        """Return the source for the queue."""
 
     @abstractmethod
     def rules(self, **rules: Any) -> Rules:
-        """What a subscription was told, and what the options make of it."""
+        """Return the oracle for these subscription settings and the world's options."""
 
     @abstractmethod
     def put(self, name: bytes) -> None:
-        """A message into the queue, past all weather."""
+        """Store a message in the queue directly, bypassing faults."""
 
     async def publish(self, client: Broker, address: str, name: bytes) -> None:
-        """As a user does, and remember what came of it."""
+        """Publish as an application would, and record the result."""
         sent = self.story.sent[address]
         sent[name] = "unknown"
         try:
@@ -96,24 +96,24 @@ class World(ABC):
 
     @abstractmethod
     def fault(self, name: str) -> None:
-        """Let one of `faults` happen, as the dice say."""
+        """Inject one of `faults`, with random parameters."""
 
     @abstractmethod
     def strike(self, name: str) -> None:
-        """Let a fault of the sweep happen, to everything that is there."""
+        """Inject a sweep fault into every link or connection."""
 
     @abstractmethod
     def calm_down(self) -> None:
-        """From now on all is well."""
+        """Remove all active faults."""
 
-    async def hushed(self) -> None:  # noqa: B027 -- where there is nothing to wait for
-        """Behind a life: nothing is left of it at the broker."""
+    async def hushed(self) -> None:  # noqa: B027 -- optional hook
+        """Wait until the broker has no connection left from a stopped runtime."""
 
     @property
     @abstractmethod
     def is_empty(self) -> bool:
-        """Nothing is stored, delayed or in anybody's hands."""
+        """Whether no message is stored, delayed or unsettled."""
 
     @abstractmethod
     async def until_empty(self) -> None:
-        """Wait for that."""
+        """Wait until `is_empty` is true."""
