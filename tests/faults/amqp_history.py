@@ -26,7 +26,7 @@ import links.amqp.embedded.store
 import links.amqp.link
 import links.amqp.publisher
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
-from links.amqp.embedded.exchange import Consumer as BrokersLink
+from links.amqp.embedded.exchange import Consumer as BrokerLink
 from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import Message, Store, StoredQueue
 from links.amqp.engine.binding import lib
@@ -38,20 +38,28 @@ from links.errors import LinkBroken
 from settlement import Delivery, OutgoingMessage
 from settlement.amqp import Accepted, Modified, Rejected
 from settlement.ledger import FinalStatus
-from tests.faults.history import HandOver, History
-from tests.faults.oracle import Expectation, Rules, Say
+from tests.faults.history import DeliveryRecord, History
+from tests.faults.oracle import Action, Expectation, Rules
 from tests.faults.world import DEAD, QUEUE
 
-__all__ = ["GRAVEYARD", "AmqpHistory", "AmqpRules", "WatchedBroker", "is_sequence", "virtual_wall", "watched_broker"]
+__all__ = [
+    "BROKER_DEAD_LETTERS",
+    "AmqpHistory",
+    "AmqpRules",
+    "WatchedBroker",
+    "is_sequence",
+    "virtual_wall",
+    "watched_broker",
+]
 
-GRAVEYARD = "graveyard"
+BROKER_DEAD_LETTERS = "graveyard"
 """The broker's dead-letter queue for rejected messages."""
 _NAME: Final = re.compile(rb"(?:m|bad|x)[0-9]{4}")
 """Matches the name of a message, which is also its message-id. A retry copy keeps the name."""
-_STAMP: Final = "x-opt-hand-over"
+_STAMP: Final = "x-opt-delivery-number"
 _HEADER_CODE: Final = b"\x00\x53\x70"
 _EPOCH: Final = 1.7e9
-_SAYS: Final = {State.ACCEPTED: Say.ACCEPTED, State.REJECTED: Say.REJECTED, State.MODIFIED: Say.BACK}
+_ACTIONS: Final = {State.ACCEPTED: Action.ACCEPTED, State.REJECTED: Action.REJECTED, State.MODIFIED: Action.REQUEUED}
 
 
 class AmqpRules(Rules):
@@ -61,7 +69,7 @@ class AmqpRules(Rules):
     counts = True
     """Whether the source uses the broker's delivery count."""
 
-    def again(self, counted: bool) -> Expectation:
+    def retry(self, counted: bool) -> Expectation:
         if self.at_most_once:
             return (
                 Expectation(FinalStatus.REFUSED, None)
@@ -74,7 +82,7 @@ class AmqpRules(Rules):
             else Expectation(FinalStatus.RETRIED, Accepted(), before="copy")
         )
 
-    def later(self, delay: float, counted: bool) -> Expectation:
+    def retry_after(self, delay: float, counted: bool) -> Expectation:
         if self.at_most_once:
             return Expectation(FinalStatus.DELAYED, None, after="copy", waits=self.delays == "copies")
         match self.delays, counted:
@@ -114,57 +122,57 @@ class AmqpHistory(History):
         self.bases: dict[Message, int] = {}
         """The number of earlier attempts that each message carries as a retry copy."""
 
-    def find(self, delivery: Delivery[Any]) -> HandOver:
+    def find(self, delivery: Delivery[Any]) -> DeliveryRecord:
         raw: bytes = delivery._handle.raw
         found = [scalar(raw, items(raw, at)[_STAMP]) for code, _, at, _ in walk(raw) if code == DELIVERY_ANNOTATIONS]
         assert len(found) == 1
         assert isinstance(found[0], int)
-        return self.handed[found[0]]
+        return self.records[found[0]]
 
     def on_disposition(self, message: Message, disposition: Disposition | None) -> None:
         """Record a disposition from a client."""
-        it = self.present[message]
+        record = self.present[message]
         if disposition is not None and disposition.state is State.RELEASED:
-            self.on_returned(message, "taken back" if it.taken_back else "released", spent=False)
+            self.on_returned(message, "taken back" if record.taken_back else "released", spent=False)
             return
-        self.on_said(message, None if disposition is None else _SAYS[disposition.state])
-        if disposition is not None and it.said is Say.BACK and not it.taken_back:
-            verb = it.fate and it.fate.verb
+        self.on_settled(message, None if disposition is None else _ACTIONS[disposition.state])
+        if disposition is not None and record.action is Action.REQUEUED and not record.taken_back:
+            verb = record.expected and record.expected.verb
             delayed = isinstance(verb, Modified) and verb.deliver_after is not None
             right = disposition.failed and not disposition.undeliverable and bool(disposition.annotations) == delayed
-            self.check(right, f"{disposition}: {it}")
+            self.check(right, f"{disposition}: {record}")
 
-    def on_taken(self, it: HandOver, delivery: Delivery[Any]) -> None:
-        assert isinstance(it.message, Message)
-        assert isinstance(it.rules, AmqpRules)
-        it.counted = delivery.redelivery_count is not None
-        says = not it.first or it.message.raw.startswith(_HEADER_CODE)
-        count = it.count if says and (it.rules.counts or is_sequence(it.name)) else None
-        self.check(delivery.redelivery_count == count, f"count {delivery.redelivery_count}, expected {count}: {it}")
-        base = it.attempt - 1 - (count or 0)
-        known = self.bases.setdefault(it.message, base)
-        self.check(base == known, f"the copy count changed from {known} to {base}: {it}")
-        if it.message not in self.copies:
-            self.check(base == 0, f"an original message has a copy count of {base}: {it}")
-        elif it.first:
-            of = [each.attempt for each in self.handed if each.name == it.name and each.publishes("copy")]
-            self.check(base in of, f"copy count {base} is not among the copied attempts {of}: {it}")
+    def on_received(self, record: DeliveryRecord, delivery: Delivery[Any]) -> None:
+        assert isinstance(record.message, Message)
+        assert isinstance(record.rules, AmqpRules)
+        record.counted = delivery.redelivery_count is not None
+        has_count = not record.first or record.message.raw.startswith(_HEADER_CODE)
+        count = record.count if has_count and (record.rules.counts or is_sequence(record.name)) else None
+        self.check(delivery.redelivery_count == count, f"count {delivery.redelivery_count}, expected {count}: {record}")
+        base = record.attempt - 1 - (count or 0)
+        known = self.bases.setdefault(record.message, base)
+        self.check(base == known, f"the copy count changed from {known} to {base}: {record}")
+        if record.message not in self.copies:
+            self.check(base == 0, f"an original message has a copy count of {base}: {record}")
+        elif record.first:
+            copied = [each.attempt for each in self.records if each.name == record.name and each.publishes("copy")]
+            self.check(base in copied, f"copy count {base} is not among the copied attempts {copied}: {record}")
 
-    def judge_broker(self) -> None:
+    def verify_broker(self) -> None:
         queue = self.broker.store.queue(QUEUE)
         assert (len(queue), len(queue.delayed), queue.unsettled) == (0, 0, 0), "the queue is not empty"
-        rejected = Counter(each.name for each in self.handed if each.said is Say.REJECTED)
-        assert Counter(self.stored[GRAVEYARD]) == rejected, "dead letters differ from the rejected messages"
+        rejected = Counter(each.name for each in self.records if each.action is Action.REJECTED)
+        assert Counter(self.stored[BROKER_DEAD_LETTERS]) == rejected, "dead letters differ from the rejected messages"
 
 
 class WatchedStore(Store):
-    story: AmqpHistory
+    history: AmqpHistory
 
     def publish(self, address: str, raw: bytes, delivery_count: int = 0) -> list[StoredQueue]:
         queues = super().publish(address, raw, delivery_count)
         for queue in queues:
             message = queue._fresh[-1]
-            self.story.on_stored(queue.name, _name_of(raw), message)
+            self.history.on_stored(queue.name, _name_of(raw), message)
         return queues
 
 
@@ -173,20 +181,20 @@ class WatchedBroker(EmbeddedBroker):
 
     latest: WatchedBroker
 
-    def __init__(self, story: AmqpHistory) -> None:
-        policies = {QUEUE: QueuePolicy(dead_letter=GRAVEYARD)}
+    def __init__(self, history: AmqpHistory) -> None:
+        policies = {QUEUE: QueuePolicy(dead_letter=BROKER_DEAD_LETTERS)}
         super().__init__(policies=policies, idle_timeout=20.0)
         self.store = WatchedStore(policies, QueuePolicy())
-        self.store.story = self.story = story
-        story.broker = WatchedBroker.latest = self
+        self.store.history = self.history = history
+        history.broker = WatchedBroker.latest = self
 
-    def settle(self, consumer: BrokersLink, message: Message, disposition: Disposition | None) -> None:
-        self.story.on_disposition(message, disposition)
+    def settle(self, consumer: BrokerLink, message: Message, disposition: Disposition | None) -> None:
+        self.history.on_disposition(message, disposition)
         super().settle(consumer, message, disposition)
 
-    def leave(self, consumer: BrokersLink, *, failed: bool) -> None:
+    def leave(self, consumer: BrokerLink, *, failed: bool) -> None:
         for message in consumer.unsettled.values():
-            self.story.on_returned(message, "broken" if failed else "detached")
+            self.history.on_returned(message, "broken" if failed else "detached")
         super().leave(consumer, failed=failed)
 
     def end_sessions(self, peer: ServerConnection, at_most: int) -> None:
@@ -203,7 +211,7 @@ class WatchedBroker(EmbeddedBroker):
         sent = {known: pointer for pointer, (_, known) in peer.engine._reader.sent.items()}
         held = [each for consumer in peer.consumers.values() for each in consumer.unsettled.items() if each[0] in sent]
         for number, message in held[:at_most]:
-            self.story.present[message].taken_back = True
+            self.history.present[message].taken_back = True
             lib.pn_delivery_update(sent[number], int(state))
         peer.hurry()
 
@@ -211,8 +219,8 @@ class WatchedBroker(EmbeddedBroker):
 class _Stamped(Message):
     def encoded(self) -> bytes:
         broker = WatchedBroker.latest
-        it = broker.story.on_handed(_name_of(self.raw), self, self.count, first=not self.returned)
-        return _stamped(super().encoded(), it.number)
+        record = broker.history.on_delivered(_name_of(self.raw), self, self.count, first=not self.returned)
+        return _stamped(super().encoded(), record.number)
 
 
 class _WatchedPeer(ServerConnection):
@@ -220,12 +228,12 @@ class _WatchedPeer(ServerConnection):
 
     def _dispatch_events(self) -> None:
         super()._dispatch_events()  # check afterwards, since a disposition and its credit arrive together
-        story = self.broker.story
+        history = self.broker.history
         for consumer in self.consumers.values():
-            limit = max(each.limit for each in story.consumers)
+            limit = max(each.limit for each in history.consumers)
             # Deliveries skipped by a drain already have a final status and return on detach.
-            held = [each for each in consumer.unsettled.values() if story.present[each].line is None]
-            story.check(len(held) <= limit, f"a link holds {len(held)} deliveries, the limit is {limit}")
+            held = [each for each in consumer.unsettled.values() if history.present[each].status is None]
+            history.check(len(held) <= limit, f"a link holds {len(held)} deliveries, the limit is {limit}")
 
 
 def _name_of(raw: bytes) -> bytes:
@@ -257,17 +265,17 @@ def watched_broker() -> Generator[None]:
     """Install the patches that a single `WatchedBroker` needs: numbered deliveries and a virtual wall clock."""
     send = AmqpPublisher.send
 
-    async def sending(publisher: AmqpPublisher, letter: OutgoingMessage) -> None:
+    async def patched_send(publisher: AmqpPublisher, message: OutgoingMessage) -> None:
         try:
-            await send(publisher, letter)
+            await send(publisher, message)
         except LinkBroken:
-            if letter.original is not None:
-                name: bytes = letter.headers["message-id"]
-                WatchedBroker.latest.story.on_unconfirmed(publisher.name, letter, name)
+            if message.original is not None:
+                name: bytes = message.headers["message-id"]
+                WatchedBroker.latest.history.on_unconfirmed(publisher.name, message, name)
             raise
 
     with virtual_wall(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(links.amqp.embedded.store, "Message", _Stamped)
         patch.setattr(links.amqp.embedded.broker, "ServerConnection", _WatchedPeer)
-        patch.setattr(AmqpPublisher, "send", sending)
+        patch.setattr(AmqpPublisher, "send", patched_send)
         yield

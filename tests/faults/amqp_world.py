@@ -60,13 +60,13 @@ class AmqpWorld(World):
     early = 1.0
     long = 5_000.0
     idle = 0.1
-    strangers = True
+    refuses_interrupted_login = True
     options: AmqpOptions
-    story: AmqpHistory
+    history: AmqpHistory
 
     def __init__(self, options: AmqpOptions, rng: Random) -> None:
         super().__init__(options, rng, AmqpHistory(at_most_once=options.at_most_once))
-        self.server = WatchedBroker(self.story)
+        self.server = WatchedBroker(self.history)
         self.latency = options.latency
         self.cables: list[Cable] = []
         self.down = False
@@ -114,8 +114,8 @@ class AmqpWorld(World):
             "amqp://localhost", connect=self.connect, heartbeat=options.heartbeat, durable=options.durable
         )
 
-    def dead(self, *, abroad: bool) -> AmqpPublisher | str:
-        return self.client().publisher(DEAD) if abroad else DEAD
+    def dead(self, *, remote: bool) -> AmqpPublisher | str:
+        return self.client().publisher(DEAD) if remote else DEAD
 
     def source(self, client: AmqpBroker) -> AmqpSource:
         options = self.options
@@ -136,7 +136,7 @@ class AmqpWorld(World):
             raw = raw[:data] + b"\x00\x53\x76" + compound(LIST, 1, string(name))
         self.server.publish(QUEUE, raw)
 
-    async def hushed(self) -> None:
+    async def until_disconnected(self) -> None:
         for cable in self.cables:
             assert cable.is_cut, "a connection is still open"
         with trio.fail_after(40.0):
@@ -171,8 +171,8 @@ class AmqpWorld(World):
         if name != "freeze_out":
             cable.back.freeze()
 
-    def strike(self, name: str) -> None:
-        self.story.stolen = True
+    def inject_everywhere(self, name: str) -> None:
+        self.history.stolen = True
         for cable in [each for each in self.cables if not each.is_cut]:
             if name == "cut":
                 cable.cut()
@@ -196,7 +196,7 @@ class AmqpWorld(World):
 
     def fault(self, name: str) -> None:
         server, rng = self.server, self.rng
-        self.story.stolen = True
+        self.history.stolen = True
         cables = [each for each in self.cables if not each.is_cut]
         some = cables if rng.random() < 0.5 else cables[:1]
         peers = server.peers[:] if rng.random() < 0.5 else server.peers[:1]
@@ -271,7 +271,7 @@ class AmqpWorld(World):
 
         self.nursery.start_soon(following, self.rng.choice(seconds))
 
-    def calm_down(self) -> None:
+    def clear_faults(self) -> None:
         for name in ("thaw", "admit", "admit_dead", "up"):
             self.fault(name)
         self.latency = 0.001

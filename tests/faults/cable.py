@@ -11,7 +11,7 @@ __all__ = ["Cable"]
 
 
 @attrs.define
-class Way:
+class Direction:
     """One direction."""
 
     frozen: bool = False
@@ -25,7 +25,7 @@ class Way:
         self._thawed.set()
         self._thawed = trio.Event()
 
-    async def passable(self) -> None:
+    async def until_thawed(self) -> None:
         while self.frozen:
             await self._thawed.wait()
 
@@ -38,9 +38,9 @@ class Cable(trio.abc.Stream):
         self._stream = stream
         self.latency = latency
         """Seconds, each way."""
-        self.out, self.back = Way(), Way()
+        self.out, self.back = Direction(), Direction()
         self.is_cut = False
-        self._under_way: deque[tuple[float, bytes]] = deque()
+        self._in_transit: deque[tuple[float, bytes]] = deque()
         self._more = trio.Event()
 
     def cut(self) -> None:
@@ -48,20 +48,20 @@ class Cable(trio.abc.Stream):
         self.is_cut = True
         self._stream.send_stream.close()
         self._stream.receive_stream.close()
-        for way in (self.out, self.back):
-            way.thaw()
+        for direction in (self.out, self.back):
+            direction.thaw()
         self._more.set()
 
     async def carry(self) -> None:
         """Forward sent bytes to the broker until the cable is cut."""
         while not self.is_cut:
-            if not self._under_way:
+            if not self._in_transit:
                 self._more = trio.Event()
                 await self._more.wait()
                 continue
-            due, data = self._under_way.popleft()
+            due, data = self._in_transit.popleft()
             await trio.sleep_until(due)
-            await self.out.passable()
+            await self.out.until_thawed()
             try:
                 await self._stream.send_all(data)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -71,7 +71,7 @@ class Cable(trio.abc.Stream):
         await trio.lowlevel.checkpoint()
         if self.is_cut:
             raise trio.BrokenResourceError
-        self._under_way.append((trio.current_time() + self.latency, bytes(data)))
+        self._in_transit.append((trio.current_time() + self.latency, bytes(data)))
         self._more.set()
 
     async def wait_send_all_might_not_block(self) -> None:
@@ -84,7 +84,7 @@ class Cable(trio.abc.Stream):
             raise trio.BrokenResourceError from None
         if self.latency:
             await trio.sleep(self.latency)
-        await self.back.passable()
+        await self.back.until_thawed()
         if self.is_cut:
             raise trio.BrokenResourceError
         return data

@@ -19,15 +19,15 @@ __all__ = ["each_of"]
 def each_of(names: Sequence[str]) -> Callable[[Mapping[int, TableWorld], str, float], Awaitable[None]]:
     """Return a replacement for `play` that injects these faults in turn into one runtime and verifies the result."""
 
-    async def played(worlds: Mapping[int, TableWorld], again: str, within: float) -> None:
+    async def runner(worlds: Mapping[int, TableWorld], reproduce: str, within: float) -> None:
         async with trio.open_nursery() as nursery:
             for world in worlds.values():
-                nursery.start_soon(_meet, world, names, within)
+                nursery.start_soon(_inject_each, world, names, within)
 
-    return played
+    return runner
 
 
-async def _meet(world: Any, names: Sequence[str], within: float) -> None:
+async def _inject_each(world: Any, names: Sequence[str], within: float) -> None:
     async def order() -> None:
         await world.begun.wait()  # faults during attach would cause ever longer backoffs
         for name in names:
@@ -36,7 +36,7 @@ async def _meet(world: Any, names: Sequence[str], within: float) -> None:
     with trio.fail_after(within):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(order)
-            await world.life(patient=True)
+            await world.run_runtime(finishing=True)
     missed = {*names}.difference(world.faults.happened)
     assert not missed, f"{missed} never happened"
-    world.judge(done=True)
+    world.verify(done=True)

@@ -46,11 +46,11 @@ from settlement.ledger import Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import Outcome
 from settlement.plans import Plan, Publish, Wait
 from settlement.policy import DeadLetter, Policy
-from tests.faults.oracle import Call, Ending, Expectation, Rules, Say, is_cut
+from tests.faults.oracle import Action, Call, Ending, Expectation, Rules, is_interrupted
 
-__all__ = ["SAID", "Consumer", "HandOver", "History", "watched_places"]
+__all__ = ["SETTLED", "Consumer", "DeliveryRecord", "History", "checked_in_flight"]
 
-SAID = {FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED}
+SETTLED = {FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED}
 
 
 @attrs.define(eq=False)
@@ -61,20 +61,20 @@ class Consumer:
     limit: int
     concurrency: int
     size: int
-    room: int
+    max_copies: int
     rules: Rules
-    folded: Ledger = attrs.field(factory=Ledger)
+    observed: Ledger = attrs.field(factory=Ledger)
     """A ledger rebuilt from the observed events."""
-    holds: list[HandOver] = attrs.field(factory=list["HandOver"])
+    holds: list[DeliveryRecord] = attrs.field(factory=list["DeliveryRecord"])
     running: int = 0
     until: float = math.inf
     """The time by which all handlers must have stopped, after a grace period or a cancellation."""
-    last: list[HandOver] = attrs.field(factory=list["HandOver"])
+    last: list[DeliveryRecord] = attrs.field(factory=list["DeliveryRecord"])
     """The deliveries of the latest handler call."""
 
 
 @attrs.define(eq=False)
-class HandOver:
+class DeliveryRecord:
     """One delivery, as seen by the broker and by the runtime."""
 
     number: int
@@ -85,7 +85,7 @@ class HandOver:
     """The broker's delivery count."""
     first: bool
     """Whether this is the first delivery of the message."""
-    said: Say | None = None
+    action: Action | None = None
     returned: str = ""
     spent: bool = True
     """Whether the delivery counts as an attempt once it is returned."""
@@ -98,17 +98,17 @@ class HandOver:
     counted: bool = False
     ending: Ending | None = None
     """The handler's result, after the failure policy was applied."""
-    fate: Expectation | None = None
+    expected: Expectation | None = None
     """The expected plan, set when the runtime makes one."""
     notice: object = None
-    line: FinalStatus | None = None
+    status: FinalStatus | None = None
     calls: int = 0
     ended_at: float | None = None
 
     @property
     def in_flight(self) -> bool:
         """Whether the delivery is unsettled, has not been returned and has no final status."""
-        return self.line is None and self.said is None and not self.returned
+        return self.status is None and self.action is None and not self.returned
 
     @property
     def rules(self) -> Rules:
@@ -118,7 +118,7 @@ class HandOver:
 
     def publishes(self, what: str) -> bool:
         """Return whether the expected plan publishes `what`, which is "copy" or "dead"."""
-        return self.fate is not None and self.fate.publishes(what)
+        return self.expected is not None and self.expected.publishes(what)
 
 
 class History(ABC):
@@ -129,10 +129,10 @@ class History(ABC):
 
     def __init__(self, queue: str, dead: str, *, at_most_once: bool = False) -> None:
         self.queue, self.dead, self.at_most_once = queue, dead, at_most_once
-        self.handed: list[HandOver] = []
-        self.present: dict[Hashable, HandOver] = {}
+        self.records: list[DeliveryRecord] = []
+        self.present: dict[Hashable, DeliveryRecord] = {}
         """The latest delivery of each message."""
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         self.consumers: list[Consumer] = []
         self.ledgers: dict[str, Ledger] = {}
         self.stored: dict[str, list[bytes]] = defaultdict(list)
@@ -154,14 +154,14 @@ class History(ABC):
     def check(self, holds: object, what: object) -> None:
         """Record a violation unless `holds` is true. Raising would look like a broker or handler failure."""
         if not holds:
-            self.wrong.append(str(what))
+            self.violations.append(str(what))
 
     @abstractmethod
-    def find(self, delivery: Delivery[Any]) -> HandOver:
+    def find(self, delivery: Delivery[Any]) -> DeliveryRecord:
         """Return the record of a delivery, which may have been decoded."""
 
     @abstractmethod
-    def judge_broker(self) -> None:
+    def verify_broker(self) -> None:
         """Check the broker's final state, including that the queue is empty."""
 
     # --- the broker
@@ -171,45 +171,47 @@ class History(ABC):
             self.copies.add(message)
         self.stored[queue].append(name)
 
-    def on_handed(self, name: bytes, message: Hashable, count: int, *, first: bool) -> HandOver:
+    def on_delivered(self, name: bytes, message: Hashable, count: int, *, first: bool) -> DeliveryRecord:
         """Record that the broker sent a message."""
-        it = self.present[message] = HandOver(len(self.handed), name, message, count, first)
-        self.handed.append(it)
-        return it
+        record = self.present[message] = DeliveryRecord(len(self.records), name, message, count, first)
+        self.records.append(record)
+        return record
 
-    def on_said(self, message: Hashable, say: Say | None) -> HandOver:
+    def on_settled(self, message: Hashable, action: Action | None) -> DeliveryRecord:
         """Record a settlement. `action` is None if it had no outcome."""
-        it = self.present[message]
-        self.check(it.said is None and not it.returned, f"settled twice, or after it was returned: {it}")
-        it.said = say
+        record = self.present[message]
+        self.check(record.action is None and not record.returned, f"settled twice, or after it was returned: {record}")
+        record.action = action
         if self.at_most_once:
-            self.check(say is Say.ACCEPTED, f"not accepted: {it}")
-        elif not it.taken_back:
-            fate = it.fate
-            right = fate and (say is it.rules.says(fate.verb) or (say is Say.BACK and fate.before))
-            self.check(say and right, f"settled as {say} without a matching plan: {it}")
-            self._repeated(it)
-        return it
+            self.check(action is Action.ACCEPTED, f"not accepted: {record}")
+        elif not record.taken_back:
+            expected = record.expected
+            right = expected and (
+                action is record.rules.action_for(expected.verb) or (action is Action.REQUEUED and expected.before)
+            )
+            self.check(action and right, f"settled as {action} without a matching plan: {record}")
+            self._check_retry_time(record)
+        return record
 
     def on_returned(self, message: Hashable, why: str, *, spent: bool = True) -> None:
-        it = self.present[message]
-        self.check(it.said is None and not it.returned, f"returned twice, or after it was settled: {it}")
-        self.check(spent or not it.calls or it.taken_back, f"handled, but not counted as an attempt: {it}")
-        it.returned, it.spent = why, spent
+        record = self.present[message]
+        self.check(record.action is None and not record.returned, f"returned twice, or after it was settled: {record}")
+        self.check(spent or not record.calls or record.taken_back, f"handled, but not counted as an attempt: {record}")
+        record.returned, record.spent = why, spent
 
     def on_refused(self, message: Hashable) -> None:
-        it = self.present[message]
-        self._repeated(it)
-        it.refused.append(trio.current_time())
+        record = self.present[message]
+        self._check_retry_time(record)
+        record.refused.append(trio.current_time())
 
-    def _repeated(self, it: HandOver) -> None:
-        if it.refused:
-            late = trio.current_time() - it.refused[-1] - min(2.0 ** (len(it.refused) - 1), 60.0)
-            self.check(late <= 2 * self.slowest + 1e-6, f"the settlement retry is {late:g} s late: {it}")
+    def _check_retry_time(self, record: DeliveryRecord) -> None:
+        if record.refused:
+            late = trio.current_time() - record.refused[-1] - min(2.0 ** (len(record.refused) - 1), 60.0)
+            self.check(late <= 2 * self.slowest + 1e-6, f"the settlement retry is {late:g} s late: {record}")
 
-    def on_unconfirmed(self, address: str, letter: OutgoingMessage, name: bytes) -> None:
+    def on_unconfirmed(self, address: str, message: OutgoingMessage, name: bytes) -> None:
         """Record an interrupted publish. The runtime retries those that it made itself."""
-        if letter.original is not None:
+        if message.original is not None:
             self.unconfirmed[address, name] += 1
 
     # --- the runtime
@@ -220,12 +222,12 @@ class History(ABC):
         self.consumers.append(consumer)
         decide = source.decide
 
-        def deciding(outcome: Outcome | DeadLetter, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+        def patched_decide(outcome: Outcome | DeadLetter, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
             plan: Plan[Any] = decide(outcome, delivery, policy)
             self.on_decided(self.find(delivery), plan)
             return plan
 
-        source.decide = deciding
+        source.decide = patched_decide
         return consumer
 
     def named(self, name: str) -> Consumer:
@@ -237,94 +239,106 @@ class History(ABC):
         if not isinstance(event, Recorded):
             return
         consumer = self.named(event.subscription)
-        consumer.folded.enter(event.entry)
-        waiting = consumer.folded.owed - consumer.folded.published - consumer.folded.lost
-        self.check(0 <= waiting <= consumer.room, f"{waiting} copies are waiting, the limit is {consumer.room}")
+        consumer.observed.enter(event.entry)
+        waiting = consumer.observed.owed - consumer.observed.published - consumer.observed.lost
+        self.check(
+            0 <= waiting <= consumer.max_copies, f"{waiting} copies are waiting, the limit is {consumer.max_copies}"
+        )
         for delivery in event.deliveries:
-            it = self.find(delivery)
+            record = self.find(delivery)
             if isinstance(event.entry, Took):
-                self.check(it.by is None, f"received twice: {it}")
-                it.by, it.attempt = consumer, delivery.attempt
-                consumer.holds.append(it)
-                self.on_taken(it, delivery)
+                self.check(record.by is None, f"received twice: {record}")
+                record.by, record.attempt = consumer, delivery.attempt
+                consumer.holds.append(record)
+                self.on_received(record, delivery)
             elif isinstance(event.entry, Ended):
-                self.on_ended(it, event.entry.line)
+                self.on_ended(record, event.entry.line)
         if self.exact and isinstance(event.entry, Took):
             consumer.holds = [each for each in consumer.holds if each.in_flight]
             held = len(consumer.holds)
             self.check(held <= consumer.limit, f"{held} in flight, the limit is {consumer.limit}")
 
-    def on_taken(self, it: HandOver, delivery: Delivery[Any]) -> None:  # noqa: B027 -- optional hook
+    def on_received(self, record: DeliveryRecord, delivery: Delivery[Any]) -> None:  # noqa: B027 -- optional hook
         """Check the delivery's attempt number by the transport's rules."""
 
-    def on_decided(self, it: HandOver, plan: Plan[Any]) -> None:
+    def on_decided(self, record: DeliveryRecord, plan: Plan[Any]) -> None:
         """Check that a plan follows a handler result, is made once and matches the rules."""
-        self.check(it.fate is None, f"decided twice: {it}")
-        rules = it.rules
-        if rules.undecodable(it.name):
-            it.ending = rules.on_undecodable
-        if not isinstance(it.ending, Outcome | DeadLetter):
-            self.check(False, f"decided without a handler result: {it}")
+        self.check(record.expected is None, f"decided twice: {record}")
+        rules = record.rules
+        if rules.undecodable(record.name):
+            record.ending = rules.on_undecodable
+        if not isinstance(record.ending, Outcome | DeadLetter):
+            self.check(False, f"decided without a handler result: {record}")
             return
-        fate = it.fate = rules.becomes(it.ending, it.attempt, counted=it.counted)
-        it.notice = plan.notice
+        expected = record.expected = rules.expect(record.ending, record.attempt, counted=record.counted)
+        record.notice = plan.notice
         steps = [type(each) for each in (*plan.before, *plan.after)]
-        right = (plan.line, plan.verb) == (fate.line, fate.verb)
-        right &= steps == [Wait] * fate.waits + [Publish] * bool(fate.before or fate.after)
-        right &= bool(plan.after) == bool(fate.after)
+        right = (plan.line, plan.verb) == (expected.status, expected.verb)
+        right &= steps == [Wait] * expected.waits + [Publish] * bool(expected.before or expected.after)
+        right &= bool(plan.after) == bool(expected.after)
         right &= plan.instead == (rules.back if plan.before else None)
-        self.check(right, f"{plan} for {it}")
-        retried = rules.cap is not None and plan.line in (FinalStatus.RETRIED, FinalStatus.DELAYED)
-        self.check(not retried or it.attempt < (rules.cap or 0), f"retried at the retry limit of {rules.cap}: {it}")
+        self.check(right, f"{plan} for {record}")
+        retried = rules.max_attempts is not None and plan.line in (FinalStatus.RETRIED, FinalStatus.DELAYED)
+        self.check(
+            not retried or record.attempt < (rules.max_attempts or 0),
+            f"retried at the retry limit of {rules.max_attempts}: {record}",
+        )
 
-    def on_ended(self, it: HandOver, line: FinalStatus) -> None:
-        self.check(it.line is None, f"ended twice: {it}")
-        it.line, it.ended_at = line, trio.current_time()
-        if line in SAID and not self.at_most_once:
-            self.check(it.said is not None, f"recorded as {line.value} before the broker received a settlement: {it}")
-        if it.said is None:
-            self._repeated(it)
+    def on_ended(self, record: DeliveryRecord, status: FinalStatus) -> None:
+        self.check(record.status is None, f"ended twice: {record}")
+        record.status, record.ended_at = status, trio.current_time()
+        if status in SETTLED and not self.at_most_once:
+            self.check(
+                record.action is not None,
+                f"recorded as {status.value} before the broker received a settlement: {record}",
+            )
+        if record.action is None:
+            self._check_retry_time(record)
 
     # --- handlers
 
     @contextmanager
     def call(self, consumer: Consumer, deliveries: Sequence[Delivery[Any]]) -> Generator[Call, None, None]:
         """Track a handler call that runs in the block. The caller stores the return value in `result`."""
-        its = [self.find(each) for each in deliveries]
+        records = [self.find(each) for each in deliveries]
         consumer.running += 1
-        self.check(len(its) <= max(1, consumer.size), f"a batch of {len(its)}")
+        self.check(len(records) <= max(1, consumer.size), f"a batch of {len(records)}")
         self.check(consumer.running <= consumer.concurrency, f"{consumer.name}: more handlers than concurrency")
-        messages = {each.message for each in its}
-        self.check(self.stolen or not messages & self.running, f"two handlers at once have one of {its}")
+        messages = {each.message for each in records}
+        self.check(self.stolen or not messages & self.running, f"two handlers at once have one of {records}")
         self.running |= messages
         if consumer.concurrency == 1:
-            numbers = [each.number for each in (*consumer.last[-1:], *its)]
-            self.check(numbers == sorted(numbers), f"out of order: {numbers}, {its}")
-            late = [each for each in consumer.last if self.exact and each.line is None and not each.refused]
-            self.check(not late, f"handler of {its} started before {late} had a final status")
-            consumer.last = its
-        for it in its:
-            it.calls += 1
-            self.check(it.by is consumer and it.calls == 1 and it.line is None, f"handler called: {it}")
-            self.check(not consumer.rules.undecodable(it.name), f"handler called for an undecodable message: {it}")
-        call = Call(len(its))
+            numbers = [each.number for each in (*consumer.last[-1:], *records)]
+            self.check(numbers == sorted(numbers), f"out of order: {numbers}, {records}")
+            late = [each for each in consumer.last if self.exact and each.status is None and not each.refused]
+            self.check(not late, f"handler of {records} started before {late} had a final status")
+            consumer.last = records
+        for record in records:
+            record.calls += 1
+            self.check(
+                record.by is consumer and record.calls == 1 and record.status is None, f"handler called: {record}"
+            )
+            self.check(
+                not consumer.rules.undecodable(record.name), f"handler called for an undecodable message: {record}"
+            )
+        call = Call(len(records))
         try:
             yield call
         except BaseException as error:
             call.failure = error
             raise
         finally:
-            call.cut = is_cut(consumer.rules)
+            call.interrupted = is_interrupted(consumer.rules)
             consumer.running -= 1
             self.running -= messages
             now = trio.current_time()
-            for it, ending in zip(its, consumer.rules.endings(call), strict=True):
-                it.ending = ending
-                due = min(consumer.until, now if it.ended_at is None else it.ended_at)
-                self.check(now <= due + 1e-6, f"the handler ran {now - due:g} s past its deadline: {it}")
+            for record, ending in zip(records, consumer.rules.endings(call), strict=True):
+                record.ending = ending
+                due = min(consumer.until, now if record.ended_at is None else record.ended_at)
+                self.check(now <= due + 1e-6, f"the handler ran {now - due:g} s past its deadline: {record}")
 
 
-class WatchedPlaces(InFlight):
+class CheckedInFlight(InFlight):
     """An `InFlight` that checks its slot count."""
 
     def take(self, batch: Sequence[Received[Any]]) -> None:
@@ -342,8 +356,8 @@ class WatchedPlaces(InFlight):
 
 
 @contextmanager
-def watched_places() -> Generator[None, None, None]:
+def checked_in_flight() -> Generator[None, None, None]:
     """Make every link session use `CheckedInFlight`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(actors.link_actor, "InFlight", WatchedPlaces)
+        patch.setattr(actors.link_actor, "InFlight", CheckedInFlight)
         yield

@@ -29,7 +29,7 @@ from links.memory.store import MemoryStore
 from settlement import Copies, Delivery, Native, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
-from tests.faults.history import HandOver, History
+from tests.faults.history import DeliveryRecord, History
 from tests.faults.oracle import Expectation, Rules
 from tests.faults.world import DEAD, ELSEWHERE, QUEUE, World
 
@@ -56,10 +56,10 @@ class MemoryRules(Rules):
 
     accept, reject, back = Accept(), Reject(), PutBack()
 
-    def again(self, counted: bool) -> Expectation:  # noqa: ARG002 -- this broker always counts
+    def retry(self, counted: bool) -> Expectation:  # noqa: ARG002 -- this broker always counts
         return Expectation(FinalStatus.RETRIED, PutBack())
 
-    def later(self, delay: float, counted: bool) -> Expectation:  # noqa: ARG002
+    def retry_after(self, delay: float, counted: bool) -> Expectation:  # noqa: ARG002
         if self.delays == "copies":
             return Expectation(FinalStatus.DELAYED, Reject(), after="copy", waits=True)
         return Expectation(FinalStatus.DELAYED, PutBack(delay))
@@ -74,13 +74,13 @@ class MemoryHistory(History):
         super().__init__(QUEUE, DEAD)
         self.names: dict[str, bytes] = {}
         """Message names by id."""
-        self.hand_overs: dict[tuple[str, int], HandOver] = {}
+        self.by_attempt: dict[tuple[str, int], DeliveryRecord] = {}
         """The latest delivery for each id and attempt."""
 
-    def find(self, delivery: Delivery[Any]) -> HandOver:
-        return self.hand_overs[delivery.id, delivery.attempt]
+    def find(self, delivery: Delivery[Any]) -> DeliveryRecord:
+        return self.by_attempt[delivery.id, delivery.attempt]
 
-    def hear(self, entry: Any) -> None:
+    def on_event(self, entry: Any) -> None:
         if entry.queue != QUEUE:
             return
         match entry:
@@ -89,17 +89,19 @@ class MemoryHistory(History):
                 if before is not None:
                     expected = before.attempt + before.spent
                 elif id in self.copies:
-                    copied = [each.attempt for each in self.handed if each.name == self.names[id]]
+                    copied = [each.attempt for each in self.records if each.name == self.names[id]]
                     expected = attempt if attempt - 1 in copied else 0
                 else:
                     expected = 1
-                it = self.on_handed(self.names[id], id, attempt, first=before is None)
-                it.attempt, it.counted = attempt, True
-                self.hand_overs[id, attempt] = it
-                self.check(attempt == expected, f"the attempt is not {expected}: {it}")
+                record = self.on_delivered(self.names[id], id, attempt, first=before is None)
+                record.attempt, record.counted = attempt, True
+                self.by_attempt[id, attempt] = record
+                self.check(attempt == expected, f"the attempt is not {expected}: {record}")
             case Settled(_, id, verb):
-                it = self.on_said(id, MemoryRules().says(verb))
-                self.check(verb in (it.fate and it.fate.verb, PutBack()), f"unexpected {verb}: {it}")
+                record = self.on_settled(id, MemoryRules().action_for(verb))
+                self.check(
+                    verb in (record.expected and record.expected.verb, PutBack()), f"unexpected {verb}: {record}"
+                )
             case Returned(_, id, why, counted):
                 self.on_returned(id, why, spent=counted)
             case SettlementFailed(_, id, "refused"):
@@ -107,25 +109,25 @@ class MemoryHistory(History):
             case _:
                 pass
 
-    def judge_broker(self) -> None:
+    def verify_broker(self) -> None:
         assert self.main.unsettled(QUEUE) == 0, f"still unsettled at the end: {self.main.held(QUEUE)}"
         assert self.main.log is not None
-        fates = replay(each for each in self.main.log if each.queue == QUEUE)
-        assert (fates.unsettled, fates.stored) == ((), ())
+        states = replay(each for each in self.main.log if each.queue == QUEUE)
+        assert (states.unsettled, states.stored) == ((), ())
         assert self.main.store(QUEUE).is_empty, "the final runtime did not empty the queue"
 
 
 class Log(list[Any]):
     """A broker log that forwards its entries to the history."""
 
-    def __init__(self, story: MemoryHistory) -> None:
+    def __init__(self, history: MemoryHistory) -> None:
         super().__init__()
-        self.story = story
+        self.history = history
 
     def append(self, entry: Any) -> None:
         super().append(entry)
         if not isinstance(entry, Published):
-            self.story.hear(entry)
+            self.history.on_event(entry)
 
     def extend(self, entries: Iterable[Any]) -> None:
         for each in entries:
@@ -133,37 +135,37 @@ class Log(list[Any]):
 
 
 class WatchedStore(MemoryStore):
-    story: MemoryHistory
+    history: MemoryHistory
 
-    def add(self, letter: OutgoingMessage) -> None:
-        super().add(letter)
+    def add(self, message: OutgoingMessage) -> None:
+        super().add(message)
         id = str(self.broker.published)  # noqa: A001 -- as Delivery.id
         if self.name == QUEUE:
-            self.story.names[id] = letter.body
-        self.story.on_stored(self.name, letter.body, id)
+            self.history.names[id] = message.body
+        self.history.on_stored(self.name, message.body, id)
 
 
 class WatchedPublisher(MemoryPublisher):
-    def _store(self, store: MemoryStore, letter: OutgoingMessage) -> None:
+    def _store(self, store: MemoryStore, message: OutgoingMessage) -> None:
         try:
-            super()._store(store, letter)
+            super()._store(store, message)
         except LinkBroken:
             assert isinstance(store, WatchedStore)
-            store.story.on_unconfirmed(self.name, letter, letter.body)
+            store.history.on_unconfirmed(self.name, message, message.body)
             raise
 
 
 class WatchedBroker(MemoryBroker):
     """Reports stored messages to the history. `Log` reports the other events."""
 
-    def __init__(self, name: str, story: MemoryHistory, rng: Random) -> None:
+    def __init__(self, name: str, history: MemoryHistory, rng: Random) -> None:
         super().__init__(name, rng=rng)
-        self.story = story
+        self.history = history
 
     def store(self, name: str) -> MemoryStore:
         if name not in self._stores:
             store = self._stores[name] = WatchedStore(name, self)
-            store.story = self.story
+            store.history = self.history
         return self._stores[name]
 
     def publisher(self, to: str) -> MemoryPublisher:
@@ -179,20 +181,20 @@ class MemoryWorld(World):
         *("lose_confirmations", "lose_dead_confirmations", "refuse_settlements", *["close_dead"] * 4, "close"),
         *("refuse", "break_attaches", "refuse_connection", "break_connects", "slow_settlements", "slow_settlements"),
         *("hanging_settlements", "slow_extensions", "hanging_extensions", "slow_publishes", "slow_dead_publishes"),
-        *("sever_delivery", "sever_delivery", "sever_abroad", "hanging_dead_publishes", "stuck", "stuck"),
+        *("sever_delivery", "sever_delivery", "sever_remote", "hanging_dead_publishes", "stuck", "stuck"),
         *("refuse_settlements", "many_refused_settlements", "take_back", "take_back"),
     )
     spans = (5.0, 30.0, 120.0)
     messages = (30, 80)
     early = 0.1
     options: MemoryOptions
-    story: MemoryHistory
+    history: MemoryHistory
 
     def __init__(self, options: MemoryOptions, rng: Random) -> None:
         super().__init__(options, rng, MemoryHistory())
-        self.main = self.story.main = WatchedBroker("main", self.story, rng)
-        self.main.log = Log(self.story)
-        self.foreign = WatchedBroker("abroad", self.story, rng)
+        self.main = self.history.main = WatchedBroker("main", self.history, rng)
+        self.main.log = Log(self.history)
+        self.foreign = WatchedBroker("remote", self.history, rng)
         self.dead_store = self.main.store(DEAD)
         self.hanging = False
 
@@ -220,8 +222,8 @@ class MemoryWorld(World):
     def client(self) -> MemoryBroker:
         return self.main
 
-    def dead(self, *, abroad: bool) -> MemoryPublisher | str:
-        if not abroad:
+    def dead(self, *, remote: bool) -> MemoryPublisher | str:
+        if not remote:
             return DEAD
         self.dead_store = self.foreign.store(DEAD)
         return self.foreign.publisher(DEAD)
@@ -250,17 +252,17 @@ class MemoryWorld(World):
         for link, received in held[:at_most]:
             assert isinstance(link, MemoryLink)
             if received in link.unsettled:
-                self.story.present[received.delivery.id].taken_back = True
+                self.history.present[received.delivery.id].taken_back = True
                 link.store.return_unsettled(link.release(received), "taken back")
                 link.store.wake()
                 link.lost(received, FinalStatus.SUPERSEDED)
 
     def slow_settlements(self, seconds: float) -> None:
-        self.story.slowest = max(seconds, self.story.slowest)
+        self.history.slowest = max(seconds, self.history.slowest)
         self.main.slow_settlements(QUEUE, seconds)
 
-    def strike(self, name: str) -> None:
-        self.story.stolen = name in ("sever", "sever_connection", "expire", "take_back")
+    def inject_everywhere(self, name: str) -> None:
+        self.history.stolen = name in ("sever", "sever_connection", "expire", "take_back")
         match name:
             case "sever_connection":
                 self.main.sever_connection()
@@ -272,10 +274,10 @@ class MemoryWorld(World):
     def fault(self, name: str) -> None:
         main, rng, store = self.main, self.rng, self.dead_store
         steals = ("sever", "sever_connection", "expire", "refuse", "refuse_connection", "sever_delivery", "take_back")
-        self.story.stolen |= name in steals
+        self.history.stolen |= name in steals
         match name:
             case "sever" | "expire":
-                self.strike(name)
+                self.inject_everywhere(name)
             case "sever_connection":
                 main.sever_connection()
             case "take_back":
@@ -287,13 +289,13 @@ class MemoryWorld(World):
             case "lose_confirmations":
                 main.lose_confirmations(QUEUE, rng.randint(1, 4))
             case "lose_dead_confirmations":
-                store.weather.lost_confirmations += rng.randint(1, 4)
+                store.faults.lost_confirmations += rng.randint(1, 4)
             case "refuse_settlements":
                 main.refuse_settlements(QUEUE, rng.randint(1, 5))
             case "many_refused_settlements":
                 main.refuse_settlements(QUEUE, 100)
             case "close_dead":
-                store.weather.closed = rng.random() < 0.7
+                store.faults.closed = rng.random() < 0.7
             case "close":
                 (main.close if rng.random() < 0.5 else main.reopen)(QUEUE)
             case "refuse":
@@ -321,25 +323,25 @@ class MemoryWorld(World):
             case "slow_publishes":
                 main.slow_publishes(QUEUE, rng.choice([0.0, 0.2, 3.0]))
             case "slow_dead_publishes":
-                store.weather.slow_publishes = rng.choice([0.0, 0.2, 3.0])
+                store.faults.slow_publishes = rng.choice([0.0, 0.2, 3.0])
             case "hanging_dead_publishes":
                 self.hanging = True
-                store.weather.slow_publishes = math.inf
+                store.faults.slow_publishes = math.inf
             case "sever_delivery":
                 for each in main.held(QUEUE)[:2]:
                     main.sever_delivery(QUEUE, each)
-            case "sever_abroad":
+            case "sever_remote":
                 self.foreign.sever_connection()
             case _:
                 raise ValueError(name)
 
-    def calm_down(self) -> None:
+    def clear_faults(self) -> None:
         for store in (self.main.store(QUEUE), self.main.store(ELSEWHERE), self.dead_store):
-            store.weather = type(store.weather)()
+            store.faults = type(store.faults)()
             store.wake()
         self.main.admit_connection()
         self.main.break_connects(-self.main._broken_connects)
-        self.story.stolen = True
+        self.history.stolen = True
         if self.options.lease is None:  # without a lease, unsettled messages return only when the link closes
             self.main.sever(QUEUE)
         if self.hanging:  # calls that are already hanging would never return

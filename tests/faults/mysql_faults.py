@@ -18,15 +18,15 @@ import pytest
 
 from links.sql.mysql.session import MysqlSession
 
-__all__ = ["FAULTS", "OURS", "PINNED", "QUIET", "Faults", "audit", "faulty_connections"]
+__all__ = ["CLIENT_NAME", "FAULTS", "LOCK_FAULTS", "NO_AUDIT", "Faults", "audit", "faulty_connections"]
 
 FAULTS = ("sever", "cut_amid", "lose_answer", "lose_verdict", "deadlock")
-PINNED = (*FAULTS, "kill_before_commit", "kill_behind_commit", "kill_amid")
+LOCK_FAULTS = (*FAULTS, "kill_before_commit", "kill_after_commit", "kill_amid")
 """The faults for claim strategies with a dedicated connection, which can also be killed between statements."""
-OURS = "life"
+CLIENT_NAME = "under_test"
 """The user of a broker under test."""
 
-QUIET = ["CREATE TABLE notes (number INT, id BIGINT, pid BIGINT)"]
+NO_AUDIT = ["CREATE TABLE notes (number INT, id BIGINT, pid BIGINT)"]
 """The schema without audit triggers. Handlers write to `notes`; `pid` is the connection id."""
 
 _TABLE = """CREATE TABLE audit (
@@ -44,28 +44,28 @@ def audit(*, grouped: bool, marks: bool, leased: bool) -> list[str]:
     """
     note = (
         "INSERT INTO audit (what, id, attempt, payload, pid, at, until) VALUES ('{what}', {row}.id, {count}.attempt, "  # noqa: S608 -- no external input
-        f"{{row}}.payload, IF(USER() LIKE '{OURS}@%', CONNECTION_ID(), 0), UNIX_TIMESTAMP(NOW(6)), {{until}});"
+        f"{{row}}.payload, IF(USER() LIKE '{CLIENT_NAME}@%', CONNECTION_ID(), 0), UNIX_TIMESTAMP(NOW(6)), {{until}});"
     )
-    told = {what: note.format(what=what, row="NEW", count="NEW", until="NULL") for what in ("gone", "buried", "freed")}
+    sql = {what: note.format(what=what, row="NEW", count="NEW", until="NULL") for what in ("gone", "buried", "freed")}
     end = "UNIX_TIMESTAMP(NOW(6)) + TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), NEW.locked_until) / 1e6"
     until = end if leased else "NULL"
-    told |= {what: note.format(what=what, row="NEW", count="NEW", until=until) for what in ("claimed", "extended")}
+    sql |= {what: note.format(what=what, row="NEW", count="NEW", until=until) for what in ("claimed", "extended")}
     gone = note.format(what="gone", row="OLD", count="OLD", until="NULL")
     restored = note.format(what="restored", row="NEW", count="OLD", until="NULL")
     longer = "NEW.locked_until > OLD.locked_until"
     written = [
         f"IF NEW.attempt < OLD.attempt THEN {restored} END IF;",
-        f"IF NEW.attempt > OLD.attempt THEN {told['claimed']} END IF;",
-        *([f"IF NEW.processed_at IS NOT NULL AND OLD.processed_at IS NULL THEN {told['gone']} END IF;"] * marks),
-        *([f"IF NOT (NEW.grp <=> OLD.grp) THEN {told['gone']} {told['buried']} END IF;"] * grouped),
-        *([f"IF NEW.locked_until IS NULL THEN {told['freed']} END IF;"] * leased),
-        *([f"IF NEW.attempt = OLD.attempt AND {longer} THEN {told['extended']} END IF;"] * leased),
+        f"IF NEW.attempt > OLD.attempt THEN {sql['claimed']} END IF;",
+        *([f"IF NEW.processed_at IS NOT NULL AND OLD.processed_at IS NULL THEN {sql['gone']} END IF;"] * marks),
+        *([f"IF NOT (NEW.grp <=> OLD.grp) THEN {sql['gone']} {sql['buried']} END IF;"] * grouped),
+        *([f"IF NEW.locked_until IS NULL THEN {sql['freed']} END IF;"] * leased),
+        *([f"IF NEW.attempt = OLD.attempt AND {longer} THEN {sql['extended']} END IF;"] * leased),
     ]
     return [
-        *QUIET,
+        *NO_AUDIT,
         _TABLE,
         f"CREATE TRIGGER gone AFTER DELETE ON jobs FOR EACH ROW BEGIN {gone} END",
-        f"CREATE TRIGGER buried AFTER INSERT ON dead FOR EACH ROW BEGIN {told['buried']} END",
+        f"CREATE TRIGGER buried AFTER INSERT ON dead FOR EACH ROW BEGIN {sql['buried']} END",
         f"CREATE TRIGGER written AFTER UPDATE ON jobs FOR EACH ROW BEGIN {' '.join(written)} END",
     ]
 
@@ -100,28 +100,28 @@ class Faults:
             return True
 
 
-def _commit(texts: Sequence[str]) -> int | None:
+def _commit(statements: Sequence[str]) -> int | None:
     """Return the index of the statement that commits. A single statement before RELEASE_LOCK autocommits."""
-    if "COMMIT" in texts:
-        return texts.index("COMMIT")
-    return 0 if len(texts) == 2 and texts[1].startswith("DO RELEASE_LOCK") else None
+    if "COMMIT" in statements:
+        return statements.index("COMMIT")
+    return 0 if len(statements) == 2 and statements[1].startswith("DO RELEASE_LOCK") else None
 
 
-def _fatal(texts: Sequence[str], number: int, faults: Faults) -> Sequence[str]:
+def _with_disconnect(statements: Sequence[str], number: int, faults: Faults) -> Sequence[str]:
     """Return the statements, with a KILL inserted if such a fault is pending."""
     kill = f"KILL {number}"
-    if (at := _commit(texts)) is not None:
+    if (at := _commit(statements)) is not None:
         if faults.should_inject("kill_before_commit"):
-            return [*texts[:at], kill, *texts[at:]]
-        if faults.should_inject("kill_behind_commit"):
-            return [*texts[: at + 1], kill, *texts[at + 1 :]]
-    return [*texts, kill] if faults.should_inject("kill_amid") else texts
+            return [*statements[:at], kill, *statements[at:]]
+        if faults.should_inject("kill_after_commit"):
+            return [*statements[: at + 1], kill, *statements[at + 1 :]]
+    return [*statements, kill] if faults.should_inject("kill_amid") else statements
 
 
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
     """Inject faults into the connections of `links.sql` to the named databases."""
-    say: Any = MysqlSession.say
+    send: Any = MysqlSession.say
     execute: Any = MysqlSession.execute
 
     def faults_of(session: MysqlSession) -> Faults | None:
@@ -133,10 +133,10 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         session.done = 0  # no result was received
         return pymysql.OperationalError(2013, "the answer was lost (by the test)")
 
-    def undone(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
+    def deadlock(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
         """Roll back as the server does for a deadlock victim."""
         faults.broken.add(session.server.number)
-        say(session, "ROLLBACK")
+        send(session, "ROLLBACK")
         session.done = 0
         return pymysql.OperationalError(1213, "deadlock (by the test)")
 
@@ -144,33 +144,33 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         faults.broken.add(session.server.number)
         session.socket.shutdown(how)
 
-    def saying(session: MysqlSession, *texts: str) -> Any:
+    def patched_send(session: MysqlSession, *statements: str) -> Any:
         faults = faults_of(session)
-        if faults is None or texts[0].startswith("EXPLAIN") or not any(map(_WRITES.search, texts)):
-            return say(session, *texts)
+        if faults is None or statements[0].startswith("EXPLAIN") or not any(map(_WRITES.search, statements)):
+            return send(session, *statements)
         number = session.server.number
         if faults.should_inject("sever"):
             shut(session, faults, socket.SHUT_RDWR)
         elif faults.should_inject("cut_amid"):  # the server receives the statements and may still be running them
             shut(session, faults, socket.SHUT_RD)
         elif faults.should_inject("deadlock"):
-            raise undone(session, faults)
-        told = _fatal(texts, number, faults)
-        if told is not texts:
+            raise deadlock(session, faults)
+        sql = _with_disconnect(statements, number, faults)
+        if sql is not statements:
             faults.broken.add(number)
-        answers = say(session, *told)
-        finishes = _commit(texts) is not None and any(map(_FINISHES.search, texts))
+        answers = send(session, *sql)
+        finishes = _commit(statements) is not None and any(map(_FINISHES.search, statements))
         if faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict")):
             raise lost(session, faults)
         return answers
 
-    def executing(session: MysqlSession, *arguments: Any) -> Any:
+    def patched_execute(session: MysqlSession, *arguments: Any) -> Any:
         faults = faults_of(session)
         if faults is not None and faults.should_inject("deadlock"):
-            raise undone(session, faults)
+            raise deadlock(session, faults)
         return execute(session, *arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(MysqlSession, "say", saying)
-        patch.setattr(MysqlSession, "execute", executing)
+        patch.setattr(MysqlSession, "say", patched_send)
+        patch.setattr(MysqlSession, "execute", patched_execute)
         yield

@@ -14,7 +14,7 @@ import trio
 
 from links.sql import SqlBroker, SqlQueue
 from settlement.sql import ClaimStrategy
-from tests.faults.mysql_faults import FAULTS, OURS, PINNED, Faults, audit, faulty_connections
+from tests.faults.mysql_faults import CLIENT_NAME, FAULTS, LOCK_FAULTS, Faults, audit, faulty_connections
 from tests.faults.schedule import same_schedule
 from tests.faults.server_world import ServerWorld
 from tests.faults.table_world import Scenario, play
@@ -23,7 +23,7 @@ from tests.support.mysql_tables import MysqlTables
 
 __all__ = ["MysqlWorld", "run_worlds"]
 
-_PATIENT = "SET SESSION lock_wait_timeout = 3, innodb_lock_wait_timeout = 3, time_zone = '+00:00'"
+_LOCK_TIMEOUTS = "SET SESSION lock_wait_timeout = 3, innodb_lock_wait_timeout = 3, time_zone = '+00:00'"
 """Keeps the test's connections from waiting indefinitely for locks."""
 
 
@@ -38,11 +38,11 @@ class MysqlWorld(ServerWorld):
         self.tables = MysqlTables(url, **shape, stamps=seed % 2 == 1).create()
         parts = urlsplit(url)
         self.database = parts.path.lstrip("/")
-        self._asking = threading.Lock()
-        self._asker = connect(url)
-        self.ours = urlunsplit(parts._replace(netloc=f"{OURS}:{OURS}@{parts.netloc.rpartition('@')[2]}"))
-        self.run(f"CREATE USER IF NOT EXISTS {OURS}@'%' IDENTIFIED BY '{OURS}'")
-        self.run(f"GRANT ALL ON {self.database}.* TO {OURS}@'%'")
+        self._query_lock = threading.Lock()
+        self._query_connection = connect(url)
+        self.ours = urlunsplit(parts._replace(netloc=f"{CLIENT_NAME}:{CLIENT_NAME}@{parts.netloc.rpartition('@')[2]}"))
+        self.run(f"CREATE USER IF NOT EXISTS {CLIENT_NAME}@'%' IDENTIFIED BY '{CLIENT_NAME}'")
+        self.run(f"GRANT ALL ON {self.database}.* TO {CLIENT_NAME}@'%'")
         self.tables.add(*self.bodies, group=self.group)
         self.prepare()
         for statement in self.audit(shape):
@@ -52,12 +52,12 @@ class MysqlWorld(ServerWorld):
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
         """Run a statement on a shared connection: connecting is slow, and verification blocks the other worlds."""
-        with self._asking, self._asker.cursor() as cursor:
+        with self._query_lock, self._query_connection.cursor() as cursor:
             cursor.execute(statement)
             return list(cursor.fetchall())
 
     def close(self) -> None:
-        self._asker.close()
+        self._query_connection.close()
 
     def prepare(self) -> None:
         """Modify the rows before the audit triggers are installed."""
@@ -75,12 +75,14 @@ class MysqlWorld(ServerWorld):
         return broker.queue(self.tables.table(), group=self.group, claim=self.claim(), limit=self.scenario.limit)
 
     def connected(self, what: str) -> str:
-        return f"SELECT {what} FROM information_schema.PROCESSLIST WHERE DB = '{self.database}' AND USER = '{OURS}'"  # noqa: S608
+        return (
+            f"SELECT {what} FROM information_schema.PROCESSLIST WHERE DB = '{self.database}' AND USER = '{CLIENT_NAME}'"  # noqa: S608
+        )
 
     @contextlib.contextmanager
-    def stranger(self, **more: Any) -> Generator[Any, None, None]:
+    def other_client(self, **more: Any) -> Generator[Any, None, None]:
         """Yield a cursor on a separate connection, at READ COMMITTED and by default in autocommit mode."""
-        with connect(self.tables.url, init_command=_PATIENT, **more) as connection, connection.cursor() as cursor:
+        with connect(self.tables.url, init_command=_LOCK_TIMEOUTS, **more) as connection, connection.cursor() as cursor:
             cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
             yield cursor
 
@@ -95,7 +97,7 @@ class MysqlWorld(ServerWorld):
             case "lock" | "lock_table" | "kill_waiting":
                 self.lock(name, seconds)
             case _:
-                assert name in (*FAULTS, *PINNED)
+                assert name in (*FAULTS, *LOCK_FAULTS)
                 self.faults.order(name)
 
     def close_dead(self) -> None:
@@ -103,7 +105,7 @@ class MysqlWorld(ServerWorld):
         self.closed = True
         what, when = ("UPDATE ON jobs", "NEW.grp = 'dead'") if self.scenario.grouped else ("INSERT ON dead", "TRUE")
         body = f"BEGIN IF {when} THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'closed'; END IF; END"
-        with self.stranger() as cursor, contextlib.suppress(pymysql.OperationalError):
+        with self.other_client() as cursor, contextlib.suppress(pymysql.OperationalError):
             cursor.execute("DROP TRIGGER IF EXISTS shut")
             cursor.execute(f"CREATE TRIGGER shut BEFORE {what} FOR EACH ROW {body}")
 
@@ -113,7 +115,7 @@ class MysqlWorld(ServerWorld):
     def lock(self, name: str, seconds: float) -> None:
         """Hold rows, or the table, for a while."""
         self.locked = True
-        with self.stranger(autocommit=False) as cursor, contextlib.suppress(pymysql.OperationalError):
+        with self.other_client(autocommit=False) as cursor, contextlib.suppress(pymysql.OperationalError):
             if name == "lock":
                 cursor.execute(f"SELECT id FROM jobs WHERE id % 2 = {self.rng.randint(0, 1)} FOR UPDATE")  # noqa: S608
             else:
@@ -126,7 +128,7 @@ class MysqlWorld(ServerWorld):
         """Kill the library's connections that match the condition `which`."""
         limit = "" if most is None else f" LIMIT {most}"
         found = self.run(
-            f"SELECT ID FROM information_schema.PROCESSLIST WHERE DB = '{self.database}' AND USER = '{OURS}' "  # noqa: S608
+            f"SELECT ID FROM information_schema.PROCESSLIST WHERE DB = '{self.database}' AND USER = '{CLIENT_NAME}' "  # noqa: S608
             f"AND {which} ORDER BY ID % 7, ID{limit}"
         )
         for (number,) in found:
@@ -137,20 +139,20 @@ class MysqlWorld(ServerWorld):
 
 
 def run_worlds(
-    made: Callable[[str, Any, int], MysqlWorld],
+    make_world: Callable[[str, Any, int], MysqlWorld],
     scenarios: Mapping[int, Scenario],
     server: str,
-    again: str,
-    played: Any = play,
+    reproduce: str,
+    runner: Any = play,
 ) -> None:
     """Run the scenarios, which are keyed by seed, each in a separate database."""
     with contextlib.ExitStack() as databases:
         urls = [databases.enter_context(a_database(server)) for _ in scenarios]
-        worlds = {seed: made(url, each, seed) for url, (seed, each) in zip(urls, scenarios.items(), strict=True)}
+        worlds = {seed: make_world(url, each, seed) for url, (seed, each) in zip(urls, scenarios.items(), strict=True)}
         for world in worlds.values():
             databases.callback(world.close)
         watched = {world.database: world.faults for world in worlds.values()}
         with same_schedule(min(scenarios)) as warnings, faulty_connections(watched):
             for world in worlds.values():
-                world.said = warnings
-            trio.run(played, worlds, again, 120.0)
+                world.log_lines = warnings
+            trio.run(runner, worlds, reproduce, 120.0)

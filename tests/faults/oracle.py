@@ -16,33 +16,33 @@ import trio
 from settlement import Ack, DeadLetter, Drop, FailFast, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 
-__all__ = ["CUT", "Call", "Cut", "Ending", "Expectation", "Rules", "Say", "is_cut"]
+__all__ = ["INTERRUPTED", "Action", "Call", "Ending", "Expectation", "Interrupted", "Rules", "is_interrupted"]
 
 
-class Cut:
+class Interrupted:
     """The handler was cancelled from outside, so its result must not be settled."""
 
     def __repr__(self) -> str:
         return "interrupted"
 
 
-CUT = Cut()
-Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast | Cut
+INTERRUPTED = Interrupted()
+Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast | Interrupted
 
 
-class Say(Enum):
+class Action(Enum):
     """A settlement as the broker sees it. Two actions remove the message and one requeues it."""
 
     ACCEPTED = "accepted"
     REJECTED = "rejected"
-    BACK = "put back"
+    REQUEUED = "put back"
 
 
 @attrs.frozen
 class Expectation:
     """The expected plan for a delivery. `before` and `after` are "copy", "dead" or empty."""
 
-    line: FinalStatus
+    status: FinalStatus
     verb: object
     """The settlement action, or None if nothing is sent."""
     before: str = ""
@@ -62,7 +62,7 @@ class Call:
     count: int
     result: object = None
     failure: BaseException | None = None
-    cut: bool = False
+    interrupted: bool = False
     """Whether an enclosing scope was cancelled (grace period over, lease lost, runtime cancelled) when it ended."""
 
 
@@ -75,7 +75,7 @@ class Rules:
     back: ClassVar[object]
     """The transport's action for requeueing without a delay."""
 
-    cap: int | None = None
+    max_attempts: int | None = None
     dead: bool = False
     delays: str = "native"
     """copies, native, hold or scheduled."""
@@ -95,8 +95,8 @@ class Rules:
     def endings(self, call: Call) -> Sequence[Ending]:
         """Return the result of the call for each of its deliveries."""
         count, result = call.count, call.result
-        if call.cut:
-            return [CUT] * count
+        if call.interrupted:
+            return [INTERRUPTED] * count
         if call.failure is not None:
             return [self._failed(call.failure)] * count
         if not isinstance(result, list):
@@ -118,21 +118,21 @@ class Rules:
         if found is None:
             found = self.on_error
         if found is None:
-            found = FailFast() if self.cap is None and not self.dead else Retry()
+            found = FailFast() if self.max_attempts is None and not self.dead else Retry()
         ending: Ending = found
         return ending
 
-    def becomes(self, ending: Ending, attempt: int, *, counted: bool) -> Expectation:
+    def expect(self, ending: Ending, attempt: int, *, counted: bool) -> Expectation:
         """Return the expected plan. `counted` is true if the broker counts attempts."""
-        last = self.cap is not None and attempt >= self.cap
+        last = self.max_attempts is not None and attempt >= self.max_attempts
         retried = isinstance(ending, Retry | RetryAfter)
-        if isinstance(ending, DeadLetter) or (retried and self.dead and (last or self.cap is None)):
+        if isinstance(ending, DeadLetter) or (retried and self.dead and (last or self.max_attempts is None)):
             if self.at_most_once:
                 return Expectation(FinalStatus.DEAD_LETTERED, None, after="dead")
             return Expectation(FinalStatus.DEAD_LETTERED, self.accept, before="dead")
         if retried and not last:
-            counted = counted or self.cap is None
-            return self.later(ending.delay, counted) if isinstance(ending, RetryAfter) else self.again(counted)
+            counted = counted or self.max_attempts is None
+            return self.retry_after(ending.delay, counted) if isinstance(ending, RetryAfter) else self.retry(counted)
         if self.at_most_once:
             return Expectation(FinalStatus.REFUSED, None)
         return (
@@ -141,24 +141,28 @@ class Rules:
             else Expectation(FinalStatus.DROPPED, self.reject)
         )
 
-    def again(self, counted: bool) -> Expectation:
+    def retry(self, counted: bool) -> Expectation:
         """Return the expected plan for a `Retry` below the retry limit."""
         raise NotImplementedError
 
-    def later(self, delay: float, counted: bool) -> Expectation:
+    def retry_after(self, delay: float, counted: bool) -> Expectation:
         """Return the expected plan for a `RetryAfter` below the retry limit."""
         raise NotImplementedError
 
-    def says(self, verb: object) -> Say | None:
+    def action_for(self, verb: object) -> Action | None:
         """Return the action that the broker should see, if any."""
-        heard = {type(self.accept): Say.ACCEPTED, type(self.reject): Say.REJECTED, type(self.back): Say.BACK}
-        return heard.get(type(verb))
+        actions = {
+            type(self.accept): Action.ACCEPTED,
+            type(self.reject): Action.REJECTED,
+            type(self.back): Action.REQUEUED,
+        }
+        return actions.get(type(verb))
 
 
-def is_cut(rules: Rules) -> bool:
+def is_interrupted(rules: Rules) -> bool:
     """Return whether the calling handler has been cancelled by anything other than its time limit."""
     status: Any = getattr(trio.lowlevel.current_task(), "_cancel_status")  # noqa: B009 -- trio has no public API for this
     if rules.limited:
         status = status._parent
-    cut: bool = status.effectively_cancelled
-    return cut
+    interrupted: bool = status.effectively_cancelled
+    return interrupted

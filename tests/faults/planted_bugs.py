@@ -14,51 +14,51 @@ from actors.dead_letter_publisher import DeadLetterPublisher
 from actors.in_flight import InFlight
 from actors.settlement_retrier import SettlementRetrier
 from settlement.ledger import FinalStatus
-from tests.faults.runner import weather
+from tests.faults.runner import run_scenario
 from tests.faults.scenario import draw
 from tests.faults.schedule import seeded_rng
 from tests.faults.world import World
 
-__all__ = ["MISTAKES", "named", "noticed"]
+__all__ = ["BUGS", "is_detected", "named"]
 
-Mistake = Callable[[pytest.MonkeyPatch], None]
+Bug = Callable[[pytest.MonkeyPatch], None]
 
 
-def noticed(world: type[World], first: int) -> bool:
+def is_detected(world: type[World], first: int) -> bool:
     """Return whether a seed below 200 fails. To save time, `first` is the one that is known to."""
     for seed in range(first, 200):
         try:
-            weather(world, seed, draw(seeded_rng(seed), world))
+            run_scenario(world, seed, draw(seeded_rng(seed), world))
         except (AssertionError, ExceptionGroup):
             return True
     return False
 
 
-def named(*mistakes: Mistake) -> dict[str, Mistake]:
+def named(*bugs: Bug) -> dict[str, Bug]:
     """Index the bugs by function name."""
-    return {each.__name__: each for each in mistakes}
+    return {each.__name__: each for each in bugs}
 
 
-def copy_dropped_when_unknown(patch: pytest.MonkeyPatch) -> None:
+def copy_omitted_when_unknown(patch: pytest.MonkeyPatch) -> None:
     """Omit the retry copy if the settlement of the original is unknown."""
     republish, ended = InFlight.republish, InFlight.ended
-    orders: dict[Any, Any] = {}
+    pending: dict[Any, Any] = {}
 
-    def owing(hand: InFlight, order: Any) -> None:
-        orders[order.received] = order
+    def defer_republish(in_flight: InFlight, settlement: Any) -> None:
+        pending[settlement.received] = settlement
 
-    def ending(hand: InFlight, line: FinalStatus, batch: Any) -> None:
+    def patched_ended(in_flight: InFlight, status: FinalStatus, batch: Any) -> None:
         for received in batch:
-            order = orders.pop(received, None)
-            if order is not None and line is not FinalStatus.UNKNOWN:
-                republish(hand, order)
-        ended(hand, line, batch)
+            settlement = pending.pop(received, None)
+            if settlement is not None and status is not FinalStatus.UNKNOWN:
+                republish(in_flight, settlement)
+        ended(in_flight, status, batch)
 
-    patch.setattr(InFlight, "republish", owing)
-    patch.setattr(InFlight, "ended", ending)
+    patch.setattr(InFlight, "republish", defer_republish)
+    patch.setattr(InFlight, "ended", patched_ended)
 
 
-def unknown_called_unsettled(patch: pytest.MonkeyPatch) -> None:
+def unknown_recorded_as_unsettled(patch: pytest.MonkeyPatch) -> None:
     """Record an interrupted settlement as unsettled instead of unknown."""
     patch.setattr(
         actors.in_flight,
@@ -71,43 +71,43 @@ def dead_letter_skipped(patch: pytest.MonkeyPatch) -> None:
     """Treat a dead letter as published after trying for one second."""
     published = DeadLetterPublisher._publish
 
-    async def publishing(steps: DeadLetterPublisher, step: Any) -> bool:
+    async def patched_publish(steps: DeadLetterPublisher, step: Any) -> bool:
         with trio.move_on_after(1.0):
             return await published(steps, step)
         return True
 
-    patch.setattr(DeadLetterPublisher, "_publish", publishing)
+    patch.setattr(DeadLetterPublisher, "_publish", patched_publish)
 
 
 def taken_back_and_acked(patch: pytest.MonkeyPatch) -> None:
     """Record a superseded delivery as acked."""
     lose = InFlight.lose
 
-    def losing(hand: InFlight, line: FinalStatus, received: Any) -> bool:
-        return lose(hand, FinalStatus.ACKED if line is FinalStatus.SUPERSEDED else line, received)
+    def patched_lose(in_flight: InFlight, status: FinalStatus, received: Any) -> bool:
+        return lose(in_flight, FinalStatus.ACKED if status is FinalStatus.SUPERSEDED else status, received)
 
-    patch.setattr(InFlight, "lose", losing)
+    patch.setattr(InFlight, "lose", patched_lose)
 
 
-def verb_not_repeated(patch: pytest.MonkeyPatch) -> None:
+def settlement_not_retried(patch: pytest.MonkeyPatch) -> None:
     """Forget to retry every third settlement that was not applied."""
     add = SettlementRetrier.add
     added: list[object] = []
 
-    def adding(repeater: SettlementRetrier, order: Any, why: object) -> float:
-        wait = add(repeater, order, why)
-        added.append(order)
+    def patched_add(retrier: SettlementRetrier, settlement: Any, why: object) -> float:
+        wait = add(retrier, settlement, why)
+        added.append(settlement)
         if len(added) % 3 == 0:
-            del repeater._retries[order.received]
+            del retrier._retries[settlement.received]
         return wait
 
-    patch.setattr(SettlementRetrier, "add", adding)
+    patch.setattr(SettlementRetrier, "add", patched_add)
 
 
-MISTAKES = named(
-    copy_dropped_when_unknown,
-    unknown_called_unsettled,
+BUGS = named(
+    copy_omitted_when_unknown,
+    unknown_recorded_as_unsettled,
     dead_letter_skipped,
     taken_back_and_acked,
-    verb_not_repeated,
+    settlement_not_retried,
 )

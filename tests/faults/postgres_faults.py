@@ -20,24 +20,24 @@ from psycopg.waiting import Ready, Wait
 from links.sql.postgres import strings
 from links.sql.postgres.trio_connection import TrioConnection
 
-__all__ = ["AUDIT", "COMMITS", "FAULTS", "OURS", "PINNED", "QUIET", "Faults", "faulty_connections"]
+__all__ = ["AUDIT", "CLIENT_NAME", "COMMITS", "FAULTS", "LOCK_FAULTS", "NO_AUDIT", "Faults", "faulty_connections"]
 
 FAULTS = ("sever", "lose_answer", "lose_verdict", "deadlock")
-PINNED = ("sever", "lose_answer", "lose_verdict", "end_before_commit", "end_behind_commit", "end_amid")
+LOCK_FAULTS = ("sever", "lose_answer", "lose_verdict", "end_before_commit", "end_after_commit", "end_amid")
 """The faults for claim strategies with a dedicated connection, which can also be terminated between statements."""
 _HELD = b"WITH held"
 """The prefix of a statement that settles, extends or releases."""
-OURS = "life"
+CLIENT_NAME = "under_test"
 """The application_name prefix of a broker under test."""
 
-QUIET = """
+NO_AUDIT = """
 CREATE TABLE notes (call integer, id bigint, tx text DEFAULT pg_current_xact_id()::text);
 CREATE FUNCTION closed() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'closed'; END $$;
 """
 """The schema without audit triggers. Handlers write to `notes`; the `close_dead` fault uses `closed`."""
 
 AUDIT = (
-    QUIET  # noqa: S608 -- no external input
+    NO_AUDIT  # noqa: S608 -- no external input
     + """
 CREATE TABLE audit (
     what text, id bigint, attempt integer, payload bytea, tx text DEFAULT pg_current_xact_id()::text
@@ -70,7 +70,7 @@ DECLARE
 BEGIN
     IF NEW.attempt < OLD.attempt THEN
         INSERT INTO audit VALUES ('restored', NEW.id, OLD.attempt, NEW.payload);
-    ELSIF NEW.attempt > OLD.attempt AND who LIKE 'life%' THEN
+    ELSIF NEW.attempt > OLD.attempt AND who LIKE 'under_test%' THEN
         INSERT INTO claims (id, attempt, pid, at) VALUES (NEW.id, NEW.attempt, pg_backend_pid(), clock_timestamp());
     END IF;
     IF after->>'processed_at' IS NOT NULL AND before->>'processed_at' IS NULL THEN
@@ -91,7 +91,7 @@ END $$;
 CREATE TRIGGER written AFTER UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION written();
 
 CREATE FUNCTION counted() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    IF current_setting('application_name') LIKE 'life%' THEN
+    IF current_setting('application_name') LIKE 'under_test%' THEN
         INSERT INTO most SELECT pg_backend_pid(), count(*) FROM holders JOIN jobs USING (id)
         WHERE pid = pg_backend_pid() AND (to_jsonb(jobs)->>'locked_until')::timestamptz > clock_timestamp()
         ON CONFLICT (pid) DO UPDATE SET n = GREATEST(most.n, EXCLUDED.n);
@@ -158,12 +158,12 @@ def _commits(query: bytes) -> bool:
 _END = b"SELECT pg_terminate_backend(pg_backend_pid())"
 
 
-def _fatal(query: bytes, faults: Faults) -> bytes:
+def _with_disconnect(query: bytes, faults: Faults) -> bytes:
     """Return the query, with pg_terminate_backend inserted if such a fault is pending."""
     if _commits(query):
         if faults.should_inject("end_before_commit"):
             return _COMMIT.sub(_END + b"; COMMIT", query)
-        if faults.should_inject("end_behind_commit"):
+        if faults.should_inject("end_after_commit"):
             return _COMMIT.sub(b"COMMIT; " + _END, query)
     return query + b"; " + _END if faults.should_inject("end_amid") else query
 
@@ -177,7 +177,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
     """Inject faults into the connections of `links.sql` to the named databases."""
     execute: Any = TrioConnection.execute
     pipeline: Any = TrioConnection.pipeline
-    say: Any = strings._said
+    send: Any = strings._said
     finishing: WeakKeyDictionary[TrioConnection, bool] = WeakKeyDictionary()
     """Whether each connection's pipeline contains a statement that finishes a row."""
 
@@ -187,15 +187,15 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         return psycopg.OperationalError(f"{what} (by the test)")
 
     @asynccontextmanager
-    async def pipelining(connection: TrioConnection) -> AsyncGenerator[Any, None]:
-        async with pipeline(connection) as made:
-            yield made
+    async def patched_pipeline(connection: TrioConnection) -> AsyncGenerator[Any, None]:
+        async with pipeline(connection) as opened:
+            yield opened
         faults = watched.get(connection.info.dbname)
         finishes = finishing.pop(connection, False)
         if faults and (faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict"))):
             raise breaks(connection, faults, "the answers were lost")
 
-    async def executing(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
+    async def patched_execute(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
         faults = None if connection.closed else watched.get(connection.info.dbname)
         if faults is not None and query in _ENDS:  # on a dedicated connection
             return await strings.results(connection, [query.decode()])
@@ -213,13 +213,13 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             raise breaks(connection, faults, "the answer was lost")
         return cursor
 
-    def saying(
-        connection: TrioConnection, text: bytes, found: list[Any], heard: Callable[[bytes], None]
+    def patched_send(
+        connection: TrioConnection, text: bytes, found: list[Any], on_result: Callable[[bytes], None]
     ) -> Generator[Wait, Ready, None]:
         """Inject faults into the multi-statement queries of dedicated connections."""
         faults = None if connection.closed else watched.get(connection.info.dbname)
         if faults is None:
-            yield from say(connection, text, found, heard)
+            yield from send(connection, text, found, on_result)
             return
         if faults.should_inject("sever"):
             raise breaks(connection, faults, "severed")
@@ -227,20 +227,20 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         if faults.should_inject("lose_answer") or (_commits(text) and faults.should_inject("lose_verdict")):
             faults.broken.add(pid)
             with suppress(psycopg.Error):  # an error reply is lost too
-                yield from say(connection, text, found, lambda _: None)
+                yield from send(connection, text, found, lambda _: None)
             raise breaks(connection, faults, "the answer was lost")
-        told = _fatal(text, faults)
-        if told != text:
+        sql = _with_disconnect(text, faults)
+        if sql != text:
             faults.broken.add(pid)  # other connections see the termination before this one does
         try:
-            yield from say(connection, told, found, heard)
+            yield from send(connection, sql, found, on_result)
         except psycopg.Error:
             if connection.closed:
                 faults.broken.add(pid)
             raise
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(strings, "_said", saying)
-        patch.setattr(TrioConnection, "execute", executing)
-        patch.setattr(TrioConnection, "pipeline", pipelining)
+        patch.setattr(strings, "_said", patched_send)
+        patch.setattr(TrioConnection, "execute", patched_execute)
+        patch.setattr(TrioConnection, "pipeline", patched_pipeline)
         yield

@@ -12,7 +12,7 @@ import trio
 
 from links.sql import SqlBroker, SqlQueue
 from settlement.sql import ClaimStrategy
-from tests.faults.postgres_faults import AUDIT, FAULTS, OURS, PINNED, Faults, faulty_connections
+from tests.faults.postgres_faults import AUDIT, CLIENT_NAME, FAULTS, LOCK_FAULTS, Faults, faulty_connections
 from tests.faults.schedule import same_schedule
 from tests.faults.server_world import ServerWorld
 from tests.faults.table_world import Scenario, play
@@ -32,7 +32,7 @@ class PostgresWorld(ServerWorld):
         shape = {"grouped": scenario.grouped, "marks": scenario.marks, "leased": self.leased}
         self.tables = PostgresTables(url, **shape).create()
         self.tables.run(self.audit())
-        self.lives = 0
+        self.broker_count = 0
         self.locked = False
         """Whether a fault has locked rows at any time."""
         self.tables.add(*self.bodies, group=self.group)
@@ -49,12 +49,12 @@ class PostgresWorld(ServerWorld):
         raise NotImplementedError
 
     def queue(self) -> SqlQueue[bytes]:
-        self.lives += 1
-        broker = SqlBroker(f"{self.tables.url}?application_name={OURS}{self.lives}", poll_interval=0.03)
+        self.broker_count += 1
+        broker = SqlBroker(f"{self.tables.url}?application_name={CLIENT_NAME}{self.broker_count}", poll_interval=0.03)
         return broker.queue(self.tables.table(), group=self.group, claim=self.claim(), limit=self.scenario.limit)
 
     def connected(self, what: str) -> str:
-        ours = f"datname = current_database() AND application_name LIKE '{OURS}%'"
+        ours = f"datname = current_database() AND application_name LIKE '{CLIENT_NAME}%'"
         return f"SELECT {what} FROM pg_stat_activity WHERE {ours}"  # noqa: S608 -- no external input
 
     def fault(self, name: str, seconds: float) -> None:
@@ -71,17 +71,17 @@ class PostgresWorld(ServerWorld):
             case "lock" | "lock_table" | "terminate_waiting":
                 self.lock(name, seconds)
             case _:
-                assert name in (*FAULTS, *PINNED)
+                assert name in (*FAULTS, *LOCK_FAULTS)
                 self.faults.order(name)
 
     def lock(self, name: str, seconds: float) -> None:
         """Hold rows, or the table, for a while."""
         self.locked = True
-        with psycopg.connect(self.tables.url) as stranger:
+        with psycopg.connect(self.tables.url) as other_client:
             if name == "lock":
-                stranger.execute("SELECT FROM jobs WHERE mod(id, 2) = %s FOR UPDATE", (self.rng.randint(0, 1),))
+                other_client.execute("SELECT FROM jobs WHERE mod(id, 2) = %s FOR UPDATE", (self.rng.randint(0, 1),))
             else:
-                stranger.execute("LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
+                other_client.execute("LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             time.sleep(seconds)
             if name == "terminate_waiting":
                 self.terminate("wait_event_type = 'Lock'", most=None)
@@ -90,7 +90,7 @@ class PostgresWorld(ServerWorld):
         """Terminate the library's backends that match the condition `which`."""
         for (pid,) in self.tables.run(
             "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE "  # noqa: S608
-            f"'{OURS}%' AND {which} ORDER BY md5(pid::text) LIMIT {'ALL' if most is None else most}"
+            f"'{CLIENT_NAME}%' AND {which} ORDER BY md5(pid::text) LIMIT {'ALL' if most is None else most}"
         ):
             self.faults.broken.add(pid)
             self.faults.happened.append("terminated")
@@ -101,18 +101,18 @@ class PostgresWorld(ServerWorld):
 
 
 def run_worlds(
-    made: Callable[[str, Any, int], PostgresWorld],
+    make_world: Callable[[str, Any, int], PostgresWorld],
     scenarios: Mapping[int, Scenario],
     server: str,
-    again: str,
-    played: Any = play,
+    reproduce: str,
+    runner: Any = play,
 ) -> None:
     """Run the scenarios, which are keyed by seed, each in a separate database."""
     with contextlib.ExitStack() as databases:
         urls = [databases.enter_context(a_database(server)) for _ in scenarios]
-        worlds = {seed: made(url, each, seed) for url, (seed, each) in zip(urls, scenarios.items(), strict=True)}
+        worlds = {seed: make_world(url, each, seed) for url, (seed, each) in zip(urls, scenarios.items(), strict=True)}
         watched = {url.rpartition("/")[2]: world.faults for url, world in zip(urls, worlds.values(), strict=True)}
         with same_schedule(min(scenarios)) as warnings, faulty_connections(watched):
             for world in worlds.values():
-                world.said = warnings
-            trio.run(played, worlds, again, 120.0)
+                world.log_lines = warnings
+            trio.run(runner, worlds, reproduce, 120.0)

@@ -22,7 +22,7 @@ class Scenario:
     concurrency: int
     size: int
     within: float | None
-    cap: int | None
+    max_attempts: int | None
     dead: str
     """The dead-letter destination: `none`, `local` or `remote`."""
     on_error: object
@@ -33,7 +33,7 @@ class Scenario:
     faults: tuple[tuple[float, str], ...]
     early: bool
     """Whether faults begin before start-up is complete."""
-    temper: str
+    handler_style: str
     """`fast`, `slow`, `erratic` or `stubborn` (returns an outcome despite being cancelled)."""
     end: str
     """`natural`, `drain`, `cancel`, or `crash`."""
@@ -42,23 +42,23 @@ class Scenario:
     close_timeout: float
 
     @property
-    def calm(self) -> bool:
+    def fault_free(self) -> bool:
         return not self.faults
 
 
 def draw(rng: Random, world: type[World]) -> Scenario:
     choice = rng.choice
-    calm = rng.random() < 0.2
+    fault_free = rng.random() < 0.2
     span = choice(world.spans)
     many = rng.randint(1, 12)
-    faults = () if calm else tuple(sorted((rng.uniform(0, span), choice(world.faults)) for _ in range(many)))
-    dead = choice(["none", "none", "here", "here", "abroad"])
-    cap = choice([None, 1, 2, 3, 5])
+    faults = () if fault_free else tuple(sorted((rng.uniform(0, span), choice(world.faults)) for _ in range(many)))
+    dead = choice(["none", "none", "local", "local", "remote"])
+    max_attempts = choice([None, 1, 2, 3, 5])
     answers: list[object] = [None, Retry(), RetryAfter(3.0), Drop(), Ack(), FailFast()]
     if dead != "none":
         answers += [DeadLetter()]
     on_error = choice(answers)
-    if on_error is None and cap is None and dead == "none":
+    if on_error is None and max_attempts is None and dead == "none":
         on_error = Retry()
     subscriptions, runtimes = choice([(1, 1), (1, 1), (1, 1), (2, 1), (1, 2)])
     return Scenario(
@@ -66,7 +66,7 @@ def draw(rng: Random, world: type[World]) -> Scenario:
         concurrency=choice([1, 1, 2, 3, 5, 8]),
         size=choice([0, 0, 0, 1, 3, 7]),
         within=choice([None, None, None, 2.0]),
-        cap=cap,
+        max_attempts=max_attempts,
         dead=dead,
         on_error=on_error,
         decoding=choice([False, True]),
@@ -75,7 +75,7 @@ def draw(rng: Random, world: type[World]) -> Scenario:
         messages=rng.randint(*world.messages),
         faults=faults,
         early=rng.random() < world.early,
-        temper=choice(["brisk", "slow", "wild", "stubborn"]),
+        handler_style=choice(["fast", "slow", "erratic", "stubborn"]),
         end=choice(["natural", "natural", "drain", "drain", "cancel", "crash"]),
         end_at=rng.uniform(0, span),
         grace=choice([0.0, 1.0, 15.0]),

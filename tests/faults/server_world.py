@@ -22,11 +22,11 @@ class ServerWorld(TableWorld):
         """Return a query that selects `what` for each of the library's connections."""
         raise NotImplementedError
 
-    async def life(self, *, patient: bool = False) -> None:
+    async def run_runtime(self, *, finishing: bool = False) -> None:
         """Run a runtime. After the last one, wait for its server sessions to end, since they may still write."""
         self.alive += 1
         try:
-            await super().life(patient=patient)
+            await super().run_runtime(finishing=finishing)
         finally:
             self.alive -= 1
         if not self.alive:

@@ -18,24 +18,24 @@ import pytest
 
 from links.sql.sqlite.schema import SqliteSession
 
-__all__ = ["COUNTED", "FAULTS", "LEASED", "UNTOLD", "Faults", "faulty_connections"]
+__all__ = ["COUNTED", "FAULTS", "LEASED", "NO_TRIGGERS", "Faults", "faulty_connections"]
 
 FAULTS = ("sever", "sever_within", "lose_confirmation", "full", "refuse_claim")
 LEASED = """
 CREATE TEMP TRIGGER mine AFTER UPDATE OF locked_until ON jobs WHEN NEW.attempt > OLD.attempt
-    BEGIN INSERT INTO claims VALUES (NEW.id, NEW.attempt, {life}, (julianday('now') - 2440587.5) * 86400); END;
+    BEGIN INSERT INTO claims VALUES (NEW.id, NEW.attempt, {conn_id}, (julianday('now') - 2440587.5) * 86400); END;
 CREATE TEMP TRIGGER holding AFTER UPDATE OF locked_until ON jobs WHEN NEW.locked_until IS NOT NULL
-    BEGIN INSERT OR REPLACE INTO holders VALUES (NEW.id, {life}, NEW.locked_until); END;
+    BEGIN INSERT OR REPLACE INTO holders VALUES (NEW.id, {conn_id}, NEW.locked_until); END;
 """
 """Triggers that log a connection's leases to the audit tables `claims` and `holders`."""
 COUNTED = """
 CREATE TEMP TRIGGER mine AFTER UPDATE OF attempt ON jobs WHEN NEW.attempt > OLD.attempt
-    BEGIN INSERT INTO claims VALUES (NEW.id, NEW.attempt, {life}, (julianday('now') - 2440587.5) * 86400); END;
+    BEGIN INSERT INTO claims VALUES (NEW.id, NEW.attempt, {conn_id}, (julianday('now') - 2440587.5) * 86400); END;
 """
 """A trigger that logs claims on a table without leases."""
-UNTOLD = ""
+NO_TRIGGERS = ""
 
-_lives = count(1)
+_connection_ids = count(1)
 
 
 def _failure(code: int, what: str) -> sqlite3.OperationalError:
@@ -47,8 +47,8 @@ def _failure(code: int, what: str) -> sqlite3.OperationalError:
 class Faults:
     """The pending faults for one database file. `triggers` is `LEASED`, `COUNTED` or `NO_TRIGGERS`."""
 
-    def __init__(self, told: str = LEASED) -> None:
-        self.told = told
+    def __init__(self, triggers: str = LEASED) -> None:
+        self.triggers = triggers
         self._lock = threading.Lock()
         self._ordered: list[str] = []
         self.happened: list[str] = []
@@ -83,14 +83,14 @@ class Faulty(SqliteSession):
     """A connection that can break, but only after it has been opened successfully."""
 
     faults: Faults
-    life = 0
+    conn_id = 0
     _opened = False
     _before = 0
 
     def watch(self, faults: Faults) -> None:
         """Install the triggers that log this connection's claims."""
-        self.faults, self.life = faults, next(_lives)
-        self.executescript(faults.told.format(life=self.life))
+        self.faults, self.conn_id = faults, next(_connection_ids)
+        self.executescript(faults.triggers.format(conn_id=self.conn_id))
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
         """Execute a statement, injecting any pending fault that matches it."""
@@ -109,13 +109,13 @@ class Faulty(SqliteSession):
         return super().execute(sql, parameters)
 
     def _breaks(self, what: str) -> sqlite3.OperationalError:
-        self.faults.broken.add(self.life)
+        self.faults.broken.add(self.conn_id)
         return _failure(sqlite3.SQLITE_IOERR, what)
 
     def _commit(self) -> sqlite3.Cursor:
         faults = self.faults
         if faults.should_inject("full"):
-            faults.full.add(self.life)
+            faults.full.add(self.conn_id)
             raise _failure(sqlite3.SQLITE_FULL, "the disk is full")
         if faults.should_inject("sever_within"):
             super().execute("ROLLBACK")
@@ -123,9 +123,9 @@ class Faulty(SqliteSession):
         if faults.should_inject("lose_confirmation"):
             super().execute("COMMIT")
             raise self._breaks("severed after COMMIT")
-        if faults.told is LEASED:
-            ((held,),) = super().execute("SELECT count(*) FROM holders WHERE life = ?", (self.life,)).fetchall()
-            faults.most[self.life] = max(held, faults.most.get(self.life, 0))
+        if faults.triggers is LEASED:
+            ((held,),) = super().execute("SELECT count(*) FROM holders WHERE conn_id = ?", (self.conn_id,)).fetchall()
+            faults.most[self.conn_id] = max(held, faults.most.get(self.conn_id, 0))
         return super().execute("COMMIT")
 
 
@@ -134,7 +134,7 @@ def faulty_connections(files: dict[Path, Faults]) -> Generator[None, None, None]
     """Make the library's connections to `files` faulty. The test's connections use no URI and are unaffected."""
     connect: Any = sqlite3.connect
 
-    def connecting(database: Any, *arguments: Any, **options: Any) -> Any:
+    def patched_connect(database: Any, *arguments: Any, **options: Any) -> Any:
         faults = next((each for path, each in files.items() if f"{path.as_uri()}?mode=rw" == database), None)
         if faults is None:
             return connect(database, *arguments, **options)
@@ -147,5 +147,5 @@ def faulty_connections(files: dict[Path, Faults]) -> Generator[None, None, None]
         return connection
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sqlite3, "connect", connecting)
+        patch.setattr(sqlite3, "connect", patched_connect)
         yield

@@ -21,7 +21,7 @@ __all__ = ["SqliteWorld", "run_worlds"]
 
 AUDIT = """
 CREATE TABLE audit (what TEXT, id INTEGER, attempt INTEGER, payload BLOB);
-CREATE TABLE claims (id INTEGER, attempt INTEGER, life INTEGER, at REAL);
+CREATE TABLE claims (id INTEGER, attempt INTEGER, conn_id INTEGER, at REAL);
 CREATE TRIGGER gone AFTER DELETE ON jobs
     BEGIN INSERT INTO audit VALUES ('gone', OLD.id, OLD.attempt, OLD.payload); END;
 CREATE TRIGGER buried AFTER INSERT ON dead
@@ -46,14 +46,14 @@ class SqliteWorld(TableWorld):
 
     database: Database
 
-    def __init__(self, path: Path, scenario: Any, seed: int, told: str) -> None:
-        super().__init__(scenario, seed, Faults(told))
-        self.database = self.made(path / "faults.db")
+    def __init__(self, path: Path, scenario: Any, seed: int, triggers: str) -> None:
+        super().__init__(scenario, seed, Faults(triggers))
+        self.database = self.create_database(path / "faults.db")
         self.database.add(*self.bodies, group=self.group)
         with contextlib.closing(Foreigner(self.database).connection) as connection:
             connection.executescript(self.audit())
 
-    def made(self, path: Path) -> Database:
+    def create_database(self, path: Path) -> Database:
         """Create the database file."""
         raise NotImplementedError
 
@@ -94,20 +94,20 @@ class SqliteWorld(TableWorld):
 
 
 def run_worlds(
-    made: Callable[[Path, Any, int], SqliteWorld],
+    make_world: Callable[[Path, Any, int], SqliteWorld],
     scenarios: Mapping[int, Scenario],
     path: Path,
-    again: str,
-    played: Any = play,
+    reproduce: str,
+    runner: Any = play,
 ) -> None:
     """Run the scenarios, which are keyed by seed, each in a separate file."""
     worlds: dict[int, SqliteWorld] = {}
     for seed, scenario in scenarios.items():
         folder = path / str(seed)
         folder.mkdir()
-        worlds[seed] = made(folder, scenario, seed)
+        worlds[seed] = make_world(folder, scenario, seed)
     files = {world.database.path: world.faults for world in worlds.values()}
     with same_schedule(min(scenarios)) as warnings, faulty_connections(files):
         for world in worlds.values():
-            world.said = warnings
-        trio.run(played, worlds, again, 120.0)
+            world.log_lines = warnings
+        trio.run(runner, worlds, reproduce, 120.0)

@@ -22,29 +22,29 @@ from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from actors.subscription import AnySubscription
 from links.errors import LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
 from settlement import Ack, Delivery, Outcome, Policy
-from tests.faults.history import watched_places
-from tests.faults.invariants import judge
+from tests.faults.history import checked_in_flight
+from tests.faults.invariants import verify
 from tests.faults.schedule import chosen, same_schedule, seeded_rng, steps
 from tests.faults.world import DEAD, ELSEWHERE, World
 
-__all__ = ["ACTION", "CAP", "Answer", "Case", "Sweep", "failing", "returning", "stubborn"]
+__all__ = ["ACTION", "TWO_ATTEMPTS", "Case", "Handler", "Sweep", "failing", "returning", "stubborn"]
 
 NAMES = [b"m%04d" % number for number in range(4)]
-GOODBYE = 5.0
-CAP = Policy(max_attempts=2, dead_letter=DEAD)
+CLOSE_TIMEOUT = 5.0
+TWO_ATTEMPTS = Policy(max_attempts=2, dead_letter=DEAD)
 SCENARIO, ACTION = os.environ.get("SETTLEMENT_SCENARIO"), os.environ.get("SETTLEMENT_ACTION")
 
-Answer = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
+Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 
 
-def returning(outcome: Outcome | None, pause: float = 0.1, then: Outcome | None = None) -> Answer:
+def returning(outcome: Outcome | None, pause: float = 0.1, then: Outcome | None = None) -> Handler:
     """Return a handler that returns `outcome` on the first attempt and `then` on later ones."""
 
-    async def answer(delivery: Delivery[Any]) -> Outcome | None:
+    async def handler(delivery: Delivery[Any]) -> Outcome | None:
         await trio.sleep(pause)
         return outcome if delivery.attempt == 1 else then
 
-    return answer
+    return handler
 
 
 async def failing(delivery: Delivery[Any]) -> Outcome:
@@ -66,14 +66,14 @@ async def stubborn(delivery: Delivery[Any]) -> Outcome:
 class Case:
     """One scenario."""
 
-    answer: Answer
+    handler: Handler
     options: Any
     """Transport options."""
     policy: Policy = Policy()
     concurrency: int = 2
     size: int = 0
     grace: float = 15.0
-    weather: Callable[[Any], None] = lambda _: None
+    setup: Callable[[Any], None] = lambda _: None
     """Sets up the faults that are present from the start."""
     until: float | None = None
     """When the drain begins, or None to wait until all messages are finished."""
@@ -86,16 +86,16 @@ class Run:
 
     def __init__(self, world: type[World], case: Case, action: str, at: int | None) -> None:
         self.case, self.action = case, action
-        self.steps = steps(at, self.cut)
+        self.steps = steps(at, self.interrupt)
         self.world = world(case.options, seeded_rng(at))  # type: ignore[call-arg]
-        self.story = self.world.story
+        self.history = self.world.history
         self.scope, self.blocking = trio.CancelScope(), trio.CancelScope()
         self.runtime: Runtime | None = None
-        self.cut_at = math.inf
+        self.interrupted_at = math.inf
 
-    def cut(self) -> None:
+    def interrupt(self) -> None:
         """Called by the instrument, before the step."""
-        self.cut_at = trio.current_time()
+        self.interrupted_at = trio.current_time()
         match self.action:
             case "cancel":
                 self.scope.cancel()
@@ -104,24 +104,26 @@ class Run:
                 if self.runtime is not None:
                     self.runtime.drain()
             case _:
-                self.world.strike(self.action)
+                self.world.inject_everywhere(self.action)
 
     def subscription(self, client: Any, name: str, case: Case) -> AnySubscription:
         source, policy = self.world.source(client), case.policy
-        rules = self.world.rules(cap=policy.max_attempts, dead=policy.dead_letter is not None, on_error=policy.on_error)
-        consumer = self.story.consumer(name, source, concurrency=case.concurrency, size=case.size, rules=rules)
+        rules = self.world.rules(
+            max_attempts=policy.max_attempts, dead=policy.dead_letter is not None, on_error=policy.on_error
+        )
+        consumer = self.history.consumer(name, source, concurrency=case.concurrency, size=case.size, rules=rules)
         options: dict[str, Any] = {"name": name, "policy": policy, "concurrency": case.concurrency}
 
         async def one(delivery: Delivery[bytes]) -> Outcome | None:
             return await many([delivery])
 
         async def many(deliveries: list[Delivery[bytes]]) -> Outcome | None:
-            with self.story.call(consumer, deliveries) as call:
+            with self.history.call(consumer, deliveries) as call:
                 if case.publishes:
-                    first = len(self.story.sent[ELSEWHERE])
+                    first = len(self.history.sent[ELSEWHERE])
                     await self.world.publish(client, ELSEWHERE, b"x%04d" % first)
                 outcome: Outcome | None
-                outcome = call.result = await case.answer(deliveries[0])
+                outcome = call.result = await case.handler(deliveries[0])
             return outcome
 
         if case.size:
@@ -132,35 +134,39 @@ class Run:
         """Run the interrupted runtime, then one that empties the queue."""
         case, world = self.case, self.world
         async with world.running():
-            case.weather(world)
+            case.setup(world)
             if not case.publishes:
                 for name in NAMES:
-                    self.story.sent[self.story.queue][name] = "confirmed"
+                    self.history.sent[self.history.queue][name] = "confirmed"
                     world.put(name)
             await self.first()
             self.steps.stop()
             ended = trio.current_time()
             if self.action == "cancel":
-                assert ended <= self.cut_at + 2 * GOODBYE, f"it took {ended - self.cut_at} s to end"
-            await world.hushed()
-            world.calm_down()
-            rest = attrs.evolve(case, answer=returning(Ack(), 0.0), publishes=False)
+                assert ended <= self.interrupted_at + 2 * CLOSE_TIMEOUT, (
+                    f"it took {ended - self.interrupted_at} s to end"
+                )
+            await world.until_disconnected()
+            world.clear_faults()
+            rest = attrs.evolve(case, handler=returning(Ack(), 0.0), publishes=False)
             again = self.subscription(world.client(), "again", rest)
             with trio.fail_after(10_000.0):
-                async with open_runtime(again, observers=[self.story.observer], close_timeout=GOODBYE) as second:
+                async with open_runtime(
+                    again, observers=[self.history.observer], close_timeout=CLOSE_TIMEOUT
+                ) as second:
                     await world.until_empty()
-            self.story.ledgers["again"] = second.ledger("again")
+            self.history.ledgers["again"] = second.ledger("again")
         if self.action in ("cancel", "drain"):  # messages must return through an orderly close
-            assert not [each for each in self.story.handed if each.returned == "broken"]
-        verdict = judge(self.story)
+            assert not [each for each in self.history.records if each.returned == "broken"]
+        totals = verify(self.history)
         # On a stalled connection, the close timeout may expire before the idle timeout.
-        assert verdict.lost == 0 or self.action in ("freeze_out", "freeze_back"), "lost"
+        assert totals.lost == 0 or self.action in ("freeze_out", "freeze_back"), "lost"
 
     async def first(self) -> None:
         case, client = self.case, self.world.client()
         subscription = self.subscription(client, "first", case)
         runtime = self.runtime = Runtime(
-            subscription, grace=case.grace, close_timeout=GOODBYE, observers=[self.story.observer]
+            subscription, grace=case.grace, close_timeout=CLOSE_TIMEOUT, observers=[self.history.observer]
         )
         self.steps.start()
         try:
@@ -173,7 +179,7 @@ class Run:
                     finally:
                         runtime.drain()
         finally:
-            self.story.ledgers["first"] = runtime.ledger("first")
+            self.history.ledgers["first"] = runtime.ledger("first")
 
     @contextlib.contextmanager
     def refused(self) -> Generator[None]:
@@ -181,17 +187,21 @@ class Run:
         try:
             yield
         except ExceptionGroup as group:
-            if self.action != "sever" or not self.world.strangers or group.split(LinkRefused)[1] is not None:
+            if (
+                self.action != "sever"
+                or not self.world.refuses_interrupted_login
+                or group.split(LinkRefused)[1] is not None
+            ):
                 raise
 
     async def block(self, client: Any, runtime: Runtime) -> None:
         if self.case.publishes:
             published: list[bytes] = []
-            self.story.published.append(published)
+            self.history.published.append(published)
             for name in NAMES:
                 published.append(name)
                 with contextlib.suppress(LinkBroken, NotConnected, PublishNotAccepted):
-                    await self.world.publish(client, self.story.queue, name)
+                    await self.world.publish(client, self.history.queue, name)
         with trio.move_on_after(300.0):  # unsettled messages may return only when the link closes
             while True:
                 await self.world.until_empty()
@@ -216,27 +226,27 @@ class Sweep:
 
     def run(self, name: str, action: str, at: int | None) -> Run:
         """Run a case once. A failure includes the command that reproduces it."""
-        it = Run(self.world, self.cases[name], action, at)
-        with same_schedule(sum(name.encode())), watched_places(), self.world.watched():
+        run = Run(self.world, self.cases[name], action, at)
+        with same_schedule(sum(name.encode())), checked_in_flight(), self.world.watched():
             try:
-                trio.run(it, clock=trio.testing.MockClock(autojump_threshold=0), instruments=[it.steps])
+                trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0), instruments=[run.steps])
             except BaseException as error:
                 error.add_note(
                     f"scenario {name}, {action} before step {at}\nreproduce with: SETTLEMENT_SCENARIO={name} "
                     f"SETTLEMENT_STEP={at} SETTLEMENT_ACTION={action} tests/run --only {self.world.mark} -- {self.file}"
                 )
                 raise
-        return it
+        return run
 
     @cache  # noqa: B019 -- only two instances exist
-    def whole(self, name: str) -> int:
+    def step_count(self, name: str) -> int:
         """Return the number of steps in an uninterrupted run."""
         return self.run(name, "cancel", None).steps.taken
 
-    def cut(self, name: str, action: str, every: int) -> int:
+    def interrupt(self, name: str, action: str, every: int) -> int:
         """Interrupt the scenario at intervals of `every` steps and return the number of runs."""
         points = chosen(
-            "SETTLEMENT_STEP", range(1 + sum((name + action).encode()) % every, self.whole(name) + 1, every)
+            "SETTLEMENT_STEP", range(1 + sum((name + action).encode()) % every, self.step_count(name) + 1, every)
         )
         for at in points:
             self.run(name, action, at)
@@ -246,10 +256,10 @@ class Sweep:
         self, every: int, part: int, parts: int, enough: int, report_measurement: Callable[[str], None]
     ) -> None:
         """Sweep one share of the scenarios with cancellations, at `enough` points or more."""
-        points = {name: self.cut(name, "cancel", every) for name in self.names[part::parts]}
+        points = {name: self.interrupt(name, "cancel", every) for name in self.names[part::parts]}
         report_measurement(f"cancelled at {sum(points.values())} points of {len(points)} scenarios: {points}")
         assert SCENARIO or sum(points.values()) >= enough
 
-    def struck(self, action: str, every: int, report_measurement: Callable[[str], None]) -> None:
+    def inject(self, action: str, every: int, report_measurement: Callable[[str], None]) -> None:
         """Sweep every scenario with a drain or a fault."""
-        report_measurement(f"{action} at {sum(self.cut(name, action, every) for name in self.names)} points")
+        report_measurement(f"{action} at {sum(self.interrupt(name, action, every) for name in self.names)} points")

@@ -32,15 +32,15 @@ from links.sql import SqlQueue
 from settlement import Ack, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.groups import leaves
 from settlement.ledger import Ended, Took
-from tests.faults.oracle import Rules, is_cut
+from tests.faults.oracle import Rules, is_interrupted
 from tests.faults.schedule import seeded_rng
 
-__all__ = ["LeasedScenario", "LeasedWorld", "Life", "Scenario", "TableWorld", "play"]
+__all__ = ["LeasedScenario", "LeasedWorld", "RuntimeState", "Scenario", "TableWorld", "play"]
 
 LONGEST = 120.0
 """Seconds after which the runtimes under faults are considered hung."""
 
-KEPT = re.compile(r"could not release (\d+) row")
+UNRELEASED = re.compile(r"could not release (\d+) row")
 """Matches the warning of a link that closes with rows still leased."""
 
 
@@ -54,7 +54,7 @@ class Scenario:
     concurrency: int
     limit: int | None
     policy: Policy
-    rivals: int
+    runtimes: int
     """The number of concurrent runtimes, which act like separate processes."""
     faults: tuple[tuple[float, str], ...]
     early: bool = False
@@ -77,7 +77,7 @@ class Scenario:
         return 0.3
 
 
-class Happened(Protocol):
+class FaultInjector(Protocol):
     """The faults of a dialect."""
 
     happened: list[str]
@@ -88,12 +88,12 @@ class Happened(Protocol):
 
 
 @attrs.define(eq=False)
-class Life:
+class RuntimeState:
     """The counters of one runtime. `finishing` marks the final runtime, which acks every message."""
 
-    patient: bool
-    cut: bool = False
-    folded: Ledger = attrs.field(factory=Ledger)
+    finishing: bool
+    cancelled: bool = False
+    observed: Ledger = attrs.field(factory=Ledger)
     running: int = 0
     acks: int = 0
     drops: int = 0
@@ -102,10 +102,10 @@ class Life:
 class TableWorld:
     """A database, its faults and the ledgers of the runtimes that consumed from it."""
 
-    def __init__(self, scenario: Scenario, seed: int, faults: Happened) -> None:
+    def __init__(self, scenario: Scenario, seed: int, faults: FaultInjector) -> None:
         self.scenario: Any = scenario
         self.faults: Any = faults
-        self.said: Sequence[str] = ()
+        self.log_lines: Sequence[str] = ()
         """The log messages of all concurrent worlds."""
         self.rng = seeded_rng(seed)
         self.group = "orders" if scenario.grouped else None
@@ -115,13 +115,13 @@ class TableWorld:
         self.ledgers: list[tuple[Ledger, Ledger]] = []
         self.received: Counter[tuple[int, int]] = Counter()
         """Received deliveries, by the row id and attempt of their claim."""
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         """Violations seen by handlers and observers."""
         self.severed = 0
         self.closed = False
         """Whether the dead-letter destination was closed at any time."""
-        here = ["1=1", *["processed_at IS NULL"] * scenario.marks, *["grp <> 'dead'"] * scenario.grouped]
-        self.here = f"SELECT payload FROM jobs WHERE {' AND '.join(here)}"  # noqa: S608 -- no external input
+        queued = ["1=1", *["processed_at IS NULL"] * scenario.marks, *["grp <> 'dead'"] * scenario.grouped]
+        self.queued = f"SELECT payload FROM jobs WHERE {' AND '.join(queued)}"  # noqa: S608 -- no external input
 
     # --- dialect hooks
 
@@ -141,30 +141,30 @@ class TableWorld:
         """Reopen the dead-letter destination."""
         raise NotImplementedError
 
-    def judge_claims(self, total: Counter[str]) -> None:
+    def verify_claims(self, total: Counter[str]) -> None:
         """Check the claims against `total`, the sum of all ledgers."""
         raise NotImplementedError
 
     # --- runtimes
 
-    def subscription(self, life: Life) -> AnySubscription:
+    def subscription(self, state: RuntimeState) -> AnySubscription:
         """Create a subscription whose link the `sever_link` fault can break."""
         queue = self.queue()
         attach = queue.attach
 
         @asynccontextmanager
-        async def attaching(*arguments: Any, **options: Any) -> AsyncGenerator[Any, None]:
+        async def patched_attach(*arguments: Any, **options: Any) -> AsyncGenerator[Any, None]:
             async with attach(*arguments, **options) as link:
                 link.until_broken = partial(self.until_severed, link.until_broken)  # type: ignore[method-assign]
                 yield link
 
-        queue.attach = attaching  # type: ignore[method-assign]
-        return self.subscribed(queue, life)
+        queue.attach = patched_attach  # type: ignore[method-assign]
+        return self.subscribe(queue, state)
 
-    def subscribed(self, queue: SqlQueue[bytes], life: Life) -> AnySubscription:
+    def subscribe(self, queue: SqlQueue[bytes], state: RuntimeState) -> AnySubscription:
         """Create the subscription for a runtime."""
         scenario = self.scenario
-        handler = partial(self.handle, life)
+        handler = partial(self.handle, state)
         return Subscription(queue, handler, name="jobs", policy=scenario.policy, concurrency=scenario.concurrency)
 
     async def until_severed(self, until_broken: Callable[[], Awaitable[NoReturn]]) -> NoReturn:
@@ -175,47 +175,49 @@ class TableWorld:
             if self.severed > before:
                 raise LinkBroken("severed by the test")
 
-    async def life(self, *, patient: bool = False) -> None:
+    async def run_runtime(self, *, finishing: bool = False) -> None:
         """Run a runtime on a new broker until `end_at`, or until the queue is empty if `finishing` is true."""
         scenario, close_timeout = self.scenario, self.scenario.close_timeout
-        life = Life(patient)
+        state = RuntimeState(finishing)
         runtime: Runtime | None = None
         with trio.CancelScope() as scope:
             try:
                 async with open_runtime(
-                    self.subscription(life),
+                    self.subscription(state),
                     grace=scenario.grace,
                     close_timeout=close_timeout,
-                    observers=[partial(self.hear, life)],
+                    observers=[partial(self.on_event, state)],
                 ) as runtime:
-                    if patient:
+                    if finishing:
                         await self.until_done()
                     else:
                         await self.until_begun()
                         await trio.sleep(scenario.end_at)
-                    life.cut = scenario.end == "cancel" and not patient
-                    if life.cut:
+                    state.cancelled = scenario.end == "cancel" and not finishing
+                    if state.cancelled:
                         scope.cancel()
                         await trio.sleep_forever()
             except (LinkGaveUp, BaseExceptionGroup) as error:
                 rest = [each for each in leaves(error) if not isinstance(each, LinkGaveUp | trio.Cancelled)]
-                if patient or rest or not isinstance(error, LinkGaveUp | ExceptionGroup):
+                if finishing or rest or not isinstance(error, LinkGaveUp | ExceptionGroup):
                     raise
             finally:
                 if runtime is not None:
-                    self.ledgers.append((runtime.ledger("jobs"), life.folded))
-        assert life.running == 0, "a handler is still running"
-        assert life.folded.acked <= life.acks, f"{life.folded.acked} acked, handlers returned {life.acks}"
-        assert life.folded.dropped <= life.drops, f"{life.folded.dropped} dropped, handlers returned {life.drops}"
+                    self.ledgers.append((runtime.ledger("jobs"), state.observed))
+        assert state.running == 0, "a handler is still running"
+        assert state.observed.acked <= state.acks, f"{state.observed.acked} acked, handlers returned {state.acks}"
+        assert state.observed.dropped <= state.drops, (
+            f"{state.observed.dropped} dropped, handlers returned {state.drops}"
+        )
 
     async def until_done(self) -> None:
-        while await trio.to_thread.run_sync(self.run, self.here):
+        while await trio.to_thread.run_sync(self.run, self.queued):
             await trio.sleep(0.05)
 
-    def hear(self, life: Life, event: Event) -> None:
+    def on_event(self, state: RuntimeState, event: Event) -> None:
         if not isinstance(event, Recorded):
             return
-        ledger = life.folded
+        ledger = state.observed
         ledger.enter(event.entry)
         if isinstance(event.entry, Took):
             self.begun.set()
@@ -224,30 +226,30 @@ class TableWorld:
             ended += [ledger.superseded, ledger.unsettled, ledger.unknown]
             held = ledger.received - sum(ended)
             if held > self.scenario.most:
-                self.wrong.append(f"{held} in flight, the limit is {self.scenario.most}")
+                self.violations.append(f"{held} in flight, the limit is {self.scenario.most}")
         elif isinstance(event.entry, Ended):
             self.ended(event.entry, event.deliveries)
 
     def ended(self, entry: Ended, deliveries: Iterable[Delivery[Any]]) -> None:
         """Called when deliveries get their final status."""
 
-    async def handle(self, life: Life, delivery: Delivery[bytes]) -> Outcome | None:
-        life.running += 1
-        if life.running > self.scenario.concurrency or delivery.body not in self.bodies:
-            self.wrong.append(f"{life.running} handlers at once, {delivery}")
+    async def handle(self, state: RuntimeState, delivery: Delivery[bytes]) -> Outcome | None:
+        state.running += 1
+        if state.running > self.scenario.concurrency or delivery.body not in self.bodies:
+            self.violations.append(f"{state.running} handlers at once, {delivery}")
         try:
-            outcome = Ack() if life.patient else await self.answer()
+            outcome = Ack() if state.finishing else await self.answer()
         finally:
-            life.running -= 1
-        self.answered(life, outcome)
+            state.running -= 1
+        self.count_outcome(state, outcome)
         return outcome
 
     @staticmethod
-    def answered(life: Life, outcome: Outcome | None) -> None:
+    def count_outcome(state: RuntimeState, outcome: Outcome | None) -> None:
         """Count the handler's outcome, unless the handler was cancelled."""
-        if not is_cut(Rules()):
-            life.acks += isinstance(outcome, Ack | None)
-            life.drops += isinstance(outcome, Drop)
+        if not is_interrupted(Rules()):
+            state.acks += isinstance(outcome, Ack | None)
+            state.drops += isinstance(outcome, Drop)
 
     async def answer(self) -> Outcome | None:
         pause = self.rng.choice([0.0, 0.0, 0.01, 0.05, self.scenario.longest])
@@ -271,14 +273,14 @@ class TableWorld:
 
     # --- faults
 
-    async def storm(self) -> None:
+    async def inject_faults(self) -> None:
         await self.until_begun()
         began = trio.current_time()
         for at, name in self.scenario.faults:
             await trio.sleep_until(began + at)
             await trio.to_thread.run_sync(self.fault, name, self.rng.uniform(0.01, 0.25))
 
-    def calm_down(self) -> None:
+    def clear_faults(self) -> None:
         self.faults.clear()
         self.reopen()
 
@@ -288,11 +290,11 @@ class TableWorld:
         """Count the audit entries of one kind by payload."""
         return Counter(payload for (payload,) in self.run(f"SELECT payload FROM audit WHERE what = '{what}'"))  # noqa: S608
 
-    def gone(self, here: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- used by overrides
+    def gone(self, queued: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- used by overrides
         """Count how often each message left the queue."""
         return self.count("gone")
 
-    def buried(self, dead: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- used by overrides
+    def dead_lettered(self, dead: Counter[bytes]) -> Counter[bytes]:  # noqa: ARG002 -- used by overrides
         """Count how often each message was dead-lettered."""
         return self.count("buried")
 
@@ -300,38 +302,40 @@ class TableWorld:
         """Count the messages that other clients finished."""
         return Counter()
 
-    def judge(self, *, done: bool) -> None:
+    def verify(self, *, done: bool) -> None:
         """Compare the ledgers with the database."""
-        assert not self.wrong, "; ".join(self.wrong)
-        here = Counter(payload for (payload,) in self.run(self.here))
-        buried_in = "jobs WHERE grp = 'dead'" if self.scenario.grouped else "dead"
-        dead = Counter(payload for (payload,) in self.run(f"SELECT payload FROM {buried_in}"))  # noqa: S608
-        gone = self.gone(here)
-        assert self.buried(dead) == dead
+        assert not self.violations, "; ".join(self.violations)
+        queued = Counter(payload for (payload,) in self.run(self.queued))
+        dead_rows = "jobs WHERE grp = 'dead'" if self.scenario.grouped else "dead"
+        dead = Counter(payload for (payload,) in self.run(f"SELECT payload FROM {dead_rows}"))  # noqa: S608
+        gone = self.gone(queued)
+        assert self.dead_lettered(dead) == dead
         for body in self.bodies:
-            assert here[body] + gone[body] == 1, f"{body!r}: {here[body]} queued, {gone[body]} removed"
+            assert queued[body] + gone[body] == 1, f"{body!r}: {queued[body]} queued, {gone[body]} removed"
             assert dead[body] <= gone[body], f"{body!r} is both dead-lettered and queued"
         if done:
-            assert not here, "the final runtime did not empty the queue"
+            assert not queued, "the final runtime did not empty the queue"
         total = Counter[str]()
-        for ledger, folded in self.ledgers:
+        for ledger, observed in self.ledgers:
             assert ledger.balanced, f"{ledger.deliveries}; {ledger.copies}"
             assert (ledger.in_flight, ledger.owed) == (0, 0)
-            assert ledger == folded, "the ledger does not match the events"
+            assert ledger == observed, "the ledger does not match the events"
             total.update({field.alias: getattr(ledger, field.name) for field in attrs.fields(Ledger)})
         finished = gone.total() - dead.total() - self.taken().total()
-        said = total["acked"] + total["dropped"]
-        assert said <= finished <= said + total["unknown"], f"{said} recorded, {finished} finished, {total}"
-        said = total["dead_lettered"]
-        assert said <= dead.total() <= said + total["unknown"], f"{said} recorded, {dead.total()} dead, {total}"
-        self.judge_claims(total)
+        recorded = total["acked"] + total["dropped"]
+        assert recorded <= finished <= recorded + total["unknown"], f"{recorded} recorded, {finished} finished, {total}"
+        recorded = total["dead_lettered"]
+        assert recorded <= dead.total() <= recorded + total["unknown"], (
+            f"{recorded} recorded, {dead.total()} dead, {total}"
+        )
+        self.verify_claims(total)
 
-    def judge_received(self, made: Counter[tuple[int, int]], excused: Counter[tuple[int, int]], spare: int) -> None:
+    def verify_received(self, claimed: Counter[tuple[int, int]], excused: Counter[tuple[int, int]], spare: int) -> None:
         """Check that all but `spare` claims were delivered, released or excused."""
         back = Counter(self.run("SELECT id, attempt FROM audit WHERE what = 'restored'"))
-        more = self.received - made
+        more = self.received - claimed
         assert not more, f"delivered but not claimed (id, attempt): {more}"
-        missing = made - self.received - excused - back
+        missing = claimed - self.received - excused - back
         assert missing.total() <= spare, f"claimed but not delivered (id, attempt): {missing}"
 
 
@@ -349,53 +353,53 @@ class LeasedScenario(Scenario):
 class LeasedWorld(TableWorld):
     """A world whose rows are leased and can be stolen. A trigger logs each claim."""
 
-    def __init__(self, scenario: LeasedScenario, seed: int, faults: Happened) -> None:
+    def __init__(self, scenario: LeasedScenario, seed: int, faults: FaultInjector) -> None:
         super().__init__(scenario, seed, faults)
         self.stolen: Counter[tuple[int, int]] = Counter()
         """Claims that another client stole."""
-        self.thief: Counter[bytes] = Counter()
+        self.finished_by_others: Counter[bytes] = Counter()
         """Messages that another client finished."""
 
     def taken(self) -> Counter[bytes]:
-        return self.thief
+        return self.finished_by_others
 
     @property
-    def kept(self) -> int:
+    def unreleased(self) -> int:
         """The number of rows that links logged as not released."""
-        return sum(int(found[1]) for line in self.said if (found := KEPT.search(line)))
+        return sum(int(found[1]) for line in self.log_lines if (found := UNRELEASED.search(line)))
 
-    def judge_made(self, claims: Sequence[tuple[Any, ...]], careless: set[int]) -> None:
+    def verify_leases_delivered(self, claims: Sequence[tuple[Any, ...]], broken: set[int]) -> None:
         """Check that each claimed row was delivered, unless a fault explains why not.
 
         `claims` lists (id, attempt, connection, time) in order. `broken` holds the connections that failed.
         """
-        excused = self.stolen + Counter((key, attempt) for key, attempt, who, _ in claims if who in careless)
+        excused = self.stolen + Counter((key, attempt) for key, attempt, who, _ in claims if who in broken)
         since = {(key, attempt): at for key, attempt, _, at in claims}
         for key, attempt, _, at in claims:
             if at >= since.get((key, attempt - 1), at) + self.scenario.lease:  # the lease expired before delivery
                 excused[key, attempt - 1] += 1
-        self.judge_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.kept)
+        self.verify_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.unreleased)
 
 
-async def play(worlds: Mapping[int, TableWorld], again: str, within: float) -> None:
+async def play(worlds: Mapping[int, TableWorld], reproduce: str, within: float) -> None:
     """Run the worlds concurrently, since they mostly wait. A failure includes the command that reproduces it."""
     async with trio.open_nursery() as nursery:
         for seed, world in worlds.items():
-            nursery.start_soon(_play, world, again.format(seed=seed), within)
+            nursery.start_soon(_play, world, reproduce.format(seed=seed), within)
 
 
-async def _play(world: TableWorld, again: str, within: float) -> None:
+async def _play(world: TableWorld, reproduce: str, within: float) -> None:
     try:
         with trio.fail_after(LONGEST):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(world.storm)
-                for _ in range(world.scenario.rivals):
-                    nursery.start_soon(world.life)
-        world.calm_down()
-        world.judge(done=False)
+                nursery.start_soon(world.inject_faults)
+                for _ in range(world.scenario.runtimes):
+                    nursery.start_soon(world.run_runtime)
+        world.clear_faults()
+        world.verify(done=False)
         with trio.fail_after(within):
-            await world.life(patient=True)
-        world.judge(done=True)
+            await world.run_runtime(finishing=True)
+        world.verify(done=True)
     except Exception as error:
-        error.add_note(f"{world.scenario}\ninjected: {world.faults.happened}\nreproduce with: {again}")
+        error.add_note(f"{world.scenario}\ninjected: {world.faults.happened}\nreproduce with: {reproduce}")
         raise

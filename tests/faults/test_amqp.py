@@ -35,7 +35,7 @@ SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=1, full=20, long=5000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_weather(seed: int) -> None:
+def test_invariants_hold_under_random_faults(seed: int) -> None:
     run_seed(AmqpWorld, seed)
 
 
@@ -43,7 +43,9 @@ def test_weather(seed: int) -> None:
 @pytest.mark.parametrize(
     "delays", [Copies(), Hold(1, max_delay=3600.0), Native()], ids=lambda each: type(each).__name__
 )
-async def test_a_delay_of_an_hour_in_virtual_time(delays: Delays, autojump_clock: trio.testing.MockClock) -> None:
+async def test_retry_after_one_hour_is_redelivered_on_time(
+    delays: Delays, autojump_clock: trio.testing.MockClock
+) -> None:
     """The connection, with its heartbeats, lasts through the delay under each delay strategy."""
     embedded, times, attempts = EmbeddedBroker(), list[float](), list[int]()
     broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
@@ -69,12 +71,12 @@ async def test_a_delay_of_an_hour_in_virtual_time(delays: Delays, autojump_clock
 # --- planted bugs
 
 
-def booked_when_written(patch: pytest.MonkeyPatch) -> None:
+def recorded_when_written(patch: pytest.MonkeyPatch) -> None:
     """Record a settlement before the broker has confirmed it."""
     patch.setattr(AmqpLink, "proves", False)
 
 
-def proved_by_writing(patch: pytest.MonkeyPatch) -> None:
+def confirmed_by_flush(patch: pytest.MonkeyPatch) -> None:
     """Treat a flush as a confirmation."""
 
     async def proved(link: AmqpLink) -> None:
@@ -87,28 +89,28 @@ def publish_sent_again(patch: pytest.MonkeyPatch) -> None:
     """Resend an interrupted publish automatically."""
     send = AmqpPublisher.send
 
-    async def sending(publisher: AmqpPublisher, letter: OutgoingMessage) -> None:
+    async def patched_send(publisher: AmqpPublisher, message: OutgoingMessage) -> None:
         try:
-            await send(publisher, letter)
+            await send(publisher, message)
         except LinkBroken:
-            await send(publisher, letter)
+            await send(publisher, message)
 
-    patch.setattr(AmqpPublisher, "send", sending)
+    patch.setattr(AmqpPublisher, "send", patched_send)
 
 
 def credit_given_once(patch: pytest.MonkeyPatch) -> None:
     """Never replenish the link's credit."""
     grant = Receiver.grant
 
-    def granting(receiver: Receiver, credit: int) -> None:
+    def patched_grant(receiver: Receiver, credit: int) -> None:
         if not receiver.__dict__.setdefault("granted", False):
             receiver.__dict__["granted"] = True
             grant(receiver, credit)
 
-    patch.setattr(Receiver, "grant", granting)
+    patch.setattr(Receiver, "grant", patched_grant)
 
 
-def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
+def accepted_on_close(patch: pytest.MonkeyPatch) -> None:
     """Accept the deliveries that are in flight when the link closes."""
     on_arrived, close = Receiver.on_arrived, AmqpLink.close
 
@@ -116,22 +118,22 @@ def goodbye_that_accepts(patch: pytest.MonkeyPatch) -> None:
         receiver.__dict__.setdefault("all", []).extend(arrivals)
         on_arrived(receiver, arrivals)
 
-    async def saying(link: AmqpLink, close_timeout: float) -> None:
+    async def patched_close(link: AmqpLink, close_timeout: float) -> None:
         for arrival in link._receiver.__dict__.get("all", ()):
             link._receiver.settle(arrival, ACCEPTED)
         await close(link, close_timeout)
 
     patch.setattr(Receiver, "on_arrived", arrived)
-    patch.setattr(AmqpLink, "close", saying)
+    patch.setattr(AmqpLink, "close", patched_close)
 
 
 def copies_not_counted(patch: pytest.MonkeyPatch) -> None:
     """Publish a retry copy without updating its attempt count."""
 
-    def splicing(raw: bytes, *, user: bytes | None = None, **_: object) -> bytes:
+    def patched_copy(raw: bytes, *, user: bytes | None = None, **_: object) -> bytes:
         return copy(raw, user=user)
 
-    patch.setattr(links.amqp.publisher, "copy", splicing)
+    patch.setattr(links.amqp.publisher, "copy", patched_copy)
 
 
 def too_much_credit(patch: pytest.MonkeyPatch) -> None:
@@ -140,25 +142,25 @@ def too_much_credit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Receiver, "grant", lambda receiver, credit: grant(receiver, credit + 1))
 
 
-OWN = planted_bugs.named(
-    booked_when_written,
-    proved_by_writing,
+AMQP_BUGS = planted_bugs.named(
+    recorded_when_written,
+    confirmed_by_flush,
     publish_sent_again,
     credit_given_once,
-    goodbye_that_accepts,
+    accepted_on_close,
     copies_not_counted,
     too_much_credit,
 )
-MISTAKES = {name: each for name, each in (planted_bugs.MISTAKES | OWN).items() if name != "verb_not_repeated"}
+BUGS = {name: each for name, each in (planted_bugs.BUGS | AMQP_BUGS).items() if name != "settlement_not_retried"}
 """AMQP does not acknowledge dispositions, so it never reports one as not applied."""
-FIRST_SEED = {"unknown_called_unsettled": 6, "taken_back_and_acked": 10, "publish_sent_again": 16}
+FIRST_SEED = {"unknown_recorded_as_unsettled": 6, "taken_back_and_acked": 10, "publish_sent_again": 16}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "mistake",  # a link without credit is noticed only at the final timeout, after many simulated heartbeats
-    [pytest.param(name, marks=pytest.mark.long if name == "credit_given_once" else ()) for name in MISTAKES],
+    "bug",  # a link without credit is noticed only at the final timeout, after many simulated heartbeats
+    [pytest.param(name, marks=pytest.mark.long if name == "credit_given_once" else ()) for name in BUGS],
 )
-def test_a_planted_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    MISTAKES[mistake](monkeypatch)
-    assert planted_bugs.noticed(AmqpWorld, FIRST_SEED.get(mistake, 0)), "the bug was not detected"
+def test_planted_bug_is_detected(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    BUGS[bug](monkeypatch)
+    assert planted_bugs.is_detected(AmqpWorld, FIRST_SEED.get(bug, 0)), "the bug was not detected"

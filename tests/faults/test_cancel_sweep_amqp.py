@@ -13,7 +13,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from settlement import Ack, Copies, Drop, Hold, Native, Policy, Retry, RetryAfter, Scheduled
 from tests.faults.amqp_world import AmqpOptions, AmqpWorld
 from tests.faults.schedule import sized
-from tests.faults.sweep import ACTION, CAP, Answer, Case, Sweep, failing, stubborn
+from tests.faults.sweep import ACTION, TWO_ATTEMPTS, Case, Handler, Sweep, failing, stubborn
 from tests.faults.sweep import returning as returning_after
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
@@ -21,11 +21,11 @@ pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 returning = partial(returning_after, pause=0.05)
 
 
-def case(answer: Answer, **given: Any) -> Case:
+def case(handler: Handler, **given: Any) -> Case:
     """Build a case from `Case` and queue options."""
     known = AmqpOptions.__annotations__
     options = AmqpOptions(**{name: given.pop(name) for name in [*given] if name in known})
-    return Case(answer, options, **given)
+    return Case(handler, options, **given)
 
 
 CASES = {
@@ -39,29 +39,31 @@ CASES = {
     "native": case(returning(RetryAfter(2.0)), delays=Native()),
     "scheduled": case(returning(RetryAfter(2.0)), delays=Scheduled("x-opt-delivery-delay")),
     "drop": case(returning(Drop("no use"))),
-    "dead_letter": case(failing, policy=CAP),
-    "dead_letter_one_by_one": case(failing, policy=CAP, concurrency=1),
+    "dead_letter": case(failing, policy=TWO_ATTEMPTS),
+    "dead_letter_one_by_one": case(failing, policy=TWO_ATTEMPTS, concurrency=1),
     "batch": case(returning(RetryAfter(1.0)), size=3, delays=Copies(2)),
     "at_most_once": case(returning(RetryAfter(1.0)), at_most_once=True),
     "stubborn": case(stubborn),
     "stubborn_over_grace": case(stubborn, until=0.5, grace=0.2),
     "drain": case(returning(Ack(), pause=1.0), until=0.5),
     "drain_with_copies": case(returning(RetryAfter(100.0)), until=0.5, grace=1.0),
-    "drain_with_closed_dead_letter": case(failing, policy=CAP, until=0.5, grace=1.0, weather=AmqpWorld.close_dead),
+    "drain_with_closed_dead_letter": case(
+        failing, policy=TWO_ATTEMPTS, until=0.5, grace=1.0, setup=AmqpWorld.close_dead
+    ),
     "publish": case(returning(Ack()), policy=Policy(on_error=Retry()), publishes=True),
 }
 SWEEP = Sweep(AmqpWorld, CASES, "tests/faults/test_cancel_sweep_amqp.py")
 BREAKS = ("cut", "sever", "detach", "end_session", "close_connection", "freeze_out", "freeze_back")
-WORDS = ("take_back", "finish")
+BROKER_DISPOSITIONS = ("take_back", "finish")
 
 
 @pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("quarter", range(4))
-def test_cancelled_at_every_step(quarter: int, report_measurement: Callable[[str], None]) -> None:
+def test_cancellation_at_any_step_loses_no_message(quarter: int, report_measurement: Callable[[str], None]) -> None:
     SWEEP.cancelled(sized(fast=47, full=83, long=1), quarter, 4, sized(fast=30, full=20, long=1800), report_measurement)
 
 
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
-@pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *WORDS])
-def test_weather_at_every_step(action: str, report_measurement: Callable[[str], None]) -> None:
-    SWEEP.struck(action, sized(fast=797, full=797, long=3), report_measurement)
+@pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *BROKER_DISPOSITIONS])
+def test_drain_or_fault_at_any_step_loses_no_message(action: str, report_measurement: Callable[[str], None]) -> None:
+    SWEEP.inject(action, sized(fast=797, full=797, long=3), report_measurement)

@@ -18,14 +18,14 @@ from tests.faults.mysql_faults import FAULTS
 from tests.faults.mysql_world import MysqlWorld, run_worlds
 from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.table_world import LeasedWorld
-from tests.faults.test_postgres import BEHIND, draw
+from tests.faults.test_postgres import DEFERRED, draw
 from tests.servers.mysql import Kind
 from tests.support.mysql_fixtures import Mysqls
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
-AGAIN = "SETTLEMENT_SEED={seed} tests/run --only mysql -- tests/faults/test_mysql.py"
-WEATHER = (
+REPRODUCE = "SETTLEMENT_SEED={seed} tests/run --only mysql -- tests/faults/test_mysql.py"
+FAULT_CHOICES = (
     *("lock", "lock", "lock_table", "steal", "steal_and_finish", "steal_all", "sever_link", "close_dead"),
     *("kill", "kill", "kill_all", "kill_waiting", *FAULTS, "lose_verdict"),
 )
@@ -48,22 +48,22 @@ class World(MysqlWorld, LeasedWorld):
     def steal(self, name: str, seconds: float) -> None:
         """Take over or finish leased rows as another client."""
         leased = "SELECT id, attempt, payload FROM jobs WHERE locked_until > UTC_TIMESTAMP(6) ORDER BY id"
-        again = "UPDATE jobs SET locked_until = UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND, attempt = attempt + 1"
-        with self.stranger(autocommit=False) as cursor:
+        update = "UPDATE jobs SET locked_until = UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND, attempt = attempt + 1"
+        with self.other_client(autocommit=False) as cursor:
             cursor.execute(f"{leased} FOR UPDATE SKIP LOCKED")
             held = cursor.fetchall()
             for key, attempt, payload in held if name == "steal_all" else held[:1]:
                 self.stolen[key, attempt] += 1
                 if name == "steal_and_finish":
                     cursor.execute("DELETE FROM jobs WHERE id = %s", (key,))
-                    self.thief[payload] += 1
+                    self.finished_by_others[payload] += 1
                 else:
-                    cursor.execute(f"{again} WHERE id = %s", (round(seconds * 1e6), key))
+                    cursor.execute(f"{update} WHERE id = %s", (round(seconds * 1e6), key))
             cursor.connection.commit()
 
     # --- verification
 
-    def judge_claims(self, total: Counter[str]) -> None:
+    def verify_claims(self, total: Counter[str]) -> None:
         log = self.run("SELECT what, id, attempt, pid, at, until FROM audit ORDER BY n")
         claims = [  # a lease starts at the claim's first round trip, although the second one writes it
             (key, attempt, pid, until - self.scenario.lease)
@@ -71,17 +71,17 @@ class World(MysqlWorld, LeasedWorld):
             if what == "claimed" and pid
         ]
         claimer = {(key, attempt): pid for key, attempt, pid, _ in claims}
-        with self.stranger() as cursor:
+        with self.other_client() as cursor:
             cursor.execute("SELECT id, attempt FROM jobs WHERE locked_until > UTC_TIMESTAMP(6)")
             held = {row: claimer.get(row) for row in cursor.fetchall()}  # None if stolen
         ours = {row: pid for row, pid in held.items() if pid and pid not in self.faults.broken}
-        assert len(ours) <= self.kept, f"rows were left leased (id, attempt; connection): {ours}"
-        self.judge_made(claims, self.faults.broken)
+        assert len(ours) <= self.unreleased, f"rows were left leased (id, attempt; connection): {ours}"
+        self.verify_leases_delivered(claims, self.faults.broken)
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
-        late += self.kept
+        late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
-        late += sum("; it was not applied and " in line for line in self.said)
-        late += sum(int(found[1]) for line in self.said if (found := BEHIND.search(line)))
+        late += sum("; it was not applied and " in line for line in self.log_lines)
+        late += sum(int(found[1]) for line in self.log_lines if (found := DEFERRED.search(line)))
         holders: dict[int, tuple[int, float]] = {}
         for what, key, _, pid, at, until in log:
             holders.pop(key, None)
@@ -92,14 +92,14 @@ class World(MysqlWorld, LeasedWorld):
 
 
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
-def test_each_fault_happens(kind: Kind, mysqls: Mysqls) -> None:
-    scenario = attrs.evolve(draw(seeded_rng(0), WEATHER), messages=40, concurrency=1)
-    run_worlds(World, {0: scenario}, mysqls.url(kind), AGAIN, each_of(FAULTS))
+def test_each_fault_is_injected(kind: Kind, mysqls: Mysqls) -> None:
+    scenario = attrs.evolve(draw(seeded_rng(0), FAULT_CHOICES), messages=40, concurrency=1)
+    run_worlds(World, {0: scenario}, mysqls.url(kind), REPRODUCE, each_of(FAULTS))
 
 
 @pytest.mark.parametrize(
-    "seeds", covering_seeds(partial(draw, faults=WEATHER), long=200), ids=lambda seeds: f"{seeds[0]}"
+    "seeds", covering_seeds(partial(draw, faults=FAULT_CHOICES), long=200), ids=lambda seeds: f"{seeds[0]}"
 )
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
-def test_weather(kind: Kind, seeds: Sequence[int], mysqls: Mysqls) -> None:
-    run_worlds(World, {seed: draw(seeded_rng(seed), WEATHER) for seed in seeds}, mysqls.url(kind), AGAIN)
+def test_invariants_hold_under_random_faults(kind: Kind, seeds: Sequence[int], mysqls: Mysqls) -> None:
+    run_worlds(World, {seed: draw(seeded_rng(seed), FAULT_CHOICES) for seed in seeds}, mysqls.url(kind), REPRODUCE)

@@ -17,27 +17,27 @@ import pytest
 from links.sql import Lease
 from settlement import Policy, Retry
 from tests.faults.each_fault import each_of
-from tests.faults.postgres_faults import FAULTS, OURS
+from tests.faults.postgres_faults import CLIENT_NAME, FAULTS
 from tests.faults.postgres_world import PostgresWorld, run_worlds
 from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.table_world import LeasedScenario, LeasedWorld
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-BEHIND = re.compile(r": retrying (\d+) settlement")
+DEFERRED = re.compile(r": retrying (\d+) settlement")
 """Matches settlements that were blocked by another client's lock and have not freed their slots yet."""
-AGAIN = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres.py"
+REPRODUCE = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres.py"
 
 
-WEATHER = (
+FAULT_CHOICES = (
     *("lock", "lock", "lock_table", "steal", "steal_and_finish", "steal_all", "sever_link", "close_dead"),
     *("terminate", "terminate", "terminate_all", "terminate_waiting", *FAULTS, "lose_verdict"),
 )
 
 
-def draw(rng: Random, faults: Sequence[str] = WEATHER) -> LeasedScenario:
+def draw(rng: Random, faults: Sequence[str] = FAULT_CHOICES) -> LeasedScenario:
     """Draw a scenario with faults chosen from `faults`."""
-    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    limited = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     return LeasedScenario(
         messages=rng.randint(10, 60),
         grouped=rng.random() < 0.4,
@@ -45,8 +45,8 @@ def draw(rng: Random, faults: Sequence[str] = WEATHER) -> LeasedScenario:
         concurrency=rng.choice([1, 2, 5]),
         limit=rng.choice([None, 8]),
         lease=rng.choice([0.6, 1.2]),
-        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=rng.choice([1, 1, 2]),
+        policy=rng.choice([limited, limited, Policy(on_error=Retry())]),
+        runtimes=rng.choice([1, 1, 2]),
         faults=tuple(sorted((rng.uniform(0, 0.6), rng.choice(faults)) for _ in range(rng.randint(0, 8)))),
         early=rng.random() < 0.2,
         stubborn=rng.random() < 0.3,
@@ -72,17 +72,17 @@ class World(PostgresWorld, LeasedWorld):
             super().fault(name, seconds)
 
     def steal(self, name: str, seconds: float) -> None:
-        with psycopg.connect(self.tables.url) as thief:
-            held = thief.execute(
+        with psycopg.connect(self.tables.url) as other_client:
+            held = other_client.execute(
                 "SELECT id, attempt, payload FROM jobs WHERE locked_until > clock_timestamp() ORDER BY id FOR UPDATE"
             ).fetchall()
             for key, attempt, payload in held if name == "steal_all" else held[:1]:
                 self.stolen[key, attempt] += 1
                 if name == "steal_and_finish":
-                    thief.execute("DELETE FROM jobs WHERE id = %s", (key,))
-                    self.thief[payload] += 1
+                    other_client.execute("DELETE FROM jobs WHERE id = %s", (key,))
+                    self.finished_by_others[payload] += 1
                 else:
-                    thief.execute(
+                    other_client.execute(
                         "UPDATE jobs SET locked_until = clock_timestamp() + make_interval(secs => %s), "
                         "attempt = attempt + 1 WHERE id = %s",
                         (seconds, key),
@@ -90,29 +90,29 @@ class World(PostgresWorld, LeasedWorld):
 
     # --- verification
 
-    def judge_claims(self, total: Counter[str]) -> None:
+    def verify_claims(self, total: Counter[str]) -> None:
         held = self.run(
             "SELECT id, who, pid FROM jobs LEFT JOIN holders USING (id) WHERE locked_until > clock_timestamp()"
         )
-        ours = [row for row in held if row[1].startswith(OURS) and row[2] not in self.faults.broken]
-        assert len(ours) <= self.kept, f"rows were left leased (id, broker, backend): {ours}"
+        ours = [row for row in held if row[1].startswith(CLIENT_NAME) and row[2] not in self.faults.broken]
+        assert len(ours) <= self.unreleased, f"rows were left leased (id, broker, backend): {ours}"
         claims = self.run("SELECT id, attempt, pid, extract(epoch FROM at)::float8 FROM claims ORDER BY n")
-        self.judge_made(claims, self.faults.broken)
+        self.verify_leases_delivered(claims, self.faults.broken)
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
-        late += self.kept
+        late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
-        late += sum("; it was not applied and " in line for line in self.said)
-        late += sum(int(found[1]) for line in self.said if (found := BEHIND.search(line)))
+        late += sum("; it was not applied and " in line for line in self.log_lines)
+        late += sum(int(found[1]) for line in self.log_lines if (found := DEFERRED.search(line)))
         for pid, most in self.run("SELECT pid, n FROM most"):
             assert most <= self.scenario.most + late, f"backend {pid}: {most} leased, the limit is {self.scenario.most}"
 
 
-def test_each_fault_happens(postgres: str) -> None:
+def test_each_fault_is_injected(postgres: str) -> None:
     run_worlds(
-        World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, postgres, AGAIN, each_of(FAULTS)
+        World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, postgres, REPRODUCE, each_of(FAULTS)
     )
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=300), ids=lambda seeds: f"{seeds[0]}")
-def test_weather(seeds: Sequence[int], postgres: str) -> None:
-    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, postgres, AGAIN)
+def test_invariants_hold_under_random_faults(seeds: Sequence[int], postgres: str) -> None:
+    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, postgres, REPRODUCE)

@@ -1,4 +1,4 @@
-"""Random faults on PostgreSQL with row locks and advisory locks. See held_world.py for the invariants."""
+"""Random faults on PostgreSQL with row locks and advisory locks. See server_lock_world.py for the invariants."""
 
 from __future__ import annotations
 
@@ -15,48 +15,48 @@ import pytest
 from settlement import Delivery
 from settlement.sql import ClaimStrategy
 from tests.faults.each_fault import each_of
-from tests.faults.held_world import FORMS, HeldScenario, HeldWorld, draw
-from tests.faults.pinned_world import Work
-from tests.faults.postgres_faults import AUDIT, COMMITS, OURS, PINNED, QUIET
+from tests.faults.lock_world import WorkItem
+from tests.faults.postgres_faults import AUDIT, CLIENT_NAME, COMMITS, LOCK_FAULTS, NO_AUDIT
 from tests.faults.postgres_world import PostgresWorld, run_worlds
 from tests.faults.schedule import covering_seeds, seeded_rng
+from tests.faults.server_lock_world import STRATEGIES, ServerLockScenario, ServerLockWorld, draw
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-AGAIN = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres_locks.py"
+REPRODUCE = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres_locks.py"
 AT_ONCE = 5  # ten can time out on a busy two-core machine
 LOCKS = """FROM pg_locks l JOIN pg_database d ON d.oid = l.database
     WHERE datname = current_database() AND locktype = 'advisory' AND granted"""
 OPEN = f"""SELECT pid {LOCKS} UNION ALL SELECT pid FROM pg_stat_activity WHERE datname = current_database()
-    AND application_name LIKE '{OURS}%' AND state LIKE 'idle in transaction%'"""  # noqa: S608 -- no external input
-WEATHER = {
-    quiet: (
-        *("lock", "lock", "lock_table", "sever_link", "close_dead", *["refuse_commit"] * (not quiet)),
-        *("terminate", "terminate", "terminate_all", "terminate_waiting", *PINNED, *PINNED),
+    AND application_name LIKE '{CLIENT_NAME}%' AND state LIKE 'idle in transaction%'"""  # noqa: S608 -- no external input
+FAULT_CHOICES = {
+    no_triggers: (
+        *("lock", "lock", "lock_table", "sever_link", "close_dead", *["refuse_commit"] * (not no_triggers)),
+        *("terminate", "terminate", "terminate_all", "terminate_waiting", *LOCK_FAULTS, *LOCK_FAULTS),
     )
-    for quiet in (False, True)
+    for no_triggers in (False, True)
 }
 
 
-class World(PostgresWorld, HeldWorld):
+class World(PostgresWorld, ServerLockWorld):
     """A database whose rows are held by connections."""
 
     leased = False
 
-    def __init__(self, url: str, scenario: HeldScenario, seed: int) -> None:
+    def __init__(self, url: str, scenario: ServerLockScenario, seed: int) -> None:
         super().__init__(url, scenario, seed)
         self.tables.run("UPDATE jobs SET lane = mod(id, %s)::text", scenario.lanes)
-        if not scenario.quiet:
+        if not scenario.no_triggers:
             self.tables.run(COMMITS)  # after the UPDATE, which is only setup
             self.tables.run("TRUNCATE audit, claims")
         self.refused = False
         """Whether the `refuse_commit` fault was injected."""
 
     def audit(self) -> str:
-        return QUIET if self.scenario.quiet else AUDIT
+        return NO_AUDIT if self.scenario.no_triggers else AUDIT
 
     def claim(self) -> ClaimStrategy:
-        return FORMS[self.scenario.form]
+        return STRATEGIES[self.scenario.strategy]
 
     # --- handlers
 
@@ -66,14 +66,14 @@ class World(PostgresWorld, HeldWorld):
         connection = claimed.slot.pin._connection
         return None if connection is None or connection.closed else connection.info.backend_pid
 
-    def is_excused(self, work: Work) -> bool:
+    def is_excused(self, item: WorkItem) -> bool:
         """A failed statement releases a row lock, even if the handler catches the error."""
-        return (work.spoiled and not self.keyed) or work.holder in self.faults.broken
+        return (item.aborted and not self.keyed) or item.holder in self.faults.broken
 
-    async def note(self, connection: Any, work: Work) -> None:
-        await connection.execute("INSERT INTO notes VALUES (%s, %s)", [work.call, int(work.delivery.id)])
+    async def note(self, connection: Any, item: WorkItem) -> None:
+        await connection.execute("INSERT INTO notes VALUES (%s, %s)", [item.call, int(item.delivery.id)])
         if self.rng.random() < 0.1:
-            work.spoiled = True
+            item.aborted = True
             with contextlib.suppress(psycopg.errors.DivisionByZero):
                 await connection.execute("SELECT 1 / 0")
 
@@ -86,33 +86,33 @@ class World(PostgresWorld, HeldWorld):
         else:
             super().fault(name, seconds)
 
-    def calm_down(self) -> None:
-        super().calm_down()
-        if not self.scenario.quiet:
+    def clear_faults(self) -> None:
+        super().clear_faults()
+        if not self.scenario.no_triggers:
             self.tables.run("SELECT setval('refusals', 1)")
 
     # --- server queries
 
-    def free_rows(self, works: list[Work]) -> list[Work]:
-        with psycopg.connect(self.tables.url) as stranger:
-            found = stranger.execute(
+    def free_rows(self, items: list[WorkItem]) -> list[WorkItem]:
+        with psycopg.connect(self.tables.url) as other_client:
+            found = other_client.execute(
                 "SELECT id FROM jobs WHERE id = ANY(%s) FOR UPDATE SKIP LOCKED",
-                [[int(work.delivery.id) for work in works]],
+                [[int(item.delivery.id) for item in items]],
             ).fetchall()
-            stranger.rollback()
+            other_client.rollback()
         free = {key for (key,) in found}
-        return [work for work in works if int(work.delivery.id) in free]
+        return [item for item in items if int(item.delivery.id) in free]
 
-    def free_keys(self, works: list[Work]) -> list[Work]:
+    def free_keys(self, items: list[WorkItem]) -> list[WorkItem]:
         """Return the items whose connection holds fewer keys than it has rows being processed."""
         locks = dict(self.run(f"SELECT pid, count(*) {LOCKS} GROUP BY pid"))
-        rows = Counter(work.holder for work in works)
-        return [work for work in works if locks.get(work.holder, 0) < rows[work.holder]]
+        rows = Counter(item.holder for item in items)
+        return [item for item in items if locks.get(item.holder, 0) < rows[item.holder]]
 
     def held(self) -> Sequence[Any]:
         return self.run(OPEN)
 
-    def alone(self) -> Sequence[Any]:
+    def orphaned_notes(self) -> Sequence[Any]:
         return self.run(
             "SELECT call, n.id FROM notes n WHERE NOT EXISTS "
             "(SELECT FROM audit a WHERE a.what = 'gone' AND a.id = n.id AND a.tx = n.tx)"
@@ -128,21 +128,23 @@ class World(PostgresWorld, HeldWorld):
         )
 
 
-@pytest.mark.parametrize("form", ["row_lock", "advisory"])
-def test_each_fault_happens(form: str, postgres: str) -> None:
+@pytest.mark.parametrize("strategy", ["row_lock", "advisory"])
+def test_each_fault_is_injected(strategy: str, postgres: str) -> None:
     """Covers tables with and without triggers."""
-    drawn = attrs.evolve(draw(seeded_rng(0), form, WEATHER), messages=40, size=1)
-    scenarios = {int(quiet): attrs.evolve(drawn, quiet=quiet) for quiet in (False, True)}
-    run_worlds(World, scenarios, postgres, AGAIN, each_of(PINNED))
+    drawn = attrs.evolve(draw(seeded_rng(0), strategy, FAULT_CHOICES), messages=40, size=1)
+    scenarios = {int(no_triggers): attrs.evolve(drawn, no_triggers=no_triggers) for no_triggers in (False, True)}
+    run_worlds(World, scenarios, postgres, REPRODUCE, each_of(LOCK_FAULTS))
 
 
 @pytest.mark.parametrize(
-    ("form", "seeds"),
+    ("strategy", "seeds"),
     [
-        pytest.param(form, seeds, id=f"{form}-{seeds[0]}")
-        for form in ("row_lock", "advisory")
-        for seeds in covering_seeds(partial(draw, form=form, weather=WEATHER), long=150, at_once=AT_ONCE)
+        pytest.param(strategy, seeds, id=f"{strategy}-{seeds[0]}")
+        for strategy in ("row_lock", "advisory")
+        for seeds in covering_seeds(
+            partial(draw, strategy=strategy, fault_choices=FAULT_CHOICES), long=150, at_once=AT_ONCE
+        )
     ],
 )
-def test_weather(form: str, seeds: Sequence[int], postgres: str) -> None:
-    run_worlds(World, {seed: draw(seeded_rng(seed), form, WEATHER) for seed in seeds}, postgres, AGAIN)
+def test_invariants_hold_under_random_faults(strategy: str, seeds: Sequence[int], postgres: str) -> None:
+    run_worlds(World, {seed: draw(seeded_rng(seed), strategy, FAULT_CHOICES) for seed in seeds}, postgres, REPRODUCE)

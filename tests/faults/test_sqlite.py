@@ -26,10 +26,10 @@ from tests.support.sqlite_fixtures import Database, Foreigner, stored
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
-AGAIN = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite.py"
+REPRODUCE = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite.py"
 
 HOLDERS = """
-CREATE TABLE holders (id INTEGER PRIMARY KEY, life INTEGER, until);
+CREATE TABLE holders (id INTEGER PRIMARY KEY, conn_id INTEGER, until);
 CREATE TRIGGER ended AFTER DELETE ON jobs BEGIN DELETE FROM holders WHERE id = OLD.id; END;
 CREATE TRIGGER freed AFTER UPDATE OF locked_until ON jobs WHEN NEW.locked_until IS NULL
     BEGIN DELETE FROM holders WHERE id = NEW.id; END;
@@ -48,7 +48,7 @@ def draw(rng: Random) -> SqliteScenario:
         *("lock", "lock", "steal", "steal_and_finish", "steal_all", "sever_link", "close_dead", "close_dead"),
         *FAULTS,
     )
-    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    limited = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     return SqliteScenario(
         messages=rng.randint(10, 40),
         times=rng.choice(["REAL", "REAL", "INTEGER", "TEXT"]),
@@ -57,8 +57,8 @@ def draw(rng: Random) -> SqliteScenario:
         concurrency=rng.choice([1, 2, 5]),
         limit=rng.choice([None, 8]),
         lease=rng.choice([0.6, 1.2]),
-        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=rng.choice([1, 1, 2]),
+        policy=rng.choice([limited, limited, Policy(on_error=Retry())]),
+        runtimes=rng.choice([1, 1, 2]),
         faults=tuple(sorted((rng.uniform(0, 0.3), rng.choice(faults)) for _ in range(rng.randint(0, 8)))),
         stubborn=rng.random() < 0.3,
         end=rng.choice(["drain", "cancel"]),
@@ -73,7 +73,7 @@ class World(SqliteWorld, LeasedWorld):
     def __init__(self, path: Path, scenario: SqliteScenario, seed: int) -> None:
         super().__init__(path, scenario, seed, LEASED)
 
-    def made(self, path: Path) -> Database:
+    def create_database(self, path: Path) -> Database:
         scenario = self.scenario
         return Database(path, times=scenario.times, grouped=scenario.grouped, marks=scenario.marks).create()
 
@@ -103,40 +103,40 @@ class World(SqliteWorld, LeasedWorld):
                 self.stolen[key, attempt] += 1
                 if name == "steal_and_finish":
                     connection.execute("DELETE FROM jobs WHERE id = ?", (key,))
-                    self.thief[payload] += 1
+                    self.finished_by_others[payload] += 1
                 else:
                     until = stored(time.time() + seconds, times)
                     connection.execute(
                         "UPDATE jobs SET locked_until = ?, attempt = attempt + 1 WHERE id = ?", (until, key)
                     )
-                    connection.execute("UPDATE holders SET life = 0, until = ? WHERE id = ?", (until, key))
+                    connection.execute("UPDATE holders SET conn_id = 0, until = ? WHERE id = ?", (until, key))
             connection.execute("COMMIT")
 
     # --- verification
 
-    def judge_claims(self, total: Counter[str]) -> None:
-        careless = self.faults.broken | self.faults.full
+    def verify_claims(self, total: Counter[str]) -> None:
+        broken = self.faults.broken | self.faults.full
         now = stored(time.time(), self.scenario.times)
         held = self.database.run(
-            "SELECT jobs.id, life FROM jobs LEFT JOIN holders USING (id) WHERE locked_until > ?", now
+            "SELECT jobs.id, conn_id FROM jobs LEFT JOIN holders USING (id) WHERE locked_until > ?", now
         )
-        strangers = [(key, life) for key, life in held if life and life not in careless]
-        assert len(strangers) <= self.kept, f"rows were left leased (id, connection): {strangers}"
-        self.judge_made(self.run("SELECT id, attempt, life, at FROM claims ORDER BY rowid"), careless)
+        abandoned = [(key, conn_id) for key, conn_id in held if conn_id and conn_id not in broken]
+        assert len(abandoned) <= self.unreleased, f"rows were left leased (id, connection): {abandoned}"
+        self.verify_leases_delivered(self.run("SELECT id, attempt, conn_id, at FROM claims ORDER BY rowid"), broken)
         late = total["superseded"] + total["unsettled"] * (self.closed or "full" in self.faults.happened)
-        late += self.kept
-        for life, most in self.faults.most.items():
+        late += self.unreleased
+        for conn_id, most in self.faults.most.items():
             assert most <= self.scenario.most + late, (
-                f"connection {life}: {most} leased, the limit is {self.scenario.most}"
+                f"connection {conn_id}: {most} leased, the limit is {self.scenario.most}"
             )
 
 
-def test_each_fault_happens(tmp_path: Path) -> None:
+def test_each_fault_is_injected(tmp_path: Path) -> None:
     run_worlds(
-        World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, tmp_path, AGAIN, each_of(FAULTS)
+        World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40, concurrency=1)}, tmp_path, REPRODUCE, each_of(FAULTS)
     )
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=400), ids=lambda seeds: f"{seeds[0]}")
-def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
-    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, AGAIN)
+def test_invariants_hold_under_random_faults(seeds: Sequence[int], tmp_path: Path) -> None:
+    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, REPRODUCE)

@@ -33,20 +33,20 @@ from settlement import Delivery, Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock
 from tests.faults.each_fault import each_of
-from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
+from tests.faults.lock_world import LockScenario, LockWorld, WorkItem
 from tests.faults.schedule import covering_seeds, seeded_rng
-from tests.faults.sqlite_faults import COUNTED, FAULTS, UNTOLD
+from tests.faults.sqlite_faults import COUNTED, FAULTS, NO_TRIGGERS
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.support.sqlite_fixtures import KEY, Foreigner, Unleased
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
-AGAIN = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite_advisory.py"
+REPRODUCE = "SETTLEMENT_SEED={seed} tests/run --only sqlite -- tests/faults/test_sqlite_advisory.py"
 AT_ONCE = 5
 
 
 @attrs.frozen(kw_only=True)
-class AdvisoryScenario(PinnedScenario):
+class AdvisoryScenario(LockScenario):
     """A scenario in which `times` is the type of the time columns."""
 
     times: str
@@ -57,21 +57,21 @@ def draw(rng: Random) -> AdvisoryScenario:
         *("lock", "lock", "steal", "steal_and_finish", "steal_all", "delete_lock_file", "sever_link"),
         *("close_dead", "close_dead", *FAULTS),
     )
-    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    limited = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     writes = rng.random() < 0.4
     return AdvisoryScenario(
         times=rng.choice(["REAL", "REAL", "INTEGER", "TEXT"]),
         size=1 if writes else rng.choice([1, 2, 5]),
         lanes=rng.choice([1, 3, 100]),
         writes=writes,
-        quiet=rng.random() < 0.5,
+        no_triggers=rng.random() < 0.5,
         messages=rng.randint(10, 40),
         grouped=rng.random() < 0.4,
         marks=rng.random() < 0.4,
         concurrency=1 if writes else rng.choice([1, 2, 5]),
         limit=None if writes else rng.choice([None, None, 3, 8]),
-        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=rng.choice([1, 1, 2]),
+        policy=rng.choice([limited, limited, Policy(on_error=Retry())]),
+        runtimes=rng.choice([1, 1, 2]),
         faults=tuple(sorted((rng.uniform(0, 0.6), rng.choice(faults)) for _ in range(rng.randint(0, 8)))),
         early=rng.random() < 0.2,
         stubborn=rng.random() < 0.3,
@@ -82,17 +82,17 @@ def draw(rng: Random) -> AdvisoryScenario:
     )
 
 
-class World(SqliteWorld, PinnedWorld):
+class World(SqliteWorld, LockWorld):
     """A file whose rows are held by their keys."""
 
     def __init__(self, path: Path, scenario: AdvisoryScenario, seed: int) -> None:
-        super().__init__(path, scenario, seed, UNTOLD if scenario.quiet else COUNTED)
+        super().__init__(path, scenario, seed, NO_TRIGGERS if scenario.no_triggers else COUNTED)
         self.stolen: Counter[tuple[int, int]] = Counter()
         """Claims whose row another client changed."""
-        self.thief: Counter[bytes] = Counter()
+        self.finished_by_others: Counter[bytes] = Counter()
         """Messages that another client finished."""
 
-    def made(self, path: Path) -> Unleased:
+    def create_database(self, path: Path) -> Unleased:
         scenario = self.scenario
         return Unleased(path, times=scenario.times, grouped=scenario.grouped, marks=scenario.marks).create()
 
@@ -104,10 +104,10 @@ class World(SqliteWorld, PinnedWorld):
             UPDATE jobs SET lane = id % {self.scenario.lanes};
             CREATE TABLE notes (call INTEGER PRIMARY KEY, id INTEGER);
         """  # noqa: S608 -- no external input
-        return ours if self.scenario.quiet else ours + super().audit()
+        return ours if self.scenario.no_triggers else ours + super().audit()
 
     def taken(self) -> Counter[bytes]:
-        return self.thief
+        return self.finished_by_others
 
     # --- handlers
 
@@ -115,15 +115,15 @@ class World(SqliteWorld, PinnedWorld):
         """Return the claim."""
         return delivery._handle  # pyright: ignore[reportPrivateUsage] -- no public accessor
 
-    def is_excused(self, work: Work) -> bool:
+    def is_excused(self, item: WorkItem) -> bool:
         """A key is freed before its handler ends only if the runtime is cancelled, which stops both concurrently."""
-        return work.life.cut
+        return item.state.cancelled
 
-    async def note(self, connection: Any, work: Work) -> None:
-        note = [work.call, int(work.delivery.id)]
+    async def note(self, connection: Any, item: WorkItem) -> None:
+        note = [item.call, int(item.delivery.id)]
         await connection.execute("INSERT INTO notes VALUES (?, ?)", note)
         if self.rng.random() < 0.1:
-            work.spoiled = True
+            item.aborted = True
             with contextlib.suppress(sqlite3.IntegrityError):
                 await connection.execute("INSERT OR ROLLBACK INTO notes VALUES (?, ?)", note)
         elif self.rng.random() < 0.1:
@@ -144,33 +144,33 @@ class World(SqliteWorld, PinnedWorld):
         """Change or finish claimed rows, ignoring their locks."""
         with contextlib.closing(Foreigner(self.database).connection) as connection:
             connection.execute("BEGIN IMMEDIATE")
-            claimed = self.here.replace("payload", "id, attempt, payload", 1) + " AND attempt > 1 ORDER BY id"
+            claimed = self.queued.replace("payload", "id, attempt, payload", 1) + " AND attempt > 1 ORDER BY id"
             found = connection.execute(claimed).fetchall()
             for key, attempt, payload in found if name == "steal_all" else found[:1]:
                 self.stolen[key, attempt] += 1
                 if name == "steal_and_finish":
                     connection.execute("DELETE FROM jobs WHERE id = ?", (key,))
-                    self.thief[payload] += 1
+                    self.finished_by_others[payload] += 1
                 else:
                     connection.execute("UPDATE jobs SET attempt = attempt + 1 WHERE id = ?", (key,))
             connection.execute("COMMIT")
 
-    async def storm(self) -> None:
+    async def inject_faults(self) -> None:
         """Inject the faults while the probe runs."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.probe)
-            await super().storm()
+            await super().inject_faults()
             await trio.sleep(0.3)
             nursery.cancel_scope.cancel()
 
     async def probe(self) -> None:
         """Check continuously that each row being processed has its key locked."""
         while True:
-            for work in self.working:
-                ring = work.holder.slot.pin._ring
-                free = ring is None or int(work.delivery.id) not in ring._rows
-                if free and not self.is_excused(work):
-                    self.wrong.append(f"{work} is being processed without a lock")
+            for item in self.working:
+                ring = item.holder.slot.pin._ring
+                free = ring is None or int(item.delivery.id) not in ring._rows
+                if free and not self.is_excused(item):
+                    self.violations.append(f"{item} is being processed without a lock")
             await trio.sleep(0.01)
 
     def file(self) -> _File | None:
@@ -185,49 +185,51 @@ class World(SqliteWorld, PinnedWorld):
             while (file := self.file()) is not None and file.held:
                 await trio.sleep(0.02)
         if bound.cancelled_caught:
-            self.wrong.append("keys are held while idle")
+            self.violations.append("keys are held while idle")
 
     # --- verification
 
-    def judge_claims(self, total: Counter[str]) -> None:
+    def verify_claims(self, total: Counter[str]) -> None:
         assert self.file() is None, "the file is still held"
-        self.judge_notes()
+        self.verify_notes()
         if not (self.closed or self.faults.happened or self.scenario.end == "cancel"):
-            lost = self.stolen.total() + sum(work.spoiled for work in self.works.values())
+            lost = self.stolen.total() + sum(item.aborted for item in self.items.values())
             assert total["superseded"] <= lost, f"{total['superseded']} superseded, only {lost} explained"
-        if not self.scenario.quiet:
-            self.judge_attempts_of_claims()
+        if not self.scenario.no_triggers:
+            self.verify_claims_delivered()
 
-    def judge_notes(self) -> None:
+    def verify_notes(self) -> None:
         """Check that a handler's write commits or rolls back with the settlement of its row."""
-        self.judge_works()
-        for work in self.works.values():
-            assert not (work.spoiled and work.line is FinalStatus.ACKED), (
-                f"{work} was acked after its transaction was aborted"
+        self.verify_work_items()
+        for item in self.items.values():
+            assert not (item.aborted and item.status is FinalStatus.ACKED), (
+                f"{item} was acked after its transaction was aborted"
             )
-        claim = {work.call: (int(work.delivery.id), work.delivery.attempt + 1) for work in self.works.values()}
-        here = {key for (key,) in self.run(self.here.replace("payload", "id", 1))}
+        claim = {item.call: (int(item.delivery.id), item.delivery.attempt + 1) for item in self.items.values()}
+        queued = {key for (key,) in self.run(self.queued.replace("payload", "id", 1))}
         for call, key in self.run("SELECT call, id FROM notes"):
             assert key == claim[call][0]
-            assert key not in here, f"note {call} was committed, but row {key} is still queued"
-        if not self.scenario.quiet:
+            assert key not in queued, f"note {call} was committed, but row {key} is still queued"
+        if not self.scenario.no_triggers:
             gone = {*self.run("SELECT id, attempt FROM audit WHERE what = 'gone'")}
-            alone = [call for (call,) in self.run("SELECT call FROM notes") if claim[call] not in gone]
-            assert not alone, f"notes whose row was finished by another claim: {alone}"
+            orphaned_notes = [call for (call,) in self.run("SELECT call FROM notes") if claim[call] not in gone]
+            assert not orphaned_notes, f"notes whose row was finished by another claim: {orphaned_notes}"
 
-    def judge_attempts_of_claims(self) -> None:
+    def verify_claims_delivered(self) -> None:
         """Check that each claimed row was delivered, unless a fault explains why not."""
-        claims = self.run("SELECT id, attempt, life FROM claims ORDER BY rowid")
-        careless = self.faults.broken | self.faults.full
-        excused = self.stolen + Counter((key, attempt) for key, attempt, life in claims if life in careless)
-        kept = sum("could not restore the attempt count" in line for line in self.said)
-        self.judge_received(Counter((key, attempt) for key, attempt, _ in claims), excused, kept * self.scenario.size)
+        claims = self.run("SELECT id, attempt, conn_id FROM claims ORDER BY rowid")
+        broken = self.faults.broken | self.faults.full
+        excused = self.stolen + Counter((key, attempt) for key, attempt, conn_id in claims if conn_id in broken)
+        unreleased = sum("could not restore the attempt count" in line for line in self.log_lines)
+        self.verify_received(
+            Counter((key, attempt) for key, attempt, _ in claims), excused, unreleased * self.scenario.size
+        )
 
 
-def test_each_fault_happens(tmp_path: Path) -> None:
-    run_worlds(World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40)}, tmp_path, AGAIN, each_of(FAULTS))
+def test_each_fault_is_injected(tmp_path: Path) -> None:
+    run_worlds(World, {0: attrs.evolve(draw(seeded_rng(0)), messages=40)}, tmp_path, REPRODUCE, each_of(FAULTS))
 
 
 @pytest.mark.parametrize("seeds", covering_seeds(draw, long=300, at_once=AT_ONCE), ids=lambda seeds: f"{seeds[0]}")
-def test_weather(seeds: Sequence[int], tmp_path: Path) -> None:
-    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, AGAIN)
+def test_invariants_hold_under_random_faults(seeds: Sequence[int], tmp_path: Path) -> None:
+    run_worlds(World, {seed: draw(seeded_rng(seed)) for seed in seeds}, tmp_path, REPRODUCE)

@@ -37,13 +37,13 @@ class World(ABC):
     idle: ClassVar[float] = 0.5
     """Seconds between checks for completion."""
 
-    strangers: ClassVar[bool] = False
+    refuses_interrupted_login: ClassVar[bool] = False
     """Whether a stream that ends during login raises `LinkRefused`."""
 
-    def __init__(self, options: Any, rng: Random, story: History) -> None:
+    def __init__(self, options: Any, rng: Random, history: History) -> None:
         self.options = options
         self.rng = rng
-        self.story = story
+        self.history = history
 
     @staticmethod
     @abstractmethod
@@ -68,7 +68,7 @@ class World(ABC):
         """Return the broker object for one runtime."""
 
     @abstractmethod
-    def dead(self, *, abroad: bool) -> Publisher | str:
+    def dead(self, *, remote: bool) -> Publisher | str:
         """Return the dead-letter destination, on another broker or connection if `remote` is true."""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class World(ABC):
 
     async def publish(self, client: Broker, address: str, name: bytes) -> None:
         """Publish as an application would, and record the result."""
-        sent = self.story.sent[address]
+        sent = self.history.sent[address]
         sent[name] = "unknown"
         try:
             await client.publisher(address).publish(name, {"message-id": name})
@@ -99,14 +99,14 @@ class World(ABC):
         """Inject one of `faults`, with random parameters."""
 
     @abstractmethod
-    def strike(self, name: str) -> None:
+    def inject_everywhere(self, name: str) -> None:
         """Inject a sweep fault into every link or connection."""
 
     @abstractmethod
-    def calm_down(self) -> None:
+    def clear_faults(self) -> None:
         """Remove all active faults."""
 
-    async def hushed(self) -> None:  # noqa: B027 -- optional hook
+    async def until_disconnected(self) -> None:  # noqa: B027 -- optional hook
         """Wait until the broker has no connection left from a stopped runtime."""
 
     @property

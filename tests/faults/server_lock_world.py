@@ -24,41 +24,41 @@ import trio
 from settlement import Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock, ClaimStrategy, RowLock
-from tests.faults.pinned_world import PinnedScenario, PinnedWorld, Work
-from tests.faults.table_world import Happened
+from tests.faults.lock_world import LockScenario, LockWorld, WorkItem
+from tests.faults.table_world import FaultInjector
 
-__all__ = ["FORMS", "HeldScenario", "HeldWorld", "draw"]
+__all__ = ["STRATEGIES", "ServerLockScenario", "ServerLockWorld", "draw"]
 
-FORMS: Mapping[str, ClaimStrategy] = {"row_lock": RowLock(), "advisory": AdvisoryLock("order-{lane}")}
+STRATEGIES: Mapping[str, ClaimStrategy] = {"row_lock": RowLock(), "advisory": AdvisoryLock("order-{lane}")}
 _SETTLED = (FinalStatus.ACKED, FinalStatus.RETRIED, FinalStatus.DELAYED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
 
 @attrs.frozen(kw_only=True)
-class HeldScenario(PinnedScenario):
+class ServerLockScenario(LockScenario):
     """A scenario with the name of its claim strategy."""
 
-    form: str
+    strategy: str
 
 
-def draw(rng: Random, form: str, weather: Mapping[bool, Sequence[str]]) -> HeldScenario:
+def draw(rng: Random, strategy: str, fault_choices: Mapping[bool, Sequence[str]]) -> ServerLockScenario:
     """Draw a scenario. `fault_choices` maps each value of `no_triggers` to the faults to draw from."""
-    quiet = rng.random() < 0.5
-    faults = weather[quiet]
-    capped = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
+    no_triggers = rng.random() < 0.5
+    faults = fault_choices[no_triggers]
+    limited = Policy(max_attempts=rng.choice([1, 1, 2, 3]), dead_letter="dead")
     size = rng.choice([1, 1, 2, 5])
-    return HeldScenario(
-        form=form,
+    return ServerLockScenario(
+        strategy=strategy,
         size=size,
         lanes=rng.choice([1, 3, 100]),
         writes=size == 1 and rng.random() < 0.7,
-        quiet=quiet,
+        no_triggers=no_triggers,
         messages=rng.randint(10, 60),
         grouped=rng.random() < 0.4,
         marks=rng.random() < 0.4,
         concurrency=rng.choice([1, 2, 5]),
         limit=rng.choice([None, None, 3, 8]),
-        policy=rng.choice([capped, capped, Policy(on_error=Retry())]),
-        rivals=rng.choice([1, 1, 2]),
+        policy=rng.choice([limited, limited, Policy(on_error=Retry())]),
+        runtimes=rng.choice([1, 1, 2]),
         faults=tuple(sorted((rng.uniform(0, 0.6), rng.choice(faults)) for _ in range(rng.randint(0, 10)))),
         early=rng.random() < 0.2,
         stubborn=rng.random() < 0.3,
@@ -69,20 +69,20 @@ def draw(rng: Random, form: str, weather: Mapping[bool, Sequence[str]]) -> HeldS
     )
 
 
-class HeldWorld(PinnedWorld):
+class ServerLockWorld(LockWorld):
     """A database whose rows are held by connections."""
 
-    def __init__(self, scenario: HeldScenario, seed: int, faults: Happened) -> None:
+    def __init__(self, scenario: ServerLockScenario, seed: int, faults: FaultInjector) -> None:
         super().__init__(scenario, seed, faults)
-        self.keyed = scenario.form == "advisory"
+        self.keyed = scenario.strategy == "advisory"
 
     # --- dialect hooks
 
-    def free_rows(self, works: list[Work]) -> list[Work]:
+    def free_rows(self, items: list[WorkItem]) -> list[WorkItem]:
         """Return the items whose rows another client can lock."""
         raise NotImplementedError
 
-    def free_keys(self, works: list[Work]) -> list[Work]:
+    def free_keys(self, items: list[WorkItem]) -> list[WorkItem]:
         """Return the items whose connections do not hold their keys."""
         raise NotImplementedError
 
@@ -90,7 +90,7 @@ class HeldWorld(PinnedWorld):
         """Return the locks and open transactions of the library's connections."""
         raise NotImplementedError
 
-    def alone(self) -> Sequence[Any]:
+    def orphaned_notes(self) -> Sequence[Any]:
         """Return the notes that were not committed by the transaction that finished their row."""
         raise NotImplementedError
 
@@ -106,21 +106,21 @@ class HeldWorld(PinnedWorld):
 
     # --- faults
 
-    async def storm(self) -> None:
+    async def inject_faults(self) -> None:
         """Inject the faults while checking that the rows being processed stay locked."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.probe)
-            await super().storm()
+            await super().inject_faults()
             await trio.sleep(0.3)
             nursery.cancel_scope.cancel()
 
     async def probe(self) -> None:
         ask = self.free_keys if self.keyed else self.free_rows
         while True:
-            works = list(self.working)
-            for work in await trio.to_thread.run_sync(ask, works):
-                if work in self.working and not self.is_excused(work):
-                    self.wrong.append(f"{work} is being processed without a lock")
+            items = list(self.working)
+            for item in await trio.to_thread.run_sync(ask, items):
+                if item in self.working and not self.is_excused(item):
+                    self.violations.append(f"{item} is being processed without a lock")
             await trio.sleep(0.06)
 
     async def until_done(self) -> None:
@@ -130,57 +130,61 @@ class HeldWorld(PinnedWorld):
             while await trio.to_thread.run_sync(self.held):
                 await trio.sleep(0.02)
         if bound.cancelled_caught:
-            self.wrong.append("idle connections hold locks or have open transactions")
+            self.violations.append("idle connections hold locks or have open transactions")
 
     # --- verification
 
-    def judge_claims(self, total: Counter[str]) -> None:
-        self.judge_notes()
-        if self.keyed and not self.scenario.quiet:
-            self.judge_attempts_of_claims()
+    def verify_claims(self, total: Counter[str]) -> None:
+        self.verify_notes()
+        if self.keyed and not self.scenario.no_triggers:
+            self.verify_claims_delivered()
         elif not self.keyed:
-            self.judge_batches()
-            if self.scenario.marks or not self.scenario.quiet:
-                self.judge_attempts(total)
+            self.verify_batches()
+            if self.scenario.marks or not self.scenario.no_triggers:
+                self.verify_attempts(total)
 
-    def judge_notes(self) -> None:
+    def verify_notes(self) -> None:
         """Check that a handler's write commits or rolls back with the settlement of its row."""
-        self.judge_works()
-        here = {key for (key,) in self.run(self.here.replace("payload", "id", 1))}
-        early = [(call, key) for call, key, *_ in self.run("SELECT * FROM notes") if key in here]
+        self.verify_work_items()
+        queued = {key for (key,) in self.run(self.queued.replace("payload", "id", 1))}
+        early = [(call, key) for call, key, *_ in self.run("SELECT * FROM notes") if key in queued]
         assert not early, f"notes (call, id) whose row is still queued: {early}"
-        if not self.scenario.quiet:
-            alone = self.alone()
-            assert not alone, f"notes (call, id) whose row was finished by another transaction: {alone}"
+        if not self.scenario.no_triggers:
+            orphaned_notes = self.orphaned_notes()
+            assert not orphaned_notes, (
+                f"notes (call, id) whose row was finished by another transaction: {orphaned_notes}"
+            )
 
-    def judge_attempts(self, total: Counter[str]) -> None:
+    def verify_attempts(self, total: Counter[str]) -> None:
         """Check that only retries use an attempt; a crash does not."""
-        told = "jobs" if self.scenario.quiet else "audit WHERE what = 'gone'"
-        left = "" if self.scenario.quiet else self.here.replace("payload", "attempt") + " UNION ALL "
-        quiet_dead = " UNION ALL SELECT attempt FROM dead" if self.scenario.quiet and not self.scenario.grouped else ""
-        ((spent,),) = self.run(
-            f"SELECT COALESCE(sum(attempt - 1), 0) FROM ({left}SELECT attempt FROM {told}{quiet_dead}) a"  # noqa: S608
+        source = "jobs" if self.scenario.no_triggers else "audit WHERE what = 'gone'"
+        left = "" if self.scenario.no_triggers else self.queued.replace("payload", "attempt") + " UNION ALL "
+        dead_rows = (
+            " UNION ALL SELECT attempt FROM dead" if self.scenario.no_triggers and not self.scenario.grouped else ""
         )
-        said = total["retried"] + total["delayed"]
-        assert said <= spent <= said + total["unknown"], f"{said} recorded, {spent} attempts used, {total}"
+        ((spent,),) = self.run(
+            f"SELECT COALESCE(sum(attempt - 1), 0) FROM ({left}SELECT attempt FROM {source}{dead_rows}) a"  # noqa: S608
+        )
+        recorded = total["retried"] + total["delayed"]
+        assert recorded <= spent <= recorded + total["unknown"], f"{recorded} recorded, {spent} attempts used, {total}"
 
-    def judge_batches(self) -> None:
+    def verify_batches(self) -> None:
         """Check that each batch was settled in one transaction."""
         by: dict[tuple[int, int], set[Any]] = defaultdict(set)
-        if not self.scenario.quiet:
+        if not self.scenario.no_triggers:
             for key, attempt, which in self.settlements():
                 by[key, attempt].add(which)
         for batch in self.batches if not self.closed else ():
-            settled = {work.line in _SETTLED for work in batch}
+            settled = {item.status in _SETTLED for item in batch}
             assert len(settled) == 1, f"only part of the batch was settled: {batch}"
-            if settled == {True} and not self.scenario.quiet:
-                together = [by[int(work.delivery.id), work.delivery.attempt] for work in batch]
+            if settled == {True} and not self.scenario.no_triggers:
+                together = [by[int(item.delivery.id), item.delivery.attempt] for item in batch]
                 assert set.intersection(*together), f"settled by several transactions: {together}, {batch}"
 
-    def judge_attempts_of_claims(self) -> None:
+    def verify_claims_delivered(self) -> None:
         """Check that each claimed row was delivered, unless a fault explains why not."""
         claims = self.claims()
         excused = Counter((key, attempt) for key, attempt, pid, last in claims if pid in self.faults.broken or last)
-        kept = sum("could not restore the attempt count" in line for line in self.said)
-        made = Counter((key, attempt) for key, attempt, _, _ in claims)
-        self.judge_received(made, excused, kept * self.scenario.size)
+        unreleased = sum("could not restore the attempt count" in line for line in self.log_lines)
+        claimed = Counter((key, attempt) for key, attempt, _, _ in claims)
+        self.verify_received(claimed, excused, unreleased * self.scenario.size)
