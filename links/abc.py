@@ -677,6 +677,10 @@ class Broker(InheritsKeywordAliases, ABC):
         Raises:
             RuntimeError: If the caller is in another `trio.run`, or outside trio.
         """
+        self.check_home()
+
+    def check_home(self) -> None:
+        """An alias of `check_same_run`. It holds the code, so that existing overrides are still called."""
         require_trio("using a broker")
         if self._opened_in_run is not trio.lowlevel.current_trio_token():
             raise RuntimeError(
@@ -687,9 +691,6 @@ class Broker(InheritsKeywordAliases, ABC):
         self.presence = presence
         changed, self._changed = self._changed, trio.Event()
         changed.set()
-
-    # Released names; see docs/compatibility.md.
-    check_home = check_same_run
 
 
 # Released names; see docs/compatibility.md.

@@ -179,6 +179,10 @@ class Policy:
         Returns:
             Whether to retry, dead-letter or discard the message.
         """
+        return self.turn(attempt)
+
+    def turn(self, attempt: int) -> RetryDecision:
+        """An alias of `retry_decision`. It holds the code, so that existing overrides are still called."""
         if self.max_attempts is None:
             return RetryDecision.BACK if self.dead_letter is None else RetryDecision.DEAD_LETTER
         if attempt < self.max_attempts:
@@ -253,9 +257,6 @@ class Policy:
                 "a policy function returned DeadLetter(), which requires Policy(dead_letter=...)"
             ) from error
         return action
-
-    # Released names; see docs/compatibility.md.
-    turn = retry_decision
 
 
 # Released names; see docs/compatibility.md.

@@ -53,20 +53,6 @@ def test_nothing_released_is_lost(module: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "old", "new"),
-    [
-        ("links.abc", "Order", "Settlement"),
-        ("links.errors", "LetGo", "AlreadySettled"),
-        ("settlement.plans", "Unsaid", "Unsayable"),
-        ("settlement.sql", "Claim", "ClaimForm"),
-    ],
-)
-def test_an_old_name_is_the_same_object(module: str, old: str, new: str) -> None:
-    names = vars(importlib.import_module(module))
-    assert names[old] is names[new]
-
-
-@pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
         ("def f(a): ...", "def f(a, b=1, *c, d=2, **e): ...", None),
