@@ -121,6 +121,10 @@ def no_outcome(value: object, name: str | None = None) -> TypeError:
     """
     prefix = "" if name is None else f"{name}: "
     got = describe_invalid(value, _OUTCOMES)
+    if (
+        type(value).__module__ == "settlement.policy"
+    ):  # `DeadLetter()` or `FailFast()`; importing them would be circular
+        got += f"; instead, raise an exception and map it with Policy(failures={{YourError: {got}}})"
     return TypeError(f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {got}")
 
 

@@ -121,7 +121,8 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
     if table.payload is not None:
         if not isinstance(body, bytes | str):
             raise ValueError(
-                f"body must be bytes or str, not {type(body).__name__}: {table.name!r} has a payload column"
+                f"body must be bytes or str, not {type(body).__name__}: {table.name!r} has a payload column. "
+                "Serialize the message: bytes for a binary column, such as json.dumps(…).encode(), or str for text"
             )
         return {table.payload: body}
     if not isinstance(body, Mapping):

@@ -287,7 +287,7 @@ class LeaseLink(Link[R]):
         if not mine:
             await trio.lowlevel.checkpoint()
             if self._writer.error is not None:
-                raise ConnectionBroken(f"lease extension for {self._subscription!r}: {self._writer.error}")
+                raise ConnectionBroken(f"lease extension for {self._subscription!r} failed: {self._writer.error}")
             return []
         job = Extend(self._form, mine, PATIENCE)
         self._extending.update(mine)

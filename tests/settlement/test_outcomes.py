@@ -67,3 +67,7 @@ def test_is_outcome_rejects_everything_else(value: object) -> None:
 )
 def test_parentheses_are_suggested_only_if_they_would_make_an_outcome(value: object, ending: str) -> None:
     assert str(no_outcome(value)).endswith(ending)
+
+
+def test_returning_a_policy_response_points_to_failures():
+    assert "Policy(failures={YourError: DeadLetter()})" in str(no_outcome(DeadLetter()))

@@ -99,4 +99,6 @@ def _encode_scalar(value: object) -> bytes:
         case UUID():
             return b"\x98" + value.bytes
         case _:
-            raise ValueError(f"a value of type {type(value).__name__} cannot be encoded as AMQP")
+            raise ValueError(
+                f"a value of type {type(value).__name__} cannot be encoded as AMQP; convert it to str or bytes"
+            )

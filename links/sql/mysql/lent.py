@@ -91,7 +91,9 @@ class HandlerConnection:
             )
         if self.undone:
             raise pymysql.OperationalError(
-                1213, "a deadlock rolled back the handler transaction; no further statements can run in it"
+                1213,
+                "a deadlock rolled back the handler transaction; no further statements can run in it. "
+                "Let this error propagate or return Retry()",
             )
         async with self._lock:
             try:

@@ -59,7 +59,8 @@ class CustomLockPin(AdvisoryPin):
                 await self._walk(connection, passing, room, rows, tried)
                 if connection.closed:
                     raise ConnectionBroken(
-                        "the custom 'unlock' statement did not release a key, so the connection was closed"
+                        "the custom 'unlock' statement did not release a key, so the connection was closed; "
+                        "check that 'lock' and 'unlock' use the same key"
                     )
         except OperationFailed as error:
             failure = error

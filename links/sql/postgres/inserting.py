@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Generator
+from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
@@ -70,13 +71,26 @@ def insert(connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], w
             "insert_statement(…)"
         )
     return (
-        _awaited(connection, what) if isinstance(connection, psycopg.AsyncConnection) else _blocking(connection, what)
+        _insert_async(connection, what)
+        if isinstance(connection, psycopg.AsyncConnection)
+        else _blocking(connection, what)
     )
+
+
+@contextmanager
+def _explaining_mismatch(what: Written) -> Generator[None, None, None]:
+    """Add advice to the error that `statement` provokes for a str body and a binary column."""
+    try:
+        yield
+    except psycopg.errors.CannotCoerce as error:
+        if isinstance(what.columns.get(what.table.payload or ""), str):
+            error.add_note(f"Nothing was inserted. If column {what.table.payload!r} is bytea, pass body.encode().")
+        raise
 
 
 def _blocking(connection: psycopg.Connection[Any], what: Written) -> bool:
     text, values = statement(what, "pyformat")
-    with psycopg.Cursor(connection) as cursor:
+    with _explaining_mismatch(what), psycopg.Cursor(connection) as cursor:
         if cursor.execute(text.encode(), values).rowcount:
             return True
         if what.once and cursor.execute(*_there(what)).fetchone() is not None:
@@ -84,10 +98,12 @@ def _blocking(connection: psycopg.Connection[Any], what: Written) -> bool:
     raise _ignored(what)
 
 
-async def _awaited(connection: psycopg.AsyncConnection[Any], what: Written) -> bool:
+async def _insert_async(connection: psycopg.AsyncConnection[Any], what: Written) -> bool:
     text, values = statement(what, "pyformat")
     async with psycopg.AsyncCursor(connection) as cursor:
-        if (await cursor.execute(text.encode(), values)).rowcount:
+        with _explaining_mismatch(what):
+            await cursor.execute(text.encode(), values)
+        if cursor.rowcount:
             return True
         if what.once and await (await cursor.execute(*_there(what))).fetchone() is not None:
             return False
