@@ -222,7 +222,7 @@ class AmqpLink(Link[bytes]):
             self._release(each.token)
         if not self._stopped:
             self._receiver.grant(len(unstarted))
-        self._receiver.driver.hurry()
+        self._receiver.driver.write_now()
 
     def _release(self, arrival: Arrival) -> None:
         self._in_flight.pop(arrival, None)

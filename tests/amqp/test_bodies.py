@@ -16,7 +16,7 @@ from links.amqp.engine.events import State
 from links.errors import LinkBroken
 from settlement import DeadLetter, Drop, Policy, Retry
 from tests.support.amqp_fixtures import Backend, Embedded, Handler, Reads, backends, put, raw_of, take, until
-from tests.support.amqp_trace import TRANSFER, Taking
+from tests.support.amqp_trace import TRANSFER, ReceiverTrace
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -164,7 +164,7 @@ async def test_retry_of_an_undecodable_message_sends_modified(backend: Backend, 
     async with open_runtime(Subscription(broker.queue(name, credit=1), handler, policy=policy)) as runtime:
         await put(broker, name, *cases.values())
         await until(lambda: runtime.ledger(name).dropped == len(cases))
-    dispositions = Taking(backend.trace, backend.address(name)).said.values()
+    dispositions = ReceiverTrace(backend.trace, backend.address(name)).dispositions.values()
     codes = [state[0] for [(_, state)] in dispositions]
     assert sorted(codes) == [0x25] * len(cases) + [0x27] * len(cases)
     assert all(state[1][0] is True for [(_, state)] in dispositions if state[0] == 0x27)
@@ -203,11 +203,11 @@ async def test_aborted_transfer_is_not_delivered(backend: Backend, clock: Clock 
         half = b"\x00\x53\x75\xb0\x00\x10\x00\x00" + b"x" * 200_000
         delivery = lib.pn_delivery(consumer.link.pointer, (2, ffi.from_buffer(b"no")))
         lib.pn_link_send(consumer.link.pointer, ffi.from_buffer(half), len(half))
-        peer.hurry()
+        peer.write_now()
         await until(lambda: any(each.more for each in backend.trace(TRANSFER, ours=False)))
         lib.pn_delivery_abort(delivery)
         consumer.link.delivery_count += 1  # the aborted transfer bypassed the engine
-        peer.hurry()
+        peer.write_now()
         await broker.publisher(name).publish(b"whole")
         await handler.has(b"whole")
         await until(lambda: runtime.ledger(name).acked == 1)

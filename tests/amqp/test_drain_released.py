@@ -17,8 +17,8 @@ from settlement.amqp import AT_MOST_ONCE
 from tests.support.amqp_fixtures import (
     WAIT_TIMEOUT,
     Backend,
+    ExitBlockError,
     Hanging,
-    LeftError,
     backends,
     dropped,
     never_lost,
@@ -132,7 +132,7 @@ async def test_deliveries_arriving_after_stop_are_released(backend: Backend, clo
 async def hold_in_transit(backend: Backend, name: str, link: Link[bytes]) -> Wire:
     """Make the broker send the whole queue, and hold the transfers before they reach the client."""
     wire = backend.wires[-1]
-    wire.deafen()
+    wire.pause_reading()
     receiver = link._receiver  # type: ignore[attr-defined]
     receiver.grant(4)
     await backend.until_ready(name, 0)
@@ -147,7 +147,7 @@ async def test_close_waits_for_deliveries_in_transit(backend: Backend, clock: Cl
 
         async def resume_after_drain(wire: Wire) -> None:
             await until(lambda: any(flow.drain for flow in backend.trace(FLOW, ours=True)))
-            wire.hear()
+            wire.resume_reading()
 
         async with broker.queue(name).attach("s", never_lost, CLOSE_TIMEOUT) as link:
             wire = await hold_in_transit(backend, name, link)
@@ -177,7 +177,7 @@ async def test_close_detaches_if_the_drain_is_not_answered(backend: Backend, clo
         leave.set()
         with trio.fail_after(WAIT_TIMEOUT):  # a third of the close timeout
             await backend.until_ready(name, 4)
-        wires[0].hear()
+        wires[0].resume_reading()
     assert set(sent_states(backend.trace)) <= {RELEASED}
 
 
@@ -186,7 +186,7 @@ async def test_drain_releases_an_incomplete_batch(backend: Backend, clock: Clock
     name = await filled_queue(backend)
 
     async def handler(_: list[Delivery[bytes]]) -> Outcome:
-        raise LeftError
+        raise ExitBlockError
 
     source = backend.broker().queue(name)
     with trio.fail_after(40):

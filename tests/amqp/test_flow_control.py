@@ -24,7 +24,7 @@ async def drain(receiver: Receiver) -> None:
     handle = receiver._handle
     assert handle is not None
     if receiver.driver.engine.drain(handle):
-        receiver.driver.hurry()
+        receiver.driver.write_now()
         while handle.draining:
             await trio.sleep(0.001)
 

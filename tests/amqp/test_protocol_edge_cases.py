@@ -193,7 +193,7 @@ async def test_waiting_for_a_write_raises_if_the_connection_has_ended(autojump_c
         server.peers[0].close()
         await trio.sleep(10)
         assert errors
-        connection.kick()
+        connection.write_soon()
         with trio.fail_after(1), pytest.raises(ConnectionBroken):
             await connection.written()
 

@@ -55,12 +55,12 @@ async def test_concurrent_publishes_are_pipelined_in_call_order(backend: Backend
     async with broker.connect():
         await broker.publisher(name).publish(b"first")
         (wire,) = backend.wires
-        wire.deafen()
+        wire.pause_reading()
         async with trio.open_nursery() as nursery:
             for number in range(100):
                 nursery.start_soon(publish, broker.publisher(name), number)
             await until(lambda: len(sent()) == 101)
-            wire.hear()
+            wire.resume_reading()
         assert await backend.ready(name) == 101
         found = [delivery.body for delivery in await take(broker, name, 101)]
     assert found == [b"first", *order]

@@ -137,7 +137,7 @@ class Harness:
                     lib.pn_delivery_update(sent[number], state)
                     if settled:
                         lib.pn_delivery_settle(sent[number])
-        peer.hurry()
+        peer.write_now()
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from links.amqp.wire.values import Undecodable
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery, OutgoingMessage, decoded
 from tests.faults.schedule import sized
-from tests.support.amqp_strategies import letters, messages
+from tests.support.amqp_strategies import messages, outgoing_messages
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -115,7 +115,7 @@ def test_decoders_agree_on_well_formed_messages(raw: bytes) -> None:
 
 
 @fuzz_settings
-@given(letters, st.booleans())
+@given(outgoing_messages, st.booleans())
 def test_every_message_that_we_encode_takes_the_fast_path(message: OutgoingMessage, durable: bool) -> None:
     assert takes_fast_path(encode(message, durable=durable))
 

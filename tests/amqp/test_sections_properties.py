@@ -13,7 +13,7 @@ from links.amqp.wire.values import Timestamp, Undecodable, items, skip
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import OutgoingMessage
 from tests.faults import schedule
-from tests.support.amqp_strategies import ascii_text, letters, messages, sized
+from tests.support.amqp_strategies import ascii_text, messages, outgoing_messages, sized
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -49,7 +49,7 @@ def entries(raw: bytes, section: int) -> dict[str, bytes]:
 
 
 @fuzz_settings
-@given(letters)
+@given(outgoing_messages)
 def test_outgoing_message_round_trips(message: OutgoingMessage) -> None:
     sections = split(encode(message, durable=False))
     key = {} if message.key is None else {"partition-key": message.key.encode()}

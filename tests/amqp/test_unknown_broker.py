@@ -42,11 +42,11 @@ async def test_heartbeats_do_not_confirm_a_lost_disposition(
 async def test_a_cancelled_confirmation_does_not_affect_the_next(backend: Embedded, clock: Clock) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with connected(broker), broker.queue(name).attach("s", never_lost, 5.0) as link:
-        backend.wires[0].deafen()
+        backend.wires[0].pause_reading()
         with trio.move_on_after(1) as scope:
             await link.proved()
         assert scope.cancelled_caught
-        backend.wires[0].hear()
+        backend.wires[0].resume_reading()
         with trio.fail_after(1):
             await link.proved()
 
@@ -59,7 +59,7 @@ async def test_an_ack_is_recorded_only_within_the_lock(
 
     async def handle(_: Delivery[bytes]) -> None:
         await trio.sleep(work)
-        backend.wires[0].deafen()
+        backend.wires[0].pause_reading()
         finished.set()
 
     name, broker = await backend.queue(), backend.broker()
@@ -69,7 +69,7 @@ async def test_an_ack_is_recorded_only_within_the_lock(
             await broker.publisher(name).publish(b"m", metadata=lock)
             await finished.wait()
             await trio.sleep(latency)
-            backend.wires[0].hear()
+            backend.wires[0].resume_reading()
             await trio.sleep(1)
     assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (acked, unknown)
 

@@ -14,7 +14,7 @@ from actors import Subscription, open_runtime
 from settlement import Copies, Delivery, Drop, Hold, Outcome, Retry, RetryAfter
 from settlement.amqp import AT_MOST_ONCE, Delays
 from tests.support.amqp_fixtures import Backend, Handler, dropped, until
-from tests.support.amqp_trace import ATTACH, BEGIN, FLOW, TRANSFER, Taking, ids
+from tests.support.amqp_trace import ATTACH, BEGIN, FLOW, TRANSFER, ReceiverTrace, ids
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -42,11 +42,11 @@ async def dispositions_for(
     async with open_runtime(Subscription(broker.queue(name, delays=delays), handler)):
         await broker.publisher(name).publish(b"m")
         await handler.has(*[b"m"] * calls)
-    link_trace = Taking(backend.trace, backend.address(name))
-    assert [each.delivery_id for each in link_trace.delivered] == sorted(link_trace.said)
-    assert [len(dispositions) for dispositions in link_trace.said.values()] == [1] * calls
-    assert all(settled for [(settled, _)] in link_trace.said.values())
-    return [without_nulls(state) for [(_, state)] in link_trace.said.values()]
+    link_trace = ReceiverTrace(backend.trace, backend.address(name))
+    assert [each.delivery_id for each in link_trace.delivered] == sorted(link_trace.dispositions)
+    assert [len(dispositions) for dispositions in link_trace.dispositions.values()] == [1] * calls
+    assert all(settled for [(settled, _)] in link_trace.dispositions.values())
+    return [without_nulls(state) for [(_, state)] in link_trace.dispositions.values()]
 
 
 # --- dispositions
@@ -71,7 +71,7 @@ async def test_retry_after_is_rejected_and_its_copy_accepted(backend: Backend, c
 
 async def test_held_retry_after_is_modified_when_the_delay_ends(backend: Backend, clock: Clock | None) -> None:
     assert await dispositions_for(backend, [RetryAfter(0.05)], 2, Hold(5)) == [MODIFIED, ACCEPTED]
-    first, second = Taking(backend.trace, backend.trace(ATTACH, ours=True)[-2].address or "").delivered[:2]
+    first, second = ReceiverTrace(backend.trace, backend.trace(ATTACH, ours=True)[-2].address or "").delivered[:2]
     assert second.at - first.at >= 0.05
 
 
@@ -96,10 +96,10 @@ async def test_settled_deliveries_get_one_disposition_and_unsettled_ones_none(
             await broker.publisher(name).publish(b"%d" % number)
     async with dropped(Subscription(broker.queue(name), handle, concurrency=12)) as runtime:
         await until(lambda: runtime.ledger(name).acked + runtime.ledger(name).dropped == 32 and len(stuck) == 8)
-    link_trace = Taking(backend.trace, backend.address(name))
+    link_trace = ReceiverTrace(backend.trace, backend.address(name))
     bodies = {each.delivery_id: int(each.payload[each.payload.rindex(b"\xa0") + 2 :]) for each in link_trace.delivered}
     assert len(bodies) == 40
-    dispositions = {bodies[number]: states for number, states in link_trace.said.items()}
+    dispositions = {bodies[number]: states for number, states in link_trace.dispositions.items()}
     assert sorted(dispositions) == [number for number in range(40) if number % 5 != 4]
     for number, [(settled, state)] in dispositions.items():
         assert settled
@@ -119,7 +119,7 @@ async def test_credit_plus_unsettled_deliveries_reaches_but_never_exceeds_the_li
             await broker.publisher(name).publish(b"%d" % number)
     async with open_runtime(Subscription(broker.queue(name, credit=5), handler, concurrency=3)):
         await handler.has(*[b"%d" % number for number in range(60)], *[b"%d" % number for number in range(0, 60, 7)])
-    link_trace, allowed, settled = Taking(backend.trace, backend.address(name)), 0, 0
+    link_trace, allowed, settled = ReceiverTrace(backend.trace, backend.address(name)), 0, 0
     for frame in link_trace:
         if frame.code == FLOW and frame.ours:
             if frame.drain:  # the remaining credit is revoked
@@ -129,7 +129,7 @@ async def test_credit_plus_unsettled_deliveries_reaches_but_never_exceeds_the_li
             settled += len(ids(frame))
         peak = max(peak, allowed - settled)
         assert allowed - settled <= 5
-    assert (peak, len(link_trace.delivered), len(link_trace.said)) == (5, 69, 69)
+    assert (peak, len(link_trace.delivered), len(link_trace.dispositions)) == (5, 69, 69)
 
 
 # --- confirmation
@@ -139,7 +139,7 @@ async def test_dispositions_are_confirmed_by_a_flow_with_echo(backend: Backend, 
     """The broker replies at once, without waiting for the next heartbeat."""
     await dispositions_for(backend, [Retry()] * 3, 4)
     name = next(each.address for each in backend.trace(ATTACH, ours=True) if each.address != "/management")
-    frames = list(Taking(backend.trace, name or ""))
+    frames = list(ReceiverTrace(backend.trace, name or ""))
     last_disposition = max(index for index, frame in enumerate(frames) if frame.code not in (FLOW, TRANSFER))
     echo = next(index for index, frame in enumerate(frames) if index > last_disposition and frame.ours and frame.echo)
     answer = next(frame for frame in frames[echo:] if not frame.ours and frame.code == FLOW)
@@ -157,7 +157,7 @@ async def test_every_flow_requests_an_echo_until_the_reply_arrives(backend: Back
         await until(lambda: runtime.ledger(name).acked == 500)
     pending_echo: int | None = None
     echoes = 0
-    for frame in Taking(backend.trace, backend.address(name)):
+    for frame in ReceiverTrace(backend.trace, backend.address(name)):
         if frame.code != FLOW or frame.drain:
             continue
         limit = (frame.delivery_count or 0) + frame.link_credit
@@ -203,7 +203,9 @@ async def test_at_most_once_accepted_is_written_before_the_handler_runs(backend:
     name, broker, before = await backend.queue(), backend.broker(), list[list[Any]]()
 
     async def handle(delivery: Delivery[bytes]) -> Outcome:
-        before.append([state for [(_, state)] in Taking(backend.trace, backend.address(name)).said.values()])
+        before.append(
+            [state for [(_, state)] in ReceiverTrace(backend.trace, backend.address(name)).dispositions.values()]
+        )
         return Retry()
 
     async with open_runtime(Subscription(broker.queue(name, settle=AT_MOST_ONCE, credit=1), handle)) as runtime:
@@ -211,4 +213,6 @@ async def test_at_most_once_accepted_is_written_before_the_handler_runs(backend:
             await broker.publisher(name).publish(body)
         await until(lambda: runtime.ledger(name).refused == 2)
     assert before == [[ACCEPTED], [ACCEPTED, ACCEPTED]]
-    assert [len(dispositions) for dispositions in Taking(backend.trace, backend.address(name)).said.values()] == [1, 1]
+    assert [
+        len(dispositions) for dispositions in ReceiverTrace(backend.trace, backend.address(name)).dispositions.values()
+    ] == [1, 1]

@@ -204,7 +204,7 @@ class WatchedBroker(EmbeddedBroker):
             peer.engine.end(session, Condition("amqp:internal-error"))
             for link in [each for each in [*peer.consumers, *peer.producers] if each.session is session]:
                 peer._gone(link, failed=False)
-        peer.hurry()
+        peer.write_now()
 
     def take_back(self, peer: ServerConnection, state: State, at_most: int) -> None:
         """Set the state of deliveries that a client holds, as RabbitMQ's consumer timeout does."""
@@ -213,7 +213,7 @@ class WatchedBroker(EmbeddedBroker):
         for number, message in held[:at_most]:
             self.history.present[message].taken_back = True
             lib.pn_delivery_update(sent[number], int(state))
-        peer.hurry()
+        peer.write_now()
 
 
 class _Stamped(Message):

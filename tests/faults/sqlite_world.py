@@ -15,7 +15,7 @@ from settlement.sql import ClaimStrategy
 from tests.faults.schedule import same_schedule
 from tests.faults.sqlite_faults import FAULTS, Faults, faulty_connections
 from tests.faults.table_world import Scenario, TableWorld, play
-from tests.support.sqlite_fixtures import Database, Foreigner
+from tests.support.sqlite_fixtures import Database, WriteLockHolder
 
 __all__ = ["SqliteWorld", "run_worlds"]
 
@@ -50,7 +50,7 @@ class SqliteWorld(TableWorld):
         super().__init__(scenario, seed, Faults(triggers))
         self.database = self.create_database(path / "faults.db")
         self.database.add(*self.bodies, group=self.group)
-        with contextlib.closing(Foreigner(self.database).connection) as connection:
+        with contextlib.closing(WriteLockHolder(self.database).connection) as connection:
             connection.executescript(self.audit())
 
     def create_database(self, path: Path) -> Database:
@@ -77,7 +77,7 @@ class SqliteWorld(TableWorld):
             case "sever_link":
                 self.severed += 1
             case "lock":
-                with Foreigner(self.database):
+                with WriteLockHolder(self.database):
                     time.sleep(seconds)
             case "close_dead":
                 self.closed = True

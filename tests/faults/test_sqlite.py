@@ -22,7 +22,7 @@ from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.sqlite_faults import FAULTS, LEASED
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
 from tests.faults.table_world import LeasedScenario, LeasedWorld
-from tests.support.sqlite_fixtures import Database, Foreigner, stored
+from tests.support.sqlite_fixtures import Database, WriteLockHolder, stored
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -93,7 +93,7 @@ class World(SqliteWorld, LeasedWorld):
 
     def steal(self, name: str, seconds: float) -> None:
         times = self.scenario.times
-        with contextlib.closing(Foreigner(self.database).connection) as connection:
+        with contextlib.closing(WriteLockHolder(self.database).connection) as connection:
             connection.execute("BEGIN IMMEDIATE")
             held = connection.execute(
                 "SELECT id, attempt, payload FROM jobs WHERE locked_until > ? ORDER BY id",

@@ -37,7 +37,7 @@ from tests.faults.lock_world import LockScenario, LockWorld, WorkItem
 from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.sqlite_faults import COUNTED, FAULTS, NO_TRIGGERS
 from tests.faults.sqlite_world import SqliteWorld, run_worlds
-from tests.support.sqlite_fixtures import KEY, Foreigner, Unleased
+from tests.support.sqlite_fixtures import KEY, Unleased, WriteLockHolder
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -142,7 +142,7 @@ class World(SqliteWorld, LockWorld):
 
     def steal(self, name: str) -> None:
         """Change or finish claimed rows, ignoring their locks."""
-        with contextlib.closing(Foreigner(self.database).connection) as connection:
+        with contextlib.closing(WriteLockHolder(self.database).connection) as connection:
             connection.execute("BEGIN IMMEDIATE")
             claimed = self.queued.replace("payload", "id, attempt, payload", 1) + " AND attempt > 1 ORDER BY id"
             found = connection.execute(claimed).fetchall()

@@ -51,7 +51,7 @@ class Reads(Enum):
 
 
 @attrs.frozen(kw_only=True)
-class Can:
+class BrokerTraits:
     """The differences between brokers. Each is tested, and documented in docs/rabbitmq.md."""
 
     counts: bool = True
@@ -66,16 +66,16 @@ class Can:
     reads: Reads = Reads.ALL
 
 
-EMBEDDED: Final = Can(header_at_first=False, native=True, topics=True, reads=Reads.NOTHING)
-SHAPES: Final[Mapping[str, Can]] = {
+EMBEDDED: Final = BrokerTraits(header_at_first=False, native=True, topics=True, reads=Reads.NOTHING)
+SHAPES: Final[Mapping[str, BrokerTraits]] = {
     "embedded": EMBEDDED,
     "embedded-tcp": EMBEDDED,
-    "4.3-quorum": Can(native=True),
-    "4.3-classic": Can(counts_detach=True),
-    "4.2-quorum": Can(reads=Reads.TO_THE_BODY),
-    "4.2-classic": Can(counts=False, reads=Reads.TO_THE_BODY),
-    "4.0-quorum": Can(reads=Reads.TO_THE_BODY),
-    "4.0-classic": Can(counts=False, reads=Reads.TO_THE_BODY),
+    "4.3-quorum": BrokerTraits(native=True),
+    "4.3-classic": BrokerTraits(counts_detach=True),
+    "4.2-quorum": BrokerTraits(reads=Reads.TO_THE_BODY),
+    "4.2-classic": BrokerTraits(counts=False, reads=Reads.TO_THE_BODY),
+    "4.0-quorum": BrokerTraits(reads=Reads.TO_THE_BODY),
+    "4.0-classic": BrokerTraits(counts=False, reads=Reads.TO_THE_BODY),
 }
 """`embedded` uses memory streams and virtual time. The numbers are RabbitMQ versions."""
 _RABBITS: Final = tuple(name for name in SHAPES if not name.startswith("embedded"))
@@ -95,7 +95,7 @@ class Backend:
     """Those connections."""
 
     @property
-    def can(self) -> Can:
+    def can(self) -> BrokerTraits:
         return SHAPES[self.shape]
 
     @property
@@ -283,17 +283,17 @@ class Hanging(Handler):
         await trio.sleep_forever()
 
 
-class LeftError(Exception):
+class ExitBlockError(Exception):
     """Raised to exit a block."""
 
 
 @asynccontextmanager
 async def dropped(*subscriptions: Subscription[Any]) -> AsyncGenerator[Runtime, None]:
     """Run subscriptions during the block, then abort the runtime without draining it."""
-    with pytest.raises(LeftError):  # noqa: PT012 -- the exception must pass through the runtime
+    with pytest.raises(ExitBlockError):  # noqa: PT012 -- the exception must pass through the runtime
         async with open_runtime(*subscriptions) as runtime:
             yield runtime
-            raise LeftError
+            raise ExitBlockError
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -20,7 +20,7 @@ own_headers = st.dictionaries(
 known_headers = st.fixed_dictionaries(
     {}, optional={"message-id": utf8, "reply-to": utf8, "correlation-id": utf8, "content-type": ascii_text}
 )
-letters = st.builds(
+outgoing_messages = st.builds(
     lambda body, own, known, key: OutgoingMessage(body, {**own, **known}, key),
     st.one_of(st.binary(), st.binary(min_size=250, max_size=260)),
     own_headers,

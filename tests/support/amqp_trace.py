@@ -11,7 +11,7 @@ import trio
 from links.amqp.wire.frames import ATTACH, BEGIN, FLOW, TRANSFER, Frame, Frames
 from links.amqp.wire.values import LIST, elements, items, scalar, skip
 
-__all__ = ["ATTACH", "BEGIN", "DISPOSITION", "FLOW", "TRANSFER", "Seen", "Taking", "Trace", "Wire", "ids"]
+__all__ = ["ATTACH", "BEGIN", "DISPOSITION", "FLOW", "TRANSFER", "ReceiverTrace", "Seen", "Trace", "Wire", "ids"]
 
 DISPOSITION: Final = 0x15
 
@@ -78,7 +78,7 @@ class Trace:
         return iter(self.frames)
 
 
-class Taking:
+class ReceiverTrace:
     """The frames of the client's first receiving link to `address`."""
 
     def __init__(self, trace: Trace, address: str) -> None:
@@ -105,7 +105,7 @@ class Taking:
         return [each for each in self if each.code == FLOW and each.ours]
 
     @property
-    def said(self) -> dict[int, list[tuple[bool, Any]]]:
+    def dispositions(self) -> dict[int, list[tuple[bool, Any]]]:
         """The (settled, state) pairs that the client sent, by delivery id."""
         found: dict[int, list[tuple[bool, Any]]] = {}
         for each in self:
@@ -146,11 +146,11 @@ class Wire(trio.abc.Stream):
         self._reading = trio.Event()
         self._reading.set()
 
-    def deafen(self) -> None:
+    def pause_reading(self) -> None:
         """Hold back incoming data."""
         self._reading = trio.Event()
 
-    def hear(self) -> None:
+    def resume_reading(self) -> None:
         """Resume delivering incoming data."""
         self._reading.set()
 

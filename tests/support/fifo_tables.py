@@ -28,10 +28,10 @@ VARIANTS = ("lease", "row lock", "sqlite", "mariadb lease", "mariadb row lock", 
 class Losses:
     """Records the deliveries that a link reports as lost."""
 
-    told: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
+    reported: list[tuple[bytes, FinalStatus]] = attrs.Factory(list[tuple[bytes, FinalStatus]])
 
     def __call__(self, received: Received[Any], status: FinalStatus) -> None:
-        self.told.append((received.delivery.body, status))
+        self.reported.append((received.delivery.body, status))
 
 
 @attrs.define

@@ -31,7 +31,7 @@ from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import Database, until
 
-__all__ = ["FAKETIME", "Child", "a_child", "message", "queue_of", "work"]
+__all__ = ["FAKETIME", "Child", "consumer_process", "message", "queue_of", "work"]
 
 FAKETIME: Final = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")
 """Where Debian's libfaketime is, if it is installed."""
@@ -113,7 +113,7 @@ class Child:
 
     def __init__(self, process: trio.Process, errors: Path) -> None:
         self._process, self._errors = process, errors
-        self.told: list[list[Any]] = []
+        self.events: list[list[Any]] = []
         self._output_closed = trio.Event()
         """Set once all of the process's output has been read."""
 
@@ -123,18 +123,18 @@ class Child:
         left = b""
         async for chunk in self._process.stdout:
             *lines, left = (left + chunk).split(b"\n")
-            self.told += [json.loads(line) for line in lines]
+            self.events += [json.loads(line) for line in lines]
         self._output_closed.set()
 
-    def said(self, what: str, name: str | None = None) -> list[list[Any]]:
+    def events_of(self, what: str, name: str | None = None) -> list[list[Any]]:
         """Return the events of kind `what`, optionally only those for the message `name`."""
-        return [line for line in self.told if line[0] == what and (name is None or line[1] == name)]
+        return [line for line in self.events if line[0] == what and (name is None or line[1] == name)]
 
     async def until(self, what: str, name: str | None = None, within: float = 20.0) -> list[Any]:
         """Wait for the first matching event and return it."""
-        await until(lambda: self.said(what, name) or self._output_closed.is_set(), within)
-        assert self.said(what, name), f"{self.told} {self.errors}"
-        return self.said(what, name)[0]
+        await until(lambda: self.events_of(what, name) or self._output_closed.is_set(), within)
+        assert self.events_of(what, name), f"{self.events} {self.errors}"
+        return self.events_of(what, name)[0]
 
     def freeze(self) -> None:
         self._process.send_signal(signal.SIGSTOP)
@@ -142,7 +142,7 @@ class Child:
     def thaw(self) -> None:
         self._process.send_signal(signal.SIGCONT)
 
-    async def books(self, within: float = 30.0) -> list[dict[str, Any]]:
+    async def ledgers(self, within: float = 30.0) -> list[dict[str, Any]]:
         """Drain and stop the process, and return the ledger of each of its consumers."""
         assert self._process.stdin is not None
         await self._process.stdin.aclose()
@@ -150,7 +150,7 @@ class Child:
             await self._process.wait()
             await self._output_closed.wait()  # some ledger lines may not have been read yet
         assert self._process.returncode == 0, self.errors
-        return [line[1] for line in self.said("books")]
+        return [line[1] for line in self.events_of("books")]
 
     @property
     def seconds(self) -> float:
@@ -170,7 +170,7 @@ class Child:
 
 
 @asynccontextmanager
-async def a_child(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncGenerator[Child, None]:
+async def consumer_process(folder: Path, *, ahead: float = 0.0, **options: Any) -> AsyncGenerator[Child, None]:
     """Start a consumer process, and kill it at the end of the block if it is still running.
 
     Args:

@@ -16,7 +16,7 @@ from links.errors import LinkBroken
 from links.sql import SqlBroker
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_consumer import Child, a_child, message
+from tests.support.sql_consumer import Child, consumer_process, message
 
 CLAIMERS = 8
 
@@ -73,7 +73,7 @@ async def produce(
 async def claimers(folder: Path, url: str, lease: float | str | None) -> AsyncGenerator[list[Child], None]:
     """Start two processes with four consumers each."""
     options: dict[str, Any] = {"url": url, "lease": lease, "claimers": CLAIMERS // 2}
-    async with a_child(folder, **options) as one, a_child(folder, **options) as other:
+    async with consumer_process(folder, **options) as one, consumer_process(folder, **options) as other:
         yield [one, other]
 
 
@@ -82,7 +82,7 @@ def overlaps(children: list[Child]) -> list[tuple[str, Any]]:
     spans: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for child in children:
         begun: dict[tuple[str, int, str], float] = {}
-        for what, *rest in child.told:
+        for what, *rest in child.events:
             if what == "began":
                 name, attempt, claimer, at = rest
                 begun[name, attempt, claimer] = at
@@ -102,6 +102,6 @@ def handled(children: list[Child]) -> dict[str, int]:
     """Count the completed handler calls for each message."""
     counts: dict[str, int] = defaultdict(int)
     for child in children:
-        for line in child.said("ended"):
+        for line in child.events_of("ended"):
             counts[line[1]] += 1
     return counts

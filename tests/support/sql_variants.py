@@ -23,7 +23,7 @@ from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import Database
 
-__all__ = ["FORMS", "ON_MYSQL", "ON_POSTGRES", "Backend", "serving", "shorten_retry_delays"]
+__all__ = ["BACKENDS", "ON_MYSQL", "ON_POSTGRES", "Backend", "serving", "shorten_retry_delays"]
 
 Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 
@@ -38,7 +38,7 @@ ON_MYSQL = [
     for strategy in ("lease", "row lock", "advisory")
 ]
 """Includes MariaDB."""
-FORMS = [
+BACKENDS = [
     *ON_POSTGRES,
     pytest.param("sqlite lease", marks=pytest.mark.sqlite, id="sqlite lease"),
     pytest.param("sqlite advisory", marks=pytest.mark.sqlite, id="sqlite advisory"),

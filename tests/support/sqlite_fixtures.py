@@ -164,7 +164,7 @@ class Unleased(Database):
         return super().queue(claim, group, **how)
 
 
-class Foreigner:
+class WriteLockHolder:
     """Holds the write lock for the duration of a `with` block, as another process would."""
 
     def __init__(self, database: Database) -> None:

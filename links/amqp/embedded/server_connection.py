@@ -105,7 +105,7 @@ class ServerConnection(Driver):
         links += [link for link, to in self.producers.items() if to == address]
         for link in links:
             self.engine.detach(link, condition)
-        self.hurry()
+        self.write_now()
 
     # --- sending
 
@@ -123,7 +123,7 @@ class ServerConnection(Driver):
             consumer.queue.unsettled -= 1
         else:
             consumer.unsettled[number] = message
-        self.hurry()
+        self.write_now()
 
     def on_written(self) -> None:
         """Resume deliveries after a write, unless the client's session window still holds some back."""
@@ -141,17 +141,17 @@ class ServerConnection(Driver):
                 for arrival in arrivals:
                     self.engine.settle(arrival, self._publish(address, arrival.raw))
                 self.engine.grant(link, len(arrivals))
-                self.hurry()  # the publisher is waiting for the disposition
+                self.write_now()  # the publisher is waiting for the disposition
             case Aborted(link):
                 self.engine.grant(link, 1)
-                self.kick()
+                self.write_soon()
             case DispositionOf(link, number, disposition):
                 consumer = self.consumers.get(link)
                 message = None if consumer is None else consumer.unsettled.pop(number, None)
                 if consumer is not None and message is not None:
                     self.broker.settle(consumer, message, disposition)
             case CreditGranted(link, _, drain):
-                self.kick()  # the flow may request an echo
+                self.write_soon()  # the flow may request an echo
                 if (consumer := self.consumers.get(link)) is not None:
                     consumer.draining = drain
                     self.broker.dispatch((consumer.queue,))
@@ -167,7 +167,7 @@ class ServerConnection(Driver):
             case Opened(container):
                 self.container = container
                 self.engine.open()
-                self.hurry()
+                self.write_now()
             case Closed():
                 self._close_received = True
             case _:
@@ -188,11 +188,11 @@ class ServerConnection(Driver):
         if consumer.draining and not (len(consumer.queue) and consumer.credit > 0):
             consumer.draining = False
             self.engine.drained(consumer.link)
-            self.hurry()
+            self.write_now()
 
     def _on_link_requested(self, event: LinkRequested) -> None:
         link, source, target = event.link, event.source, event.target
-        self.hurry()
+        self.write_now()
         end = source if link.is_sender else target
         address = None if end is None else end.address
         refusal = self.broker.refusal(address)

@@ -93,7 +93,7 @@ class ClientConnection(Driver):
     async def run(self) -> None:
         """Open the connection and do its I/O until it ends. See `Driver.run`."""
         self.engine.open()
-        self.hurry()
+        self.write_now()
         await super().run()
 
     async def opened(self) -> Opened:
@@ -128,7 +128,7 @@ class ClientConnection(Driver):
                 self._check()
         handle = self.engine.begin()
         session = self._sessions[handle] = Session(self, handle)
-        self.hurry()
+        self.write_now()
         return session
 
     def _channel_reusable_at(self) -> float:
@@ -153,7 +153,7 @@ class ClientConnection(Driver):
         receiver = Receiver(self, session, handle, source.address or "", self._barrier)
         if handle is not None:
             self._ends[handle] = receiver
-        self.hurry()
+        self.write_now()
         return receiver
 
     def attach_sender(
@@ -174,7 +174,7 @@ class ClientConnection(Driver):
         sender = Sender(self, session, handle, target.address or "")
         if handle is not None:
             self._ends[handle] = sender
-        self.hurry()
+        self.write_now()
         return sender
 
     def _check(self) -> None:

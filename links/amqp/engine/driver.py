@@ -55,13 +55,13 @@ class Driver:
 
     # --- operations
 
-    def kick(self) -> None:
+    def write_soon(self) -> None:
         """Schedule a write within `linger` seconds."""
         if not self._write_pending:
             self._write_pending = True
             self._write_requested.set()
 
-    def hurry(self) -> None:
+    def write_now(self) -> None:
         """Schedule an immediate write, which includes all output produced before the writer task runs."""
         if not self._urgent:
             self._write_pending = self._urgent = True
@@ -71,14 +71,14 @@ class Driver:
         """Start a clean close. `run` returns once the peer replies, so the caller should give it a deadline."""
         self._closing = True
         self.engine.close(condition)
-        self.hurry()
+        self.write_now()
 
     def abort(self, reason: str, cause: BaseException | None = None) -> None:
         """Abort the connection without writing anything more. `run` raises `ConnectionBroken`."""
         self._finish(ConnectionBroken(reason), cause)
         self._scope.cancel()
 
-    async def written(self, *, hurry: bool = True) -> None:
+    async def written(self, *, write_now: bool = True) -> None:
         """Wait until all output so far has been written to the stream. Raise `close_reason` if the connection ends.
 
         Cancellation:
@@ -87,8 +87,8 @@ class Driver:
         if self.close_reason is not None:
             raise self.close_reason
         if self._write_pending:
-            if hurry:
-                self.hurry()
+            if write_now:
+                self.write_now()
             await self._written.wait()
         elif self._writing is not None:
             await self._writing.wait()
@@ -140,10 +140,10 @@ class Driver:
             else:
                 engine.receive_eof()
             if not self._opened:
-                self.hurry()  # protocol headers and SASL produce output without an event
+                self.write_now()  # protocol headers and SASL produce output without an event
             self._dispatch_events()
             if engine.blocked:
-                self.kick()
+                self.write_soon()
             if not data and self.close_reason is None:
                 self.abort("the peer closed the stream")
                 return
@@ -182,7 +182,7 @@ class Driver:
         while True:
             deadline = self.engine.tick(trio.current_time())
             self._dispatch_events()
-            self.kick()
+            self.write_soon()
             self._timer_reset = trio.Event()
             with trio.move_on_at(float("inf") if deadline is None else deadline):
                 await self._timer_reset.wait()
@@ -193,7 +193,7 @@ class Driver:
         engine = self.engine
         for event in engine.events():
             if not isinstance(event, _QUIET):
-                self.kick()
+                self.write_soon()
                 if isinstance(event, Opened):
                     self._opened = True
                     self._timer_reset.set()
@@ -204,7 +204,7 @@ class Driver:
             reason = "the peer closed the connection" if ended.condition is None else str(ended.condition)
             self._finish(LinkRefused(reason) if refused else ConnectionBroken(reason), None)
             self._scope.deadline = trio.current_time() + FINAL_WRITE_TIMEOUT
-            self.hurry()
+            self.write_now()
 
     def _finish(self, reason: LinkError, cause: BaseException | None) -> None:
         """Record the first reason for the connection's end, and wake all waiting tasks."""

@@ -46,7 +46,7 @@ class LinkEnd(Endpoint):
         self._detaching = True
         if self._handle is not None:
             self.driver.engine.detach(self._handle)
-            self.driver.hurry()
+            self.driver.write_now()
 
     async def detached(self) -> None:
         """Wait until the peer answers the detach, or the session or connection ends."""

@@ -56,9 +56,9 @@ class Receiver(LinkEnd):
         self._unwritten += credit
         self._window = max(self._window, credit)
         if self._unwritten * 2 >= self._window:
-            self.driver.hurry()
+            self.driver.write_now()
         else:
-            self.driver.kick()
+            self.driver.write_soon()
 
     async def receive(self, limit: int) -> list[Arrival]:
         """Wait for deliveries and return up to `limit` in order. Buffered ones are returned even after a failure.
@@ -80,26 +80,26 @@ class Receiver(LinkEnd):
         """Settle a delivery. Return False, sending nothing, if it is already settled or its link is dead."""
         settled = self.driver.engine.settle(arrival, disposition)
         if settled:
-            self.driver.kick()
+            self.driver.write_soon()
         return settled
 
     def accept_all(self, arrivals: Sequence[Arrival]) -> list[Arrival]:
         """Settle deliveries as *accepted*. Return those skipped because they are settled or their link is dead."""
         skipped = self.driver.engine.accept_all(arrivals)
-        self.driver.kick()
+        self.driver.write_soon()
         return skipped
 
     def settle_as_remote(self, arrival: Arrival) -> None:
         """Settle a delivery with the outcome that the peer chose."""
         self.driver.engine.settle_as_remote(arrival)
-        self.driver.hurry()
+        self.driver.write_now()
 
     def revoke_credit(self) -> None:
         """Permanently revoke credit without waiting for a reply. Buffered and later deliveries are released."""
         self._credit_revoked = True
         self._release()
         if self._handle is not None and self.driver.engine.drain(self._handle):
-            self.driver.hurry()
+            self.driver.write_now()
 
     async def until_drained(self) -> None:
         """Wait, after `revoke_credit`, until all deliveries in transit have arrived or the link ends.
@@ -145,7 +145,7 @@ class Receiver(LinkEnd):
 
     async def _echo(self, handle: LinkHandle) -> None:
         number = self.driver.engine.echo(handle)
-        self.driver.hurry()
+        self.driver.write_now()
         await self._until(lambda: self._confirmed >= number)
 
     def on_arrived(self, arrivals: Sequence[Arrival]) -> None:

@@ -139,7 +139,7 @@ class Sender(LinkEnd):
             sent.settled(ACCEPTED)
         else:
             self.unsettled[number] = sent
-        self.driver.hurry()
+        self.driver.write_now()
         return sent
 
     def on_disposition(self, number: int, disposition: Disposition | None) -> None:
@@ -163,7 +163,7 @@ class Sender(LinkEnd):
         if drain:
             self.credit = 0
             self.driver.engine.drained(self._handle)
-            self.driver.hurry()
+            self.driver.write_now()
 
     def break_(self, error: LinkError) -> None:
         """End the link, and wake the tasks that are waiting for credit or an outcome."""

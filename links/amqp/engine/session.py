@@ -33,7 +33,7 @@ class Session(Endpoint):
         """Start ending the session and its links."""
         self.ended_at = self.ended_at or trio.current_time()
         self.driver.engine.end(self.handle)
-        self.driver.hurry()
+        self.driver.write_now()
 
     async def ended(self) -> None:
         """Wait until the session or its connection has ended."""

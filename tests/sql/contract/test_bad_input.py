@@ -13,16 +13,16 @@ import links.sql
 from links.errors import PublishNotAccepted
 from settlement import Ack, Delivery, Outcome, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.faults.schedule import sized
-from tests.support.sql_variants import FORMS, ON_MYSQL, ON_POSTGRES, Backend, serving, shorten_retry_delays
+from tests.support.sql_variants import BACKENDS, ON_MYSQL, ON_POSTGRES, Backend, serving, shorten_retry_delays
 from tests.support.sqlite_fixtures import broker_of, until
 
 pytestmark = pytest.mark.slow
 
 TWO_ATTEMPTS = Policy(max_attempts=2, dead_letter="dead")
-NOT_ON_MYSQL = [variant for variant in FORMS if variant not in ON_MYSQL]
+NOT_ON_MYSQL = [variant for variant in BACKENDS if variant not in ON_MYSQL]
 
 sizes = pytest.mark.parametrize("size", [1, 3], ids=["single", "batch"])
-all_variants = pytest.mark.parametrize("variant", FORMS)
+all_variants = pytest.mark.parametrize("variant", BACKENDS)
 
 
 @pytest.fixture(autouse=True)
@@ -76,7 +76,10 @@ async def test_a_row_is_skipped_and_reported_while_a_trigger_blocks_its_claim(
     ("variant", "action"),
     [
         pytest.param(*variant.values, action, marks=variant.marks)
-        for action, supported in (("raise", FORMS), ("ignore", NOT_ON_MYSQL))  # a MySQL trigger cannot ignore a DELETE
+        for action, supported in (
+            ("raise", BACKENDS),
+            ("ignore", NOT_ON_MYSQL),
+        )  # a MySQL trigger cannot ignore a DELETE
         for variant in supported
     ],
 )
@@ -241,7 +244,7 @@ async def test_a_dead_letter_gets_a_new_id_if_its_id_is_taken(
     assert "row 1 was given the new id 2 in the dead-letter table 'dead'" in caplog.text
 
 
-@pytest.mark.parametrize("variant", [each for each in FORMS if each.id != "sqlite advisory"])
+@pytest.mark.parametrize("variant", [each for each in BACKENDS if each.id != "sqlite advisory"])
 async def test_a_dead_letter_id_conflict_still_rolls_back_the_handler_transaction(
     variant: str, request: pytest.FixtureRequest
 ) -> None:
@@ -280,7 +283,7 @@ async def test_a_nullable_priority_warns_and_all_rows_are_handled(
     assert "'level'" in caplog.text
 
 
-@pytest.mark.parametrize("variant", [FORMS[2], *FORMS[3:]])  # the first two: tests/sql/postgres/test_limits.py
+@pytest.mark.parametrize("variant", [BACKENDS[2], *BACKENDS[3:]])  # the first two: tests/sql/postgres/test_limits.py
 async def test_a_large_payload_survives_retry_and_dead_lettering(variant: str, request: pytest.FixtureRequest) -> None:
     """The long run uses 50 MB, or on MySQL and MariaDB as much as fits in max_allowed_packet when hex-encoded."""
     backend = create_backend(variant, 1, request)

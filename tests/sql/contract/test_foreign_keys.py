@@ -17,7 +17,7 @@ from links.memory import MemoryBroker
 from links.sql import RowLock, SqlBroker, SqlQueue, Table
 from links.sql.foreign_keys import ForeignKey, review
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from tests.support.sql_variants import FORMS, ON_POSTGRES, Backend, serving
+from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import attached, order, until
 
 ON_MYSQL = [
@@ -106,7 +106,7 @@ async def test_a_restricting_key_warns_and_keeps_only_the_referenced_row(
     assert (backend.payloads(), backend.payloads("dead")) == ([b"bad"], [b"good"])
 
 
-@pytest.mark.parametrize("variant", [*(each for each in FORMS if each.id != "mysql lease"), ON_MYSQL[1]])
+@pytest.mark.parametrize("variant", [*(each for each in BACKENDS if each.id != "mysql lease"), ON_MYSQL[1]])
 async def test_a_key_added_while_running_stops_the_move(variant: str, request: pytest.FixtureRequest) -> None:
     backend = filled(variant, request, marks=True)
     backend.run("UPDATE jobs SET processed_at = retry_after")

@@ -11,7 +11,7 @@ import trio
 
 from links.sql import Lease
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_consumer import a_child, message
+from tests.support.sql_consumer import consumer_process, message
 from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link
 
 LEASE = 1.5
@@ -47,7 +47,7 @@ async def test_a_holder_that_resumes_after_its_lease_expired_is_superseded(
     tables, options = store
     hold = 4.0 if shielded else 60.0
     tables.add(message("a", hold=hold, shielded=shielded))
-    async with a_child(tmp_path, lease=LEASE, **options) as holder:
+    async with consumer_process(tmp_path, lease=LEASE, **options) as holder:
         await holder.until("began")
         holder.freeze()
         before = tables.row()
@@ -61,7 +61,7 @@ async def test_a_holder_that_resumes_after_its_lease_expired_is_superseded(
 
             holder.thaw()
             await holder.until("ended" if shielded else "cancelled")
-            (ledger,) = await holder.books()
+            (ledger,) = await holder.ledgers()
             assert (ledger["received"], ledger["superseded"], ledger["balanced"]) == (1, 1, True)
             assert tables.row() == held
             assert list(await other.settle(finish([received]))) == [None]
@@ -73,7 +73,7 @@ async def test_a_holder_that_resumes_after_its_lease_expired_is_superseded(
 async def test_a_suspended_process_keeps_its_row_lock(database: str, tmp_path: Path) -> None:
     tables = PostgresTables(database, leased=False).create()
     tables.add(message("a", hold=1.0))
-    async with a_child(tmp_path, lease=None, url=database) as holder:
+    async with consumer_process(tmp_path, lease=None, url=database) as holder:
         await holder.until("began")
         holder.freeze()
         queue = tables.broker(0.02).queue(tables.table())
@@ -82,7 +82,7 @@ async def test_a_suspended_process_keeps_its_row_lock(database: str, tmp_path: P
                 raise AssertionError(bodies(await other.receive(1)))
         holder.thaw()
         await holder.until("ended")
-        (ledger,) = await holder.books()
+        (ledger,) = await holder.ledgers()
         assert (ledger["received"], ledger["acked"], ledger["balanced"]) == (1, 1, True)
     assert tables.rows() == []
 
@@ -97,7 +97,7 @@ async def test_a_holder_that_resumes_after_an_idle_timeout_changes_nothing(
     name = database.rpartition("/")[2]
     tables.run(f"ALTER DATABASE \"{name}\" SET idle_in_transaction_session_timeout = '2s'")
     tables.add(message("a", hold=4.0 if shielded else 60.0, shielded=shielded))
-    async with a_child(tmp_path, lease=None, url=database) as holder:
+    async with consumer_process(tmp_path, lease=None, url=database) as holder:
         await holder.until("began")
         holder.freeze()
         tables.run(f'ALTER DATABASE "{name}" RESET idle_in_transaction_session_timeout')
@@ -109,7 +109,7 @@ async def test_a_holder_that_resumes_after_an_idle_timeout_changes_nothing(
             holder.thaw()
             await holder.until("ended" if shielded else "cancelled")
             assert tables.row() == before
-            (ledger,) = await holder.books()
+            (ledger,) = await holder.ledgers()
             assert (ledger["received"], ledger["acked"], ledger["balanced"]) == (1, 0, True)
             # The status is superseded if the `Ack` comes before the link notices the lost connection.
             assert ledger["unsettled"] + ledger["superseded"] * shielded == 1

@@ -11,7 +11,7 @@ from actors import Subscription, open_runtime
 from links.sql import Outbox, transaction
 from settlement import Ack, Delivery, Drop, Outcome, Retry
 from tests.support.outbox_fixtures import RECORDS, RecordTables
-from tests.support.sql_variants import FORMS, Backend, serving
+from tests.support.sql_variants import BACKENDS, Backend, serving
 from tests.support.sqlite_fixtures import Database, until
 
 
@@ -38,7 +38,7 @@ class Shop:
         return len(self.backend.run("SELECT n FROM shipments")), self.tables.rows()[0][3]
 
 
-@pytest.fixture(params=FORMS)
+@pytest.fixture(params=BACKENDS)
 def shop(request: pytest.FixtureRequest) -> Shop:
     return Shop(Backend.of(request.param, 1, request).create())
 

@@ -16,7 +16,7 @@ import links.sql
 from actors import connected
 from links.sql import OutboxTable, SqlBroker, Table
 from settlement import Delivery, OutgoingMessage
-from tests.support.sql_variants import FORMS, Backend, serving
+from tests.support.sql_variants import BACKENDS, Backend, serving
 from tests.support.sqlite_fixtures import until
 
 JOBS = Table("jobs", id="id", payload="payload", locked_until="locked_until")
@@ -70,7 +70,7 @@ async def acknowledge(_: Delivery[Any]) -> None:
     pass
 
 
-@pytest.mark.parametrize("variant", FORMS)
+@pytest.mark.parametrize("variant", BACKENDS)
 async def test_log_records_name_the_subscription(
     variant: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -121,7 +121,7 @@ async def test_outbox_durations_accept_timedelta(sqlite: Backend) -> None:
 
 
 @pytest.mark.parametrize("parameter", [":limit", ":room"])
-@pytest.mark.parametrize("variant", [each for each in FORMS if "advisory" not in str(each.id)])
+@pytest.mark.parametrize("variant", [each for each in BACKENDS if "advisory" not in str(each.id)])
 async def test_custom_claim_accepts_both_names_of_the_limit(
     variant: str, parameter: str, request: pytest.FixtureRequest
 ) -> None:

@@ -13,13 +13,13 @@ from links.memory import MemoryBroker
 from links.sql import lease_link, pinned_link, rows
 from links.sql.passed_over import PassedOver
 from settlement import Ack, Delivery, Drop, Outcome, Policy
-from tests.support.sql_variants import FORMS, ON_POSTGRES, Backend, serving
+from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
 
-all_variants = pytest.mark.parametrize("variant", FORMS)
-on_sqlite = pytest.mark.parametrize("variant", [each for each in FORMS if "sqlite" in str(each.id)])
+all_variants = pytest.mark.parametrize("variant", BACKENDS)
+on_sqlite = pytest.mark.parametrize("variant", [each for each in BACKENDS if "sqlite" in str(each.id)])
 BAD = "[1]"
 
 
@@ -143,7 +143,7 @@ async def test_more_rows_than_can_be_tracked_do_not_spin(
     assert len(reads) == len(backend.rows()) == 2
 
 
-@pytest.mark.parametrize("variant", [each for each in FORMS if "advisory" not in str(each.id)])
+@pytest.mark.parametrize("variant", [each for each in BACKENDS if "advisory" not in str(each.id)])
 async def test_a_fifo_group_keeps_its_order(
     variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, reads: list[object]
 ) -> None:

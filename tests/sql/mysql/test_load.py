@@ -64,7 +64,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
                 for producer in range(4):
                     await nursery.start(produce, tables, producer, seconds, sent)
             await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
-            ledgers = [each for child in children for each in await child.books()]
+            ledgers = [each for child in children for each in await child.ledgers()]
             logs = caplog.text + "".join(child.errors for child in children)
             counts = handled(children)
             assert overlaps(children) == []
@@ -116,7 +116,7 @@ async def test_killing_connections_under_load_loses_no_messages(  # noqa: PLR091
                         killed[victim] += 1
                     await trio.sleep(0.1)
             await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
-            ledgers = [each for child in children for each in await child.books()]
+            ledgers = [each for child in children for each in await child.ledgers()]
             counts = handled(children)
             logs = "".join(child.errors for child in children)
 

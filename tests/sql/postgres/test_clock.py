@@ -15,7 +15,7 @@ from links.abc import Link
 from links.sql import Lease, SqlQueue
 from settlement import RetryAfter
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_consumer import FAKETIME, Child, a_child, message
+from tests.support.sql_consumer import FAKETIME, Child, consumer_process, message
 from tests.support.sqlite_fixtures import bodies, finish, nothing_lost, open_link, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
@@ -39,17 +39,17 @@ async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
 ) -> None:
     tables = PostgresTables(database, leased=lease is not None).create()
     later = "INSERT INTO jobs (payload, retry_after) VALUES (%s, clock_timestamp() + interval '0.5 s')"
-    async with a_child(tmp_path, ahead=AHEAD, lease=lease, url=database, concurrency=4) as child:
+    async with consumer_process(tmp_path, ahead=AHEAD, lease=lease, url=database, concurrency=4) as child:
         await assert_clock_ahead(child, report_measurement)
         began = time.monotonic()
         tables.run(later, message("later"))
         tables.add(message("now"), message("delayed", outcomes=("after",)))
         await child.until("ended", "later")
-        await until(lambda: child.said("ended", "now") and len(child.said("ended", "delayed")) == 2, 20)
-        *_, at = child.said("began", "later")[0]
+        await until(lambda: child.events_of("ended", "now") and len(child.events_of("ended", "delayed")) == 2, 20)
+        *_, at = child.events_of("began", "later")[0]
         assert at - began >= 0.5
-        assert len(child.said("ended", "now")) == 1
-        (ledger,) = await child.books()
+        assert len(child.events_of("ended", "now")) == 1
+        (ledger,) = await child.ledgers()
         assert (ledger["acked"], ledger["delayed"]) == (3, 1)
 
 
@@ -61,16 +61,16 @@ async def test_a_clock_ten_minutes_ahead_steals_no_lease(
     queue = tables.broker(0.02).queue(tables.table(), claim=Lease(60.0))
     async with open_link(queue) as link:
         (received,) = await link.receive(1)
-        async with a_child(tmp_path, ahead=AHEAD, lease=30.0, url=database, concurrency=4) as child:
+        async with consumer_process(tmp_path, ahead=AHEAD, lease=30.0, url=database, concurrency=4) as child:
             await assert_clock_ahead(child, report_measurement)
             tables.add(message("theirs"))
             await child.until("ended", "theirs")
             assert await link.extend([received]) == []
             tables.add(message("theirs too"))
             await child.until("ended", "theirs too")
-            assert child.said("began", "ours") == []
+            assert child.events_of("began", "ours") == []
             assert list(await link.settle(finish([received]))) == [None]
-            (ledger,) = await child.books()
+            (ledger,) = await child.ledgers()
             assert (ledger["acked"], ledger["superseded"]) == (2, 0)
 
 
@@ -80,14 +80,14 @@ async def test_a_consumer_with_a_clock_ahead_keeps_its_lease(
     """The consumer schedules renewals by elapsed time, and the server computes the expiry."""
     tables = PostgresTables(database).create()
     tables.add(message("theirs", hold=3600.0))
-    async with a_child(tmp_path, ahead=AHEAD, lease=6.0, url=database) as child:
+    async with consumer_process(tmp_path, ahead=AHEAD, lease=6.0, url=database) as child:
         await assert_clock_ahead(child, report_measurement)
         await child.until("began", "theirs")
         first = tables.row()["locked_until"]
         await until(lambda: tables.row()["locked_until"] != first, 30)
         ((ahead,),) = tables.run("SELECT extract(epoch FROM locked_until - clock_timestamp())::float8 FROM jobs")
         assert 0 < ahead <= 6.0
-        assert (tables.row()["attempt"], child.said("cancelled")) == (2, [])
+        assert (tables.row()["attempt"], child.events_of("cancelled")) == (2, [])
 
 
 ZONES = ["Pacific/Kiritimati", "America/St_Johns", "UTC+12", "<-0330>+03:30"]

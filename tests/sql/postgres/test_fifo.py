@@ -206,7 +206,7 @@ async def test_connection_loss_preserves_the_order(fifo: FifoTable) -> None:
             first.stop()
             fifo.run(f"SELECT pg_terminate_backend(pid) {LIBRARY_SESSIONS} AND state = 'idle in transaction'")
             again = await some(second)
-            await until(lambda: losses.told == [(b"a", FinalStatus.UNSETTLED)])
+            await until(lambda: losses.reported == [(b"a", FinalStatus.UNSETTLED)])
             assert (again.delivery.body, again.delivery.attempt) == (b"a", received.delivery.attempt)
 
 

@@ -65,7 +65,7 @@ async def test_eight_claimers_and_four_producers(  # noqa: PLR0917 -- parameters
                 await until(lambda: held() <= CLAIMERS, 30)  # a claim briefly holds locks that it does not need
                 await trio.sleep(0.05)
         await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
-        ledgers = [each for child in children for each in await child.books()]
+        ledgers = [each for child in children for each in await child.ledgers()]
         logs = caplog.text + "".join(child.errors for child in children)
         counts = handled(children)
         assert overlaps(children) == []
@@ -116,7 +116,7 @@ async def test_no_message_is_lost_when_connections_are_terminated_under_load(
                 await until(lambda least=len(sent.confirmed) + 10: len(sent.confirmed) >= least, 60)
             done.set()
         await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], 60)
-        ledgers = [each for child in children for each in await child.books()]
+        ledgers = [each for child in children for each in await child.ledgers()]
         counts = handled(children)
         logs = "".join(child.errors for child in children)
 

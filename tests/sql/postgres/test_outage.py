@@ -12,7 +12,7 @@ import trio
 
 from tests.servers.postgres import Server, running_server
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_consumer import Child, a_child, message
+from tests.support.sql_consumer import Child, consumer_process, message
 from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
@@ -46,8 +46,8 @@ async def all_are_done(tables: PostgresTables, child: Child, names: set[str], wi
     """Wait until the table is empty, and check that every message was handled."""
     await until(lambda: tables.run("SELECT count(*) FROM jobs") == [(0,)], within)
     with trio.move_on_after(5):  # Some of the child's output may still be unread.
-        await until(lambda: {line[1] for line in child.said("ended")} >= names)
-    assert {line[1] for line in child.said("ended")} == names, f"{child.told} {child.errors}"
+        await until(lambda: {line[1] for line in child.events_of("ended")} >= names)
+    assert {line[1] for line in child.events_of("ended")} == names, f"{child.events} {child.errors}"
 
 
 @STRATEGIES
@@ -64,7 +64,7 @@ async def test_a_consumer_survives_a_server_restart(  # noqa: PLR0917 -- paramet
 ) -> None:
     """The consumer uses little CPU while it waits, and then handles both old and new rows."""
     before = {f"before {number}" for number in range(20)}
-    async with a_child(tmp_path, url=private_server.url, lease=lease, concurrency=4, reconnect=0.3) as child:
+    async with consumer_process(tmp_path, url=private_server.url, lease=lease, concurrency=4, reconnect=0.3) as child:
         tables.add(*[message(name, hold=1.0) for name in ("held", "held too")])
         publish(tables, *before)
         await child.until("began", "held")
@@ -78,7 +78,7 @@ async def test_a_consumer_survives_a_server_restart(  # noqa: PLR0917 -- paramet
             private_server.start()
         publish(tables, "after")
         await all_are_done(tables, child, {*before, "held", "held too", "after"}, RECOVERY_TIMEOUT)
-        (ledger,) = await child.books()
+        (ledger,) = await child.ledgers()
     assert ledger["balanced"]
     assert spent < 0.1 + 0.1 * down, "seconds of CPU"
     report_measurement(f"{spent / down:.1%} of a CPU in {down:g} s without a server")
@@ -93,7 +93,7 @@ async def test_a_consumer_survives_a_read_only_period(
 
     A row-lock transaction that began earlier can still commit.
     """
-    async with a_child(tmp_path, url=private_server.url, lease=lease, concurrency=4, reconnect=0.3) as child:
+    async with consumer_process(tmp_path, url=private_server.url, lease=lease, concurrency=4, reconnect=0.3) as child:
         tables.add(message("held", hold=1.0))
         publish(tables, "before")
         await child.until("ended", "before")
@@ -110,8 +110,10 @@ async def test_a_consumer_survives_a_read_only_period(
                     ours = b"FROM pg_stat_activity WHERE application_name = 'trio-settlement'"
                     admin.execute(b"SELECT pg_terminate_backend(pid) " + ours)
             await until(lambda: re.search("read-only|reconnecting failed", child.errors), RECOVERY_TIMEOUT)
-            await until(lambda: child.said("ended", "held") or child.said("cancelled", "held"), RECOVERY_TIMEOUT)
-            assert child.said("began", "meanwhile") == []
+            await until(
+                lambda: child.events_of("ended", "held") or child.events_of("cancelled", "held"), RECOVERY_TIMEOUT
+            )
+            assert child.events_of("began", "meanwhile") == []
         finally:
             with psycopg.connect(
                 private_server.url, autocommit=True, options="-c default_transaction_read_only=off"
@@ -121,8 +123,8 @@ async def test_a_consumer_survives_a_read_only_period(
         await until(lambda: tables.run("SHOW default_transaction_read_only") == [("off",)])
         publish(tables, "after")
         await all_are_done(tables, child, {"before", "held", "meanwhile", "after"}, RECOVERY_TIMEOUT)
-        (ledger,) = await child.books()
+        (ledger,) = await child.ledgers()
     assert ledger["balanced"]
     assert "Traceback" not in child.errors
     if lease is None and not ended:  # The transaction began while the server was writable.
-        assert [line[2] for line in child.said("began", "held")] == [1]
+        assert [line[2] for line in child.events_of("began", "held")] == [1]

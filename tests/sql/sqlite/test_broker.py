@@ -17,7 +17,7 @@ from settlement import Policy
 from settlement.sql import Finish, MoveToTable
 from tests.support.sqlite_fixtures import (
     Database,
-    Foreigner,
+    WriteLockHolder,
     attached,
     bodies,
     open_link,
@@ -100,7 +100,7 @@ async def test_connect_waits_for_a_locked_file(virtual_clock: VirtualClock, tmp_
     database = Database(tmp_path / "q.db").create()
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
-            with Foreigner(database):
+            with WriteLockHolder(database):
                 nursery.start_soon(connect_and_close, database)
                 await trio.sleep(0.2)
 
@@ -115,7 +115,10 @@ async def test_connect_fails_if_the_file_stays_locked(
 ) -> None:
     monkeypatch.setattr("links.sql.thread_writer.PATIENCE", 0.2)
     database = Database(tmp_path / "q.db").create()
-    with Foreigner(database), pytest.raises(ConnectionBroken, match="another connection has kept the database locked"):
+    with (
+        WriteLockHolder(database),
+        pytest.raises(ConnectionBroken, match="another connection has kept the database locked"),
+    ):
         await connect_and_close(database)
 
 

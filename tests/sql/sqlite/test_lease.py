@@ -19,8 +19,8 @@ from settlement.sql import Delay
 from tests.support.sqlite_fixtures import (
     TIMES,
     Database,
-    Foreigner,
     Gate,
+    WriteLockHolder,
     attached,
     bodies,
     finish,
@@ -296,7 +296,7 @@ async def test_a_failed_release_on_close_logs_one_warning(
         with trio.fail_after(5):
             async with attached(queue, close_timeout=0.2) as link:
                 await link.receive(2)
-                lock_holder = Foreigner(database)
+                lock_holder = WriteLockHolder(database)
                 lock_holder.__enter__()
         assert [record.message for record in caplog.records] == [
             (
@@ -371,7 +371,7 @@ async def test_stop_withdraws_a_claim_that_is_waiting_for_the_lock(virtual_clock
     async with open_link(database.broker().queue(database.table())) as link:
         with trio.move_on_after(0.5) as scope:
             async with trio.open_nursery() as nursery:
-                with Foreigner(database):
+                with WriteLockHolder(database):
                     nursery.start_soon(link.receive, 1)
                     await trio.sleep(0.15)
                     link.stop()
@@ -401,7 +401,7 @@ async def test_operations_wait_for_a_locked_file(virtual_clock: VirtualClock, me
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
-                with Foreigner(database):
+                with WriteLockHolder(database):
                     nursery.start_soon(call)
                     await trio.sleep(0.3)
                     assert results == []
@@ -420,7 +420,7 @@ async def test_a_lock_timeout_fails_the_operation_but_not_the_link(
     broker = database.broker()
     async with broker.connect(), attached(broker.queue(database.table()), close_timeout=1.0) as link:
         received = await link.receive(1)
-        with Foreigner(database):
+        with WriteLockHolder(database):
             for call in (link.receive(1), link.extend(received)):
                 with pytest.raises(OperationFailed, match="another connection has kept the database locked") as caught:
                     await call

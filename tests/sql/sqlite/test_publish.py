@@ -16,8 +16,8 @@ from settlement.sql import MoveToTable
 from tests.support.sqlite_fixtures import (
     TIMES,
     Database,
-    Foreigner,
     Gate,
+    WriteLockHolder,
     attached,
     bodies,
     now,
@@ -287,7 +287,7 @@ async def test_publish_is_not_accepted_after_a_lock_timeout(
     broker = database.broker()
     async with broker.connect():
         publisher = broker.publisher(database.table())
-        with Foreigner(database), pytest.raises(PublishNotAccepted, match="kept the database locked") as caught:
+        with WriteLockHolder(database), pytest.raises(PublishNotAccepted, match="kept the database locked") as caught:
             await publisher.publish(b"x")
         assert "database is locked" not in str(caught.getrepr())
         await publisher.publish(b"y")
@@ -329,7 +329,7 @@ async def test_a_publish_waiting_for_the_lock_can_be_cancelled(virtual_clock: Vi
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with broker.connect():
-        with Foreigner(database), trio.move_on_after(0.2) as scope:
+        with WriteLockHolder(database), trio.move_on_after(0.2) as scope:
             await broker.publisher(database.table()).publish(b"x")
         assert scope.cancelled_caught
         await broker.publisher(database.table()).publish(b"y")

@@ -15,7 +15,7 @@ from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease, SqlBroker
 from links.sql.sqlite.connection import SqliteConnection
-from tests.support.sqlite_fixtures import Database, Foreigner, Gate, attached, finish, open_link, until
+from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder, attached, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite
@@ -53,7 +53,7 @@ async def test_a_settlement_waits_for_a_locked_file_while_the_lease_lasts(
     async with broker.connect(), attached(broker.queue(database.table()), close_timeout=0.2) as link:
         received = [*await link.receive(1)]
         async with trio.open_nursery() as nursery:
-            with Foreigner(database):
+            with WriteLockHolder(database):
                 nursery.start_soon(settle, link, received, verdicts)
                 await trio.sleep(1.2)
                 assert verdicts == []
@@ -71,7 +71,7 @@ async def test_a_settlement_stops_waiting_before_the_lease_expires(virtual_clock
     # result would be unknown.
     async with broker.connect(), attached(queue, close_timeout=2.0) as link:
         received = await link.receive(1)
-        with Foreigner(database):
+        with WriteLockHolder(database):
             started = trio.current_time()
             (verdict,) = await link.settle(finish(received))
             took = trio.current_time() - started
@@ -93,7 +93,7 @@ async def test_a_cancelled_settlement_waits_at_most_the_close_timeout(
     verdicts: list[Verdict] = []
     async with broker.connect(), attached(broker.queue(database.table()), close_timeout=1.2) as link:
         received = [*await link.receive(1)]
-        with Foreigner(database), trio.CancelScope() as scope:
+        with WriteLockHolder(database), trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(settle, link, received, verdicts)
                 await trio.sleep(0.1)
@@ -137,7 +137,7 @@ async def test_short_close_timeouts_are_respected(virtual_clock: VirtualClock, t
     database.add(b"a", b"b")
     broker = database.broker()
     started = 0.0
-    with Foreigner(database) as lock_holder, trio.CancelScope() as scope:
+    with WriteLockHolder(database) as lock_holder, trio.CancelScope() as scope:
         lock_holder.connection.execute("ROLLBACK")
         async with (
             broker.connect(close_timeout=0.1),

@@ -18,7 +18,17 @@ from links.sql.sqlite.connection import SqliteConnection
 from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
-from tests.support.sqlite_fixtures import KEY, Database, Foreigner, Gate, Unleased, broker_of, finish, open_link, until
+from tests.support.sqlite_fixtures import (
+    KEY,
+    Database,
+    Gate,
+    Unleased,
+    WriteLockHolder,
+    broker_of,
+    finish,
+    open_link,
+    until,
+)
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.slow
@@ -385,7 +395,7 @@ async def test_a_lock_timeout_fails_the_transaction_but_keeps_the_claim(
     async with open_link(database.queue()) as link:
         (received,) = await link.receive(1)
         with (
-            Foreigner(database),
+            WriteLockHolder(database),
             trio.fail_after(5),
             pytest.raises(OperationFailed, match="another connection has kept the database locked"),
         ):
@@ -429,7 +439,7 @@ async def test_forgetting_a_delivery_during_begin_leaves_the_file_unlocked(
         link.stop()
         with trio.fail_after(15):
             async with trio.open_nursery() as nursery:
-                with Foreigner(database):
+                with WriteLockHolder(database):
                     nursery.start_soon(refused, received.delivery)
                     await until(lambda: tries)
                     link.forget(received)
