@@ -244,6 +244,8 @@ async def test_an_invalid_return_value_is_a_type_error_handled_by_the_policy(
     assert run.ledger("orders").dropped == 1
     (error,) = errors
     shown = "the class Ack; add the parentheses: Ack()" if result is Ack else repr(result)
+    if result == DeadLetter():
+        shown += "; instead, raise an exception and map it with Policy(failures={YourError: DeadLetter()})"
     assert str(error) == f"orders: a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {shown}"
 
 

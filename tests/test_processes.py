@@ -111,6 +111,7 @@ def test_six_processes_share_a_file_and_two_are_killed(
     assert [process.returncode for process in processes] == [-signal.SIGKILL] * KILLED + [0] * (PROCESSES - KILLED), out
     stderr = "".join(log.with_suffix(".err").read_text() for log in logs)
     assert "database is locked" not in stderr
+    assert "kept the database locked" not in stderr
     assert "Traceback" not in stderr
 
     seen: dict[int, list[int]] = defaultdict(list)

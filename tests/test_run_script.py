@@ -49,8 +49,8 @@ def checkout(tmp_path):
     [
         (["--fast"], {}, []),
         (["--only", "memory"], {}, []),
-        (["--only", "amqp"], {}, ["rabbitmq-4.2", "rabbitmq-4.3"]),
-        (["--only", "amqp"], {"TEST_AMQP_URL": "amqp://localhost"}, []),
+        (["--only", "amqp"], {}, ["rabbitmq-4.2", "rabbitmq-4.3", "artemis"]),
+        (["--only", "amqp"], {"TEST_AMQP_URL": "amqp://localhost"}, ["artemis"]),
     ],
 )
 def test_only_the_needed_servers_are_installed(checkout, arguments, variables, servers):

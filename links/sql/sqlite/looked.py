@@ -185,7 +185,8 @@ class SqliteLooked:
             touched = connection.execute(texts.delete, values).rowcount > 0
             if not touched:
                 raise Ignored(
-                    "a trigger suppressed the row's DELETE, so its move to the dead-letter table was rolled back"
+                    "a trigger suppressed the row's DELETE, so its move to the dead-letter table was rolled back; "
+                    "change the trigger to allow the DELETE"
                 )
         if touched and new is not None:
             log.warning(

@@ -291,8 +291,10 @@ class TestPostgres:
         """Otherwise bytes would be stored in a text column as hex digits, and text in bytea would be unescaped."""
         wrong = "\\x41" if kind == "bytea" else b"[1]"
         with psycopg.connect(tables.url) as connection:
-            with pytest.raises((psycopg.errors.CannotCoerce, psycopg.errors.DatatypeMismatch)):
+            with pytest.raises((psycopg.errors.CannotCoerce, psycopg.errors.DatatypeMismatch)) as caught:
                 insert(connection, odd_table(), wrong, group="g")
+            if kind == "bytea":
+                assert "body.encode()" in caught.value.__notes__[0]
             connection.rollback()
             assert connection.execute(f"SELECT 1 FROM {in_double_quotes(ODD)}".encode()).fetchall() == []
 
