@@ -179,7 +179,7 @@ async def linked(
         try:
             yield link, lost
         finally:
-            await link.close()  # noqa: ASYNC102 -- it shields itself, with a deadline
+            await link.say_goodbye()  # noqa: ASYNC102 -- it shields itself, with a deadline
 
 
 async def receive_exactly(link: PinnedLink[Any], count: int) -> list[Received[Any]]:
