@@ -14,6 +14,7 @@ from links.memory import MemoryBroker
 from links.sql import forward
 from settlement import Policy, RetryAfter
 from settlement.delivery import OutgoingMessage
+from tests.support.mysql_tables import MysqlTables
 from tests.support.outbox_fixtures import BOTH
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import Database, until
@@ -23,6 +24,8 @@ from tests.support.sqlite_fixtures import Database, until
 def tables(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     if request.param == "sqlite":
         return Database(tmp_path / "q.db", marks=True).create()
+    if request.param in {"mariadb", "mysql"}:
+        return MysqlTables(request.getfixturevalue("mysql_databases")(request.param), marks=True).create()
     return PostgresTables(request.getfixturevalue("database"), marks=True).create()
 
 
