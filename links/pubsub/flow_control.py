@@ -2,7 +2,7 @@
 
 Every delivery uses up an attempt, so a link prefetches only what its handlers will soon reach. A stream's allowance is
 fixed by its first request, and a message left unread cannot be leased. The link therefore never pauses a stream: it
-ends the stream, and opens another once it has room.
+ends the stream, and opens another once it has capacity.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class FlowControl:
         self._handled.extend([now] * count)
 
     def start_stream(self, now: float) -> tuple[int, int] | None:
-        """Return the messages and bytes that a new stream may have outstanding, or None if there is no room."""
+        """Return the messages and bytes that a new stream may have outstanding, or None if there is no capacity."""
         counted = self._outstanding.counted()
         messages = self._window(now) - len(counted)
         size = self._max_bytes - sum(each.token.size for each in counted)

@@ -69,7 +69,7 @@ class Reader:
     Args:
         connection: The connection to open streams on.
         name: The subscription's resource name.
-        request: Returns the initial request of a stream, or None to wait for `resume` because there is no room.
+        request: Returns the initial request of a stream, or None to wait for `resume` because there is no capacity.
         on_response: Called synchronously with each response.
         before_reopen: Awaited briefly after Pub/Sub has ended a stream.
         on_degraded: Called with the reason when there is no working stream, and with None on recovery.
@@ -103,7 +103,7 @@ class Reader:
         """When the current stream was opened. Pub/Sub may send nothing, not even headers, until it has a message."""
         self._has_delivered = False
         """Whether the current stream has delivered a response."""
-        self._heard_at = math.inf
+        self._last_response_at = math.inf
         self.streaming = False
         """Whether there is a stream that has not been asked to end."""
         self._resumed = trio.lowlevel.ParkingLot()
@@ -113,7 +113,7 @@ class Reader:
     @property
     def mute(self) -> bool:
         """Whether the stream has left a heartbeat unanswered."""
-        return trio.current_time() - self._heard_at > _MUTE_AFTER
+        return trio.current_time() - self._last_response_at > _MUTE_AFTER
 
     def stop(self, within: float) -> None:
         """End the stream and open no other. Abort it if it has not ended after `within` seconds."""
@@ -129,7 +129,7 @@ class Reader:
             self._connection.bridge.notify_asyncio(self._half_close.set)
 
     def resume(self) -> None:
-        """Check again whether there is room for a stream."""
+        """Check again whether there is capacity for a stream."""
         self._resumed.unpark_all()
 
     async def run(self) -> LinkError | None:
@@ -155,7 +155,7 @@ class Reader:
                 await self._resumed.park()
                 last_healthy = trio.current_time()
                 continue
-            self._started_at, self._heard_at, self._has_delivered = math.inf, math.inf, False
+            self._started_at, self._last_response_at, self._has_delivered = math.inf, math.inf, False
             self.streaming, self._half_close = True, asyncio.Event()
             failure = await self._connection.bridge.run(self._read(request))
             replaced, self.streaming = not self.streaming, False
@@ -233,11 +233,11 @@ class Reader:
             self._has_delivered = True
             self.opened.set()
             self._on_degraded(None)
-        self._heard_at = trio.current_time()
+        self._last_response_at = trio.current_time()
         self._on_response(response)
 
     def _mark_started(self) -> None:
-        self._started_at = self._heard_at = trio.current_time()
+        self._started_at = self._last_response_at = trio.current_time()
 
     async def _write(self, call: Any, request: Any) -> None:
         """Send the initial request and the heartbeats. Concurrent writes would break the stream."""

@@ -100,7 +100,7 @@ async def _main(options: Mapping[str, Any]) -> None:
         await trio.to_thread.run_sync(sys.stdin.buffer.read, abandon_on_cancel=True)
     for runtime in runtimes:
         ledger = runtime.ledger("jobs")
-        emit("books", _summarize(ledger))
+        emit("ledger", _summarize(ledger))
 
 
 def _summarize(ledger: Ledger) -> dict[str, Any]:
@@ -150,7 +150,7 @@ class Child:
             await self._process.wait()
             await self._output_closed.wait()  # some ledger lines may not have been read yet
         assert self._process.returncode == 0, self.errors
-        return [line[1] for line in self.events_of("books")]
+        return [line[1] for line in self.events_of("ledger")]
 
     @property
     def seconds(self) -> float:
