@@ -33,12 +33,13 @@ def consumer(address, name, handler, **options):
     return Subscription(source, handler, policy=Policy(max_attempts=5, dead_letter=f"{name}-dead"), **options)
 
 
-async def test_restarts_dead_letter_no_healthy_message(embedded, address):
-    name = await backlog(address, 500)
+@pytest.mark.parametrize(("messages", "calls"), [(500, 2), pytest.param(2000, 60, marks=pytest.mark.long)])
+async def test_restarts_dead_letter_no_healthy_message(embedded, address, messages, calls):
+    name = await backlog(address, messages)
     for _ in range(10):
         handler = Handler(duration=0.05)
         async with open_runtime(consumer(address, name, handler)):
-            await handler.wait_for_calls(2)
+            await handler.wait_for_calls(calls)
     assert embedded.size(full_name("subscription", f"{name}-dead")) == 0
 
 
@@ -48,6 +49,16 @@ async def test_a_second_consumer_shares_the_backlog(address):
         await first.wait_for_calls(1)
         async with open_runtime(consumer(address, name, second)):
             await second.wait_for_calls(60)
+
+
+@pytest.mark.long
+async def test_an_equally_slow_second_consumer_gets_its_share(address):
+    name, first, second = await backlog(address, 2000), Handler(duration=0.03), Handler(duration=0.03)
+    async with open_runtime(consumer(address, name, first)):
+        await first.wait_for_calls(1)
+        async with open_runtime(consumer(address, name, second)):
+            await until(lambda: len(first.seen) + len(second.seen) >= 2000, within=300)
+    assert min(len(first.seen), len(second.seen)) >= 600
 
 
 async def test_held_delays_do_not_stall_consumption(address):
