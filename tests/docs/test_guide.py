@@ -60,6 +60,7 @@ def test_a_block_runs_as_printed(page, code, output, tmp_path, monkeypatch):
     save_files(page, tmp_path)
     if "def test_" in code:
         monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # importing the other plugins takes most of the time
+        monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
         (tmp_path / "test_block.py").write_text(code)
         report = run(tmp_path, "-m", "pytest", "-q", "--tb=short", "-ptrio", "-otrio_mode=true", "test_block.py")
         assert re.search(r"^\d+ passed in", report, re.MULTILINE), report
