@@ -87,6 +87,8 @@ def _section(name: str, results: list[Result]) -> str:
             ours = "same" if result.rounds["ours"] == previous else number(result.ours)
             ratio = f"**{number(result.ratio)}**" if result.ratio < 1 else number(result.ratio)
             spread = f"{number(min(result.rounds['ratio']))}–{number(max(result.rounds['ratio']))}"
+            if result.environment.get("quick"):
+                spread += " †"
             rows.append([f"`{result.case}`", result.peer_name, ours, number(result.peer), ratio, spread])
             previous = result.rounds["ours"]
         parts.append(_table(rows))
@@ -108,5 +110,7 @@ def _environment(results: list[Result]) -> str:
         ["Rounds per case", f"{min(rounds)} to {max(rounds)}"],
         ["Versions", ", ".join(f"{name} {' and '.join(sorted(found))}" for name, found in versions.items())],
     ]
-    quick = sum(each["quick"] for each in environments)
-    return (f"**Provisional:** {quick} of the cases were measured with `--quick`.\n\n" if quick else "") + _table(rows)
+    quick = any(each["quick"] for each in environments)
+    return ("Rows marked † were measured with `--quick`: fewer messages and rounds.\n\n" if quick else "") + _table(
+        rows
+    )

@@ -19,6 +19,15 @@ def test_tables_match_the_results():
     assert page.render(TEXT, RESULTS) == TEXT, "run benchmarks/report"
 
 
+@pytest.mark.parametrize(
+    "case", ["postgres-single-100-pgqueuer", "pubsub-consume-100", "amqp-read-1000", "amqp-read-1000-rhea"]
+)
+def test_the_readme_quotes_the_results(case):
+    (result,) = [each for each in RESULTS if each.case == case]
+    rows = (page.PAGE.parents[1] / "README.md").read_text(encoding="utf-8").splitlines()
+    assert any(f"| {page.number(result.ours)} " in row and f": {page.number(result.peer)} " in row for row in rows)
+
+
 def test_every_result_has_exactly_one_row():
     assert [each.case for each in RESULTS if TEXT.count(f"| `{each.case}` |") != 1] == []
 
