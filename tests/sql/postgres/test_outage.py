@@ -109,7 +109,9 @@ async def test_a_consumer_survives_a_read_only_period(
                 if ended:
                     ours = b"FROM pg_stat_activity WHERE application_name = 'trio-settlement'"
                     admin.execute(b"SELECT pg_terminate_backend(pid) " + ours)
-            await until(lambda: re.search("read-only|reconnecting failed", child.errors), RECOVERY_TIMEOUT)
+            # Only the first cause of a degraded state is logged. That is the termination if it interrupts a claim.
+            noticed = "read-only|reconnecting failed" + ("|is degraded: claiming" if ended else "")
+            await until(lambda: re.search(noticed, child.errors), RECOVERY_TIMEOUT)
             await until(
                 lambda: child.events_of("ended", "held") or child.events_of("cancelled", "held"), RECOVERY_TIMEOUT
             )
