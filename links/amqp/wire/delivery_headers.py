@@ -29,10 +29,7 @@ class DeliveryHeaders(Headers):
             self._publishable = Headers(self._raw, self._properties, self._app_properties)
         return self._publishable
 
-    def __getitem__(self, name: str) -> bytes:
-        value = self._all().get(name)
-        if value is not None:
-            return value
+    def _missing(self, name: str) -> bytes:
         if name in _FIELDS or name == "priority" or str(name).startswith("x-"):
             return self._with_additions()[name]
         raise KeyError(name)
@@ -42,9 +39,6 @@ class DeliveryHeaders(Headers):
 
     def __len__(self) -> int:
         return len(self._with_additions())
-
-    def __contains__(self, name: object) -> bool:
-        return isinstance(name, str) and self.get(name) is not None
 
     def __repr__(self) -> str:
         return repr(self._with_additions())

@@ -58,22 +58,29 @@ def copies(raw: bytes, app_properties: int, retry_header: str) -> int:
 
 
 class Headers(Mapping[str, bytes]):
-    """The headers of a message, decoded on first access. Decoding never fails.
+    """The headers of a message, each decoded when it is read. Decoding never fails.
 
     Values that have no text form (null, lists and maps) are omitted, although a republished message keeps them. A field
     of the properties section takes precedence over an application property of the same name.
     """
 
-    __slots__ = ("_app_properties", "_properties", "_raw", "_read")
+    __slots__ = ("_app_properties", "_offsets", "_properties", "_raw", "_read")
 
     def __init__(self, raw: bytes, properties: int, app_properties: int) -> None:
         self._raw = raw
         self._properties = properties
         self._app_properties = app_properties
+        self._offsets: dict[str, int] | None = None
         self._read: dict[str, bytes] | None = None
 
     def __getitem__(self, name: str) -> bytes:
-        return self._all()[name]
+        raw = self._raw
+        if name in WELL_KNOWN and (value := field(raw, self._properties, WELL_KNOWN[name])) is not None:
+            return value
+        at = (self._offsets or self._index()).get(name)
+        if at is not None and (value := text(raw, at)) is not None:
+            return value
+        return self._missing(name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._all())
@@ -81,17 +88,20 @@ class Headers(Mapping[str, bytes]):
     def __len__(self) -> int:
         return len(self._all())
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._all()
-
     def __repr__(self) -> str:
         return repr(self._all())
+
+    def _missing(self, name: str) -> bytes:
+        raise KeyError(name)
+
+    def _index(self) -> dict[str, int]:
+        self._offsets = items(self._raw, self._app_properties) if self._app_properties else {}
+        return self._offsets
 
     def _all(self) -> dict[str, bytes]:
         if self._read is None:
             raw = self._raw
-            offsets = items(raw, self._app_properties) if self._app_properties else {}
-            found = {name: text(raw, at) for name, at in offsets.items()}
+            found = {name: text(raw, at) for name, at in (self._offsets or self._index()).items()}
             for name, index in WELL_KNOWN.items():
                 if (value := field(raw, self._properties, index)) is not None:
                     found[name] = value
