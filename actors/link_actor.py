@@ -126,7 +126,7 @@ class LinkActor:
                         self._keeper,
                         self.recorder,
                         self.drain,
-                        return_refused=self._link.broker_dead_letters,
+                        return_refused=self._link.broker_dead_letters is True,  # an older link may use the name
                     )
                     background.start_soon(dead_letters.run)
                     await self._work(dead_letters, progressed)
@@ -146,7 +146,7 @@ class LinkActor:
             self.recorder,
             self.drain,
             to_confirmer,
-            inline=(concurrency == 1 and not self._link.pipelines)
+            inline=(concurrency == 1 and self._link.pipelines is not True)  # an older link may use the name
             or subscription.source.settles is SettlementMode.ALONE,
             serial=concurrency == 1,
         )

@@ -9,10 +9,11 @@ from trio.testing import wait_all_tasks_blocked
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Order, Settles
-from links.errors import LeaseLost, LetGo, SettlementError
+from links.errors import LeaseLost, LetGo, PublishNotAccepted, SettlementError
 from links.memory import MemoryBroker
-from settlement import Ack, Ledger, Policy, Retry
-from tests.compat.old_transport import OldBroker, OldQueue
+from settlement import Ack, Ledger, Letter, Line, Plan, Policy, Retry
+from settlement.plans import Publish
+from tests.compat.old_transport import OldBroker, OldLink, OldPublisher, OldQueue
 
 
 async def ack(argument: Any) -> None: ...
@@ -90,3 +91,41 @@ async def test_a_built_in_link_accepts_a_lost_function_of_one_argument() -> None
         (received,) = await link.receive(1)
         broker.sever_delivery("q", received.delivery.id)
     assert lost == [received]
+
+
+async def test_an_unrelated_pipelines_attribute_is_ignored(monkeypatch: Any, autojump_clock: Any) -> None:
+    queue, steps, settle = OldQueue(OldBroker()), [], OldLink.settle
+
+    async def settle_slowly(link: OldLink, orders: Any) -> Any:
+        await trio.sleep(1)
+        steps.append("settled")
+        return await settle(link, orders)
+
+    async def handler(delivery: Any) -> None:
+        steps.append("handled")
+
+    monkeypatch.setattr(OldLink, "pipelines", ["a client's pipeline"], raising=False)
+    monkeypatch.setattr(OldLink, "settle", settle_slowly)
+    monkeypatch.setattr(queue, "limit", lambda *_: 2)
+    async with open_runtime(Subscription(queue, handler)):
+        queue.broker.put(b"a")
+        queue.broker.put(b"b")
+        await trio.sleep(10)
+    assert steps == ["handled", "settled"] * 2
+
+
+async def test_an_unrelated_broker_dead_letters_attribute_is_ignored(monkeypatch: Any, autojump_clock: Any) -> None:
+    queue, refusals = OldQueue(OldBroker()), [PublishNotAccepted("full")]
+
+    async def refuse_once(*_: Any) -> None:
+        if refusals:
+            raise refusals.pop()
+
+    plan = Plan(Line.DEAD_LETTERED, "ack", before=(Publish(Letter(b"a"), "dead"),))
+    monkeypatch.setattr(OldLink, "broker_dead_letters", "a queue name", raising=False)
+    monkeypatch.setattr(OldPublisher, "send", refuse_once)
+    monkeypatch.setattr(queue, "decide", lambda *_: plan)
+    async with open_runtime(Subscription(queue, ack)) as runtime:
+        queue.broker.put(b"a")
+        await trio.sleep(60)
+    assert runtime.ledger("q").dead_lettered == 1
