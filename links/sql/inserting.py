@@ -86,10 +86,11 @@ def written(
     table.check_group(group)
     when = moment(delay, due)
     row = _message(table, body)
-    check_message(OutgoingMessage(b"", headers, key))
+    message = OutgoingMessage(b"", headers, key)  # omits the read-only headers of a delivery
+    check_message(message)
     roles = {
         "group": group,
-        "headers": dump(headers) if headers else None,
+        "headers": dump(message.headers) if message.headers else None,
         "partition_key": key,
         "retry_after": when,
         "id": id,
