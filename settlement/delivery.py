@@ -132,7 +132,8 @@ class Destination(Protocol):
 
 def publishable(headers: Mapping[str, bytes]) -> Mapping[str, bytes]:
     """Return `headers` without the read-only entries that a transport added to a delivery, such as a routing key."""
-    return getattr(headers, "publishable", headers)
+    # Check the class, because some mappings expose their keys as attributes.
+    return getattr(headers, "publishable", headers) if hasattr(type(headers), "publishable") else headers
 
 
 @attrs.frozen(eq=False)
