@@ -126,7 +126,8 @@ class Queue(Address):
 class Topic(Address):
     """The address of a topic, which delivers every message to every subscriber.
 
-    On RabbitMQ, a topic is an exchange. You can publish to it, but must bind a queue to it to consume.
+    On RabbitMQ, a topic is an exchange. You can publish to it, but must bind a queue to it to consume. Before
+    RabbitMQ 4.3, if the exchange is refused but a queue has the name, messages go to that queue, with a warning.
 
     Raises:
         ValueError: If `name` is empty, contains NUL or is not valid Unicode.

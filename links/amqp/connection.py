@@ -20,7 +20,7 @@ import attrs
 import trio
 
 from links.abc import log
-from links.amqp.addresses import Address, RoutedExchange
+from links.amqp.addresses import Address, RoutedExchange, Topic
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import Terminus
 from links.amqp.engine.sender import Sender
@@ -155,22 +155,46 @@ class AmqpConnection:
     async def _attach(self, address: Address) -> Sender:
         target = address.on(self.peer)
         if self.peer.is_rabbitmq:
-            await self._trial_attach(target)
-            self._check_bare_name(target.address or "")
+            try:
+                await self._trial_attach(target)
+            except LinkRefused:
+                if not await self._topic_names_queue(address):
+                    raise
+                target = Terminus(address.name)
+            if not (target.address or "").startswith("/"):
+                self._warn_bare_name(address)
         if isinstance(address, RoutedExchange):
             target = Terminus(None)
         async with self._session_lock:
             sender = self.client.attach_sender(await self._available_session(), target, name=self.link_name("sender"))
         return await self._wait_attached(sender)
 
-    def _check_bare_name(self, address: str) -> None:
+    async def _topic_names_queue(self, address: Address) -> bool:
+        """Return whether `address` is a `Topic` whose bare name RabbitMQ accepts as that of an existing queue.
+
+        Earlier releases sent the bare name, so programs may use `Topic(name)` to publish to a queue.
+        """
+        if not isinstance(address, Topic) or address.name.startswith("/"):
+            return False
+        try:
+            await self.queue(address.name)  # first, because the attach would create a missing queue
+            await self._trial_attach(Terminus(address.name))
+        except LinkRefused:
+            return False
+        return True
+
+    def _warn_bare_name(self, address: Address) -> None:
         """Warn, once per connection, about an address in the syntax that RabbitMQ accepted before 4.3."""
-        if not address.startswith("/") and not self._warned_bare_name:
+        if not self._warned_bare_name:
             self._warned_bare_name = True
             log.warning(
-                "RabbitMQ treats Raw(%r) as a queue, and creates a transient one if it is missing; use Topic(name) for "
-                "an exchange or Queue(name) for a queue",
-                address,
+                "RabbitMQ treats %s(%r) as a queue, %s; use Queue(name) for a queue, or Topic(name) for an exchange "
+                "that exists",
+                type(address).__name__,
+                address.name,
+                "because there is no exchange of that name that this user can publish to"
+                if isinstance(address, Topic)
+                else "and creates a transient one if it is missing",
             )
 
     async def _available_session(self) -> Session:

@@ -127,12 +127,43 @@ async def test_a_missing_exchange_is_refused(backend: Backend, key: str | None) 
             await broker.publisher(Topic(uuid.uuid4().hex)).publish(b"m", routing_key=key)
 
 
-@backends("4.2-classic")
-async def test_a_bare_raw_name_is_warned_about(backend: Backend, caplog: pytest.LogCaptureFixture) -> None:
-    broker = backend.broker()
+@backends(*RABBITS)
+@pytest.mark.parametrize(("address", "refusal"), [(Raw, "address_v1_not_permitted"), (Topic, "no exchange")])
+async def test_a_bare_queue_name_works_with_a_warning_before_4_3(
+    backend: Backend, caplog: pytest.LogCaptureFixture, address: type[Raw | Topic], refusal: str
+) -> None:
+    name, broker = await backend.queue(), backend.broker(durable=True)
+    publisher = broker.publisher(address(name))
     async with connected(broker):
-        await broker.publisher(Raw(await backend.queue())).publish(b"m")
-    assert "use Topic(name) for an exchange" in caplog.text
+        if backend.shape.startswith("4.3"):
+            with pytest.raises(PublishNotAccepted, match=refusal):
+                await publisher.publish(b"m")
+        else:
+            await publisher.publish(b"m")
+            await backend.until_ready(name, 1)
+            assert f"treats {address.__name__}({name!r}) as a queue" in caplog.text
+
+
+@backends(*RABBITS)
+async def test_a_topic_prefers_the_exchange_to_a_queue_of_the_same_name(backend: OnRabbitMQ) -> None:
+    name, bound, broker = await backend.queue(), await backend.queue(), backend.broker(durable=True)
+    await backend.rabbit.put(f"exchanges/%2F/{name}", {"type": "fanout", "durable": True})
+    async with connected(broker), broker.management() as management:
+        await management.bind(bound, name, "")
+        await broker.publisher(Topic(name)).publish(b"m")
+    await backend.until_ready(bound, 1)
+    assert await backend.ready(name) == 0
+
+
+@backends("embedded")
+async def test_a_binary_annotation_is_readable_but_not_listed(backend: Backend, clock: Clock) -> None:
+    name, broker = await backend.queue(), backend.broker()
+    async with connected(broker):
+        sent = Metadata(annotations={"x-binary": b"\xff", "x-text": "ü"})
+        await broker.publisher(name).publish(b"m", {"own": b"\xfe"}, metadata=sent)
+        [delivery] = await take(broker, name, 1)
+    assert delivery.headers["x-binary"] == b"\xff"
+    assert (dict(delivery.headers), len(delivery.headers)) == ({"x-text": "ü".encode(), "own": b"\xfe"}, 2)
 
 
 @backends(*RABBITS)

@@ -8,7 +8,7 @@ from typing import Final
 
 from links.amqp.wire.headers import Headers, field
 from links.amqp.wire.sections import annotation_offsets, split
-from links.amqp.wire.values import Undecodable, text
+from links.amqp.wire.values import Undecodable, is_utf8, text
 
 __all__ = ["DeliveryHeaders"]
 
@@ -16,7 +16,11 @@ _FIELDS: Final = {"subject": 3, "content-encoding": 7, "creation-time": 9}
 
 
 class DeliveryHeaders(Headers):
-    """Adds annotations, the priority and more properties. An application property of the same name takes precedence."""
+    """Adds annotations, the priority and more properties. An application property of the same name takes precedence.
+
+    Iteration skips additions that are not UTF-8, so that they cannot break a handler that decodes or forwards every
+    header. They can still be read by name.
+    """
 
     __slots__ = ("_combined", "_publishable")
     _combined: dict[str, bytes]
@@ -35,13 +39,17 @@ class DeliveryHeaders(Headers):
         raise KeyError(name)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._with_additions())
+        return iter(self._listed())
 
     def __len__(self) -> int:
-        return len(self._with_additions())
+        return len(self._listed())
 
     def __repr__(self) -> str:
-        return repr(self._with_additions())
+        return repr(self._listed())
+
+    def _listed(self) -> dict[str, bytes]:
+        own = self._all()
+        return {name: value for name, value in self._with_additions().items() if name in own or is_utf8(value)}
 
     def _with_additions(self) -> dict[str, bytes]:
         if not hasattr(self, "_combined"):

@@ -28,6 +28,7 @@ from links.amqp.wire.values import (
     Undecodable,
     compound,
     elements,
+    is_utf8,
     items,
     open_compound,
     scalar,
@@ -67,7 +68,7 @@ def encode(message: OutgoingMessage, *, durable: bool) -> bytes:
     for name, value in message.headers.items():
         field = WELL_KNOWN.get(name)
         if field is None:
-            app_properties += string(_name(name)), string(value) if _is_utf8(value) else variable(BINARY, value)
+            app_properties += string(_name(name)), string(value) if is_utf8(value) else variable(BINARY, value)
         else:
             fields[field] = _well_known(name, field, value)
     if message.key is not None:
@@ -82,16 +83,6 @@ def encode(message: OutgoingMessage, *, durable: bool) -> bytes:
     return b"".join((*sections, _DATA, variable(BINARY, message.body)))
 
 
-def _is_utf8(value: bytes) -> bool:
-    if value.isascii():
-        return True
-    try:
-        value.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
 def _name(name: str) -> bytes:
     try:
         return name.encode()
@@ -104,7 +95,7 @@ def _well_known(name: str, field: int, value: bytes) -> bytes:
         if not value.isascii():
             raise ValueError(f"header {name!r} must be ASCII text, because AMQP encodes it as a symbol")
         return variable(SYMBOL, value)
-    if not _is_utf8(value):
+    if not is_utf8(value):
         raise ValueError(f"header {name!r} must be UTF-8 text, because AMQP encodes it as a string")
     return string(value)
 

@@ -30,6 +30,7 @@ __all__ = [
     "compound",
     "element",
     "elements",
+    "is_utf8",
     "items",
     "open_compound",
     "scalar",
@@ -281,6 +282,17 @@ def text(raw: bytes, at: int) -> bytes | None:
     if isinstance(value, bool):
         return b"true" if value else b"false"
     return str(value).encode()
+
+
+def is_utf8(value: bytes) -> bool:
+    """Return whether `value` is valid UTF-8."""
+    if value.isascii():
+        return True
+    try:
+        value.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _name(code: int) -> str:
