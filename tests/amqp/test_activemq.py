@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 import uuid
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -17,11 +18,12 @@ from links.amqp import AT_MOST_ONCE, AmqpBroker, Metadata, Topic
 from links.amqp.publisher import Encoded
 from links.errors import LinkRefused, PublishNotAccepted
 from links.testing import CHECKS, Capabilities, Check, ConformanceError, Harness
-from settlement import Copies, Delivery, Drop, Hold, Native, Policy, Retry, RetryAfter, Scheduled
+from settlement import Copies, Delivery, Drop, Hold, Native, Policy, Retry, RetryAfter, Scheduled, Stored
 from settlement.amqp import Delays
 from tests.servers import activemq, shared
 from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, take, until
 from tests.support.availability import skip_if_unavailable
+from tests.support.sqlite_fixtures import Database
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -111,6 +113,39 @@ async def test_retries_wait_and_are_not_deduplicated(server: Server, name: str, 
     await server.until_empty(name)
 
 
+async def test_a_stored_delay_outlasts_the_runtime(server: Server, name: str, tmp_path: Path) -> None:
+    broker, database = server.broker(), Database(tmp_path / "delays.db").create()
+    handler = Handler({b"m": [Retry(), RetryAfter(3600), RetryAfter(0.01), Retry()]})
+    policy = Policy(max_attempts=4, dead_letter=f"{name}.dead")
+    subscription = Subscription(broker.queue(name, delays=Stored(database.queue())), handler, policy=policy)
+    async with open_runtime(subscription) as runtime:
+        await broker.publisher(name).publish(b"m", {"_AMQ_DUPL_ID": b"17", "message-id": name.encode()})
+        await until(lambda: runtime.ledger(name).delayed == 1)
+    await server.until_empty(name)
+    database.run("UPDATE jobs SET retry_after = 0")
+    async with open_runtime(subscription):
+        [dead] = await take(broker, f"{name}.dead", 1)
+        await until(lambda: not database.rows())
+    assert (dead.id, [each.attempt for each in handler.deliveries]) == (name, [1, 2, 3, 4])
+    await server.until_empty(name)
+
+
+@pytest.mark.parametrize("count", ["broker", "copies"])
+async def test_attempts_survive_a_restart_unless_classic_counts_them(server: Server, name: str, count: str) -> None:
+    async def retry(delivery: Delivery[bytes]) -> Retry:
+        if delivery.attempt == 3:
+            runtime.drain()
+        return Retry()
+
+    broker, policy = server.broker(), Policy(max_attempts=9)
+    async with connected(broker):
+        async with open_runtime(Subscription(broker.queue(name, count=count), retry, policy=policy)) as runtime:
+            await broker.publisher(name).publish(b"m")
+            await until(lambda: runtime.draining)
+        [found] = await take(broker, name, 1)
+    assert found.attempt == (1 if (server.kind, count) == ("activemq", "broker") else 4)
+
+
 async def test_a_large_message_reaches_the_retry_limit(server: Server, name: str) -> None:
     body = b"x" * 150_000
     broker, handler = server.broker(), Handler({body: [Retry()] * 20})
@@ -165,7 +200,7 @@ async def test_the_retry_limit_is_reached_unless_there_is_a_warning(
     policy = Policy(max_attempts=limit, dead_letter=f"{name}.dead")
     async with open_runtime(Subscription(broker.queue(name, count=count), retry, policy=policy)) as runtime:
         await broker.publisher(name).publish(b"m")
-        await until(lambda: runtime.ledger(name).received >= 10)
+        await until(lambda: runtime.ledger(name).received >= (10 if warns else limit))
         await server.until_empty(name)
     assert ("max-delivery-attempts" in caplog.text) is warns
     assert runtime.ledger(name).dead_lettered == (0 if warns else 1)

@@ -12,11 +12,13 @@ import trio
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, connected, open_runtime
+from links.abc import Settlement
 from links.amqp import AmqpBroker
-from settlement import Ack, Policy, Retry, RetryAfter
+from settlement import Ack, Hold, Policy, Retry, RetryAfter
 from settlement.attempts import RETRY_HEADER
 from tests.interop import compiled
 from tests.servers import activemq, shared
+from tests.support.amqp_fixtures import never_lost
 from tests.support.availability import skip_if_unavailable
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers, pytest.mark.long]
@@ -49,13 +51,14 @@ class SharedQueue:
             for n in range(COUNT):
                 await broker.publisher(self.name).publish(b"%d" % n, headers or {})
 
-    def our_consumer(self, outcome):
+    def our_consumer(self, outcome, **options):
         async def fail(delivery):
             self.ours.append({"n": int(delivery.body), "attempt": delivery.attempt})
             return OUTCOMES[outcome]
 
         policy = Policy(max_attempts=MAX_ATTEMPTS, dead_letter=f"{self.name}.dead")
-        return open_runtime(Subscription(AmqpBroker(self.url).queue(self.name), fail, policy=policy, concurrency=8))
+        source = AmqpBroker(self.url).queue(self.name, **options)
+        return open_runtime(Subscription(source, fail, policy=policy, concurrency=8))
 
     @asynccontextmanager
     async def their_consumer(self, command, outcome):
@@ -152,4 +155,31 @@ async def test_ruststream_ignores_the_retry_header_of_a_durable_copy(queue, rust
     consumer = queue.our_consumer("retry") if side == "ours" else queue.their_consumer(ruststream, "retry")
     async with consumer, queue.dead_lettering_all(consumers=1):
         await queue.publish({RETRY_HEADER: b"3"}, durable=durable)
+    queue.check_calls(calls)
+
+
+async def test_held_delays_of_durable_messages_count_the_same_in_ruststream(queue, ruststream):
+    async with (
+        queue.their_consumer(ruststream, "retry"),
+        queue.our_consumer("retry-after", delays=Hold(COUNT)),
+        queue.dead_lettering_all(consumers=2),
+    ):
+        await queue.publish(durable=True)
+    queue.check_calls(MAX_ATTEMPTS)
+    assert queue.handled_by_both()
+
+
+@pytest.mark.parametrize(("outcome", "calls"), [("retry", MAX_ATTEMPTS - 1), ("retry-after", MAX_ATTEMPTS)])
+async def test_a_ruststream_copy_omits_the_attempts_that_the_broker_counted(queue, ruststream, outcome, calls):
+    await queue.publish(durable=True)
+    source, received = AmqpBroker(queue.url).queue(queue.name), []
+    async with connected(source.broker), source.attach("retry once", never_lost, 60) as link:
+        with trio.fail_after(120):
+            while len(received) < COUNT:
+                received += await link.receive(COUNT - len(received))
+        link.stop()
+        await link.settle([Settlement(each, source.decide(Retry(), each.delivery, Policy())) for each in received])
+        await link.proved()
+    async with queue.their_consumer(ruststream, outcome), queue.dead_lettering_all(consumers=1):
+        pass
     queue.check_calls(calls)
