@@ -49,13 +49,19 @@ def checkout(tmp_path):
     [
         (["--fast"], {}, []),
         (["--only", "memory"], {}, []),
-        (["--only", "amqp"], {}, ["rabbitmq-4.2", "rabbitmq-4.3", "artemis"]),
+        (["--only", "amqp"], {}, ["rabbitmq-4.3", "artemis"]),
         (["--only", "amqp"], {"TEST_AMQP_URL": "amqp://localhost"}, ["artemis"]),
     ],
 )
 def test_only_the_needed_servers_are_installed(checkout, arguments, variables, servers):
     assert checkout.run(*arguments, **variables).returncode == 0
     assert checkout.arguments_of("python -m tests.servers install") == servers
+
+
+def test_rabbitmq_4_2_replaces_an_unavailable_4_3(checkout):
+    checkout.stub("python", 'echo "$4 is unavailable"; [ "$2" != pytest ] || [ "$TEST_RABBITMQ_VERSION" = 4.2 ]')
+    assert checkout.run("--only", "amqp").returncode == 0
+    assert checkout.arguments_of("python -m tests.servers install") == ["rabbitmq-4.3", "artemis", "rabbitmq-4.2"]
 
 
 @pytest.mark.parametrize(("tool", "culprit"), [("python", "pytest"), ("mypy", "the linters"), ("docs", "the linters")])

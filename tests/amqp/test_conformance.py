@@ -19,7 +19,7 @@ from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
 from tests.faults.amqp_history import virtual_wall
-from tests.support.rabbitmq_fixtures import LONG_VERSION, Rabbit
+from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp
 
@@ -118,7 +118,7 @@ CASES = [
         check,
         id=f"{name}-{check}",
         marks=[]
-        if shape[0] != LONG_VERSION and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
+        if shape[0] == DEFAULT_VERSION and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
         else [pytest.mark.long],
     )
     for name, (shape, capabilities, delays) in RABBITS.items()

@@ -25,7 +25,7 @@ from settlement.ledger import FinalStatus
 from tests.support.amqp_faults import Log, allow_frequent_restarts, numbered, until, until_more
 from tests.support.amqp_fixtures import Handler, take
 from tests.support.faulty_network import FaultyNetwork, faulty_network
-from tests.support.rabbitmq_fixtures import Rabbit, shapes
+from tests.support.rabbitmq_fixtures import Rabbit, shapes, version_marks
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -232,7 +232,10 @@ async def test_reconnect_rotates_through_hosts_and_restores_credit(
 
 @pytest.mark.parametrize(
     ("rabbit", "subscriptions"),
-    [(("4.3", "classic"), 60), (("4.2", "classic"), 6), pytest.param(("4.0", "classic"), 6, marks=pytest.mark.long)],
+    [
+        pytest.param((version, "classic"), count, marks=version_marks(version))
+        for version, count in (("4.3", 60), ("4.2", 6), ("4.0", 6))
+    ],
     indirect=["rabbit"],
 )
 async def test_failed_link_restarts_without_affecting_the_others(rabbit: Rabbit, subscriptions: int) -> None:

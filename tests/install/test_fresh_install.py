@@ -23,7 +23,7 @@ from tests.servers import packages
 from tests.servers.pubsub import running_emulator
 from tests.support import mysql_fixtures
 from tests.support.availability import skip_if_unavailable
-from tests.support.rabbitmq_fixtures import shapes
+from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, shapes
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
@@ -111,7 +111,7 @@ def test_mysql(environment, mysql_database):
 
 
 @pytest.mark.amqp
-@shapes("4.2", "quorum")
+@shapes(DEFAULT_VERSION, "quorum")
 def test_rabbitmq(environment, rabbit):
     name = trio.run(rabbit.queue)
     trio.run(rabbit.declare, f"dead_{name}")

@@ -47,7 +47,7 @@ def install(name):
     try:
         INSTALLERS[name]()
     except Unavailable as error:
-        print(f"{name} is unavailable: {error}")
+        print(f"{name} is unavailable: {error}")  # tests/run looks for this text
 
 
 def main():

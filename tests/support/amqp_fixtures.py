@@ -33,7 +33,7 @@ from links.amqp.engine.events import State
 from settlement import Ack, Delivery, Outcome
 from settlement.ledger import FinalStatus
 from tests.support.amqp_trace import Trace, Wire
-from tests.support.rabbitmq_fixtures import GIVEN, LONG_VERSION, Rabbit, count_ready, node
+from tests.support.rabbitmq_fixtures import GIVEN, Rabbit, count_ready, node, version_marks
 
 WAIT_TIMEOUT: Final = 20.0
 """Seconds to wait for an expected condition."""
@@ -313,7 +313,7 @@ def backends(*shapes: str) -> pytest.MarkDecorator:
 
 
 def _param(shape: str) -> Any:
-    long = [pytest.mark.long] if shape.startswith(LONG_VERSION) else []
+    long = version_marks(shape.partition("-")[0])
     return pytest.param(shape, marks=[pytest.mark.servers, *long] if shape in _RABBITS else [])
 
 

@@ -39,8 +39,9 @@ from tests.support.availability import skip_if_unavailable
 
 SHAPES: Final = tuple((version, kind) for version in VERSIONS for kind in ("quorum", "classic"))
 """Every combination of version and queue type."""
-LONG_VERSION: Final = "4.0"
-"""The version that is tested only under `--long`."""
+DEFAULT_VERSION: Final = os.environ.get("TEST_RABBITMQ_VERSION") or "4.3"
+"""The version that every run tests. The others need `--long`."""
+assert DEFAULT_VERSION in VERSIONS, f"TEST_RABBITMQ_VERSION must be one of {VERSIONS}"
 GIVEN: Final = os.environ.get("TEST_AMQP_URL", "")
 """The URL of an external broker, if one is configured."""
 
@@ -71,7 +72,7 @@ class Node:
 
 def node(version: str) -> Node:
     """Return the node that all workers share. Skip the test if this version cannot be installed."""
-    with skip_if_unavailable(f"RabbitMQ {version}", optional=version in FROM_DEBIAN):
+    with skip_if_unavailable(f"RabbitMQ {version}", optional=version in FROM_DEBIAN and version != DEFAULT_VERSION):
         return Node(version, *shared.addresses(f"rabbitmq-{version}"))
 
 
@@ -243,8 +244,13 @@ def count_ready(node: Node, queue: str) -> int:
 # --- for pytest
 
 
+def version_marks(version: str) -> list[pytest.MarkDecorator]:
+    """Return the marks of a test on this version."""
+    return [] if version == DEFAULT_VERSION else [pytest.mark.long]
+
+
 def _param(shape: tuple[str, str]) -> Any:
-    return pytest.param(shape, marks=[pytest.mark.long] if shape[0] == LONG_VERSION else [])
+    return pytest.param(shape, marks=version_marks(shape[0]))
 
 
 def shapes(version: str | None = None, kind: str | None = None) -> pytest.MarkDecorator:
