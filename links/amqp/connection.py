@@ -158,7 +158,7 @@ class AmqpConnection:
             try:
                 await self._trial_attach(target)
             except LinkRefused:
-                if not await self._topic_names_queue(address):
+                if not await self._topic_names_queue(address):  # noqa: ASYNC120 -- a cancelled caller needs no refusal
                     raise
                 target = Terminus(address.name)
             if not (target.address or "").startswith("/"):
