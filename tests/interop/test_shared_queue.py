@@ -18,7 +18,7 @@ from settlement import Ack, Hold, Policy, Retry, RetryAfter
 from settlement.attempts import RETRY_HEADER
 from tests.interop import compiled
 from tests.servers import activemq, shared
-from tests.support.amqp_fixtures import never_lost
+from tests.support.amqp_fixtures import never_lost, take
 from tests.support.availability import skip_if_unavailable
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers, pytest.mark.long]
@@ -180,6 +180,8 @@ async def test_a_ruststream_copy_omits_the_attempts_that_the_broker_counted(queu
         link.stop()
         await link.settle([Settlement(each, source.decide(Retry(), each.delivery, Policy())) for each in received])
         await link.proved()
+        # Create the queue now. If RustStream published first, Artemis would create a topic.
+        await take(source.broker, f"{queue.name}.dead", 0)
     async with queue.their_consumer(ruststream, outcome), queue.dead_lettering_all(consumers=1):
         pass
     queue.check_calls(calls)
