@@ -9,5 +9,6 @@ except ModuleNotFoundError as missing:
 
 from links.pubsub.broker import PubSubBroker as PubSubBroker
 from links.pubsub.embedded.server import EmbeddedPubSub as EmbeddedPubSub
+from links.pubsub.metadata import publish_time as publish_time
 from links.pubsub.publisher import PubSubPublisher as PubSubPublisher
 from links.pubsub.source import PubSubSource as PubSubSource

@@ -45,7 +45,6 @@ class PubSubBroker(BaseBroker):
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
-        publish_time: bool = False,
     ) -> PubSubSource:
         """Create a source that consumes a Pub/Sub subscription. Does no I/O.
 
@@ -67,7 +66,6 @@ class PubSubBroker(BaseBroker):
             ack_deadline: How long Pub/Sub waits before it redelivers a message whose lease is not renewed. 10 to 600
                 whole seconds, as an `int` or a `timedelta`. Leases are renewed automatically, so handlers may take
                 longer.
-            publish_time: Whether deliveries get a `pubsub-publish-time` header, in RFC 3339 format.
 
         Returns:
             A source to pass to `actors.Subscription` or `actors.BatchSubscription`.
@@ -83,7 +81,6 @@ class PubSubBroker(BaseBroker):
             max_bytes=max_bytes,
             max_lease=max_lease,
             ack_deadline=ack_deadline,
-            publish_time=publish_time,
         )
 
     def publisher(self, to: str) -> PubSubPublisher:

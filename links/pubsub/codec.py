@@ -17,7 +17,6 @@ __all__ = [
     "ATTEMPT_HEADER",
     "KEY_HEADER",
     "MAX_BYTES",
-    "PUBLISH_TIME_HEADER",
     "Fields",
     "encode",
     "find_violation",
@@ -36,9 +35,7 @@ KEY_HEADER: Final = "partition-key"
 """Supplies the ordering key if the message has no `key`. Only a dead letter keeps it as an attribute."""
 ATTEMPT_HEADER: Final = "pubsub-delivery-attempt"
 """The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts."""
-PUBLISH_TIME_HEADER: Final = "pubsub-publish-time"
-"""The header that holds the publish time in RFC 3339 format, with `publish_time=True`."""
-_ADDED_HEADERS: Final = (ATTEMPT_HEADER, PUBLISH_TIME_HEADER)
+_ADDED_HEADERS: Final = (ATTEMPT_HEADER,)
 """Headers that this library adds to a delivery, and never republishes."""
 _SCHEMA_HEADERS: Final = ("googclient_schemaencoding", "googclient_schemaname", "googclient_schemarevisionid")
 """Headers that describe the schema of the original topic. Only a dead letter keeps them."""

@@ -15,7 +15,8 @@ from typing import Any, Final
 import attrs
 
 from links.abc import Received
-from links.pubsub.codec import PUBLISH_TIME_HEADER, headers_of
+from links.pubsub.codec import headers_of
+from links.pubsub.metadata import PublishedAt
 from links.pubsub.ordering import ORDER_WAIT, OrderingQueues
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, new_delivery
@@ -68,12 +69,9 @@ class Outstanding:
         messages: The number of messages at which the link is full.
         size: The number of bytes at which the link is full.
         retry_header: The header that supplies the attempt count if Pub/Sub does not count attempts.
-        publish_time: Whether to add the publish time to the headers.
     """
 
-    def __init__(
-        self, source: str, *, lease: float, messages: int, size: int, retry_header: str, publish_time: bool = False
-    ) -> None:
+    def __init__(self, source: str, *, lease: float, messages: int, size: int, retry_header: str) -> None:
         self.held: dict[str, Received[bytes]] = {}
         """Buffered and in-flight messages, by message ID."""
         self.size = 0
@@ -83,7 +81,6 @@ class Outstanding:
         self._max_messages = messages
         self._max_bytes = size
         self._retry_header = retry_header
-        self._publish_time = publish_time
         self._ready = deque[Received[bytes]]()
         self._queues: OrderingQueues[Received[bytes]] | None = None
 
@@ -110,8 +107,7 @@ class Outstanding:
                 size += sum(map(len, headers)) + sum(map(len, headers.values()))
                 if not delivery_attempt:
                     attempts = attempt(header_count(headers, self._retry_header), None)
-            if self._publish_time:
-                headers = {**headers, PUBLISH_TIME_HEADER: message.publish_time.ToJsonString().encode()}
+            published = message.publish_time
             key = message.ordering_key or None
             delivery = new_delivery(
                 body,
@@ -122,6 +118,7 @@ class Outstanding:
                 source,
                 message_id,
                 key,
+                PublishedAt(published.seconds * 1_000_000_000 + published.nanos),
             )
             if previous is not None:
                 previous.delivery, previous.expires = delivery, expires

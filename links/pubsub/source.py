@@ -76,7 +76,6 @@ class PubSubSource(Source[bytes]):
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
-        publish_time: bool = False,
     ) -> None:
         if isinstance(ack_deadline, timedelta):
             if ack_deadline.microseconds:
@@ -101,7 +100,6 @@ class PubSubSource(Source[bytes]):
         self._adaptive = max_outstanding is None
         self._slots: int | None = None
         self._max_bytes = positive("max_bytes", max_bytes)
-        self._publish_time = publish_time
         self._facts = Facts(name, None, max_lease)
         self._warned_unreadable = False
         self._checked_dead_letter_topic = False
@@ -242,7 +240,6 @@ class PubSubSource(Source[bytes]):
             messages=limit,
             size=self._max_bytes,
             retry_header=RETRY_HEADER,
-            publish_time=self._publish_time,
         )
         flow = FlowControl(outstanding, limit=limit, max_bytes=self._max_bytes, slots=self._slots)
         client_id = str(uuid.uuid4())  # lets Pub/Sub transfer its guarantees from one stream to the next

@@ -9,12 +9,21 @@ from google.auth.credentials import Credentials
 from google.auth.exceptions import RefreshError
 
 from actors import Subscription, connected, open_runtime
+from actors.testing import make_delivery
 from links.errors import LinkRefused
-from links.pubsub import PubSubBroker
+from links.pubsub import PubSubBroker, publish_time
 from links.pubsub.ack_results import AckResult, Failure, results_for
 from links.pubsub.wire import PUBLISH
 from settlement import Policy, Retry
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers, until
+from tests.support.pubsub_fixtures import (
+    PROJECT,
+    Handler,
+    create_subscription,
+    full_name,
+    new_name,
+    publish_numbers,
+    until,
+)
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -70,14 +79,20 @@ async def test_publish_is_retried(embedded, broker, code):
     assert embedded.size(full_name("subscription", "orders")) == 1
 
 
-async def test_handler_can_read_the_publish_time(broker):
-    handler, before = Handler(), datetime.now(UTC).replace(microsecond=0)
-    async with open_runtime(Subscription(orders(broker, publish_time=True), handler)):
-        await broker.publisher("orders").publish(b"x")
-        await handler.wait_for_calls(1)
-    assert (
-        before <= datetime.fromisoformat(handler.seen[0].headers["pubsub-publish-time"].decode()) <= datetime.now(UTC)
-    )
+async def test_handler_can_read_the_publish_time(service):
+    broker, name = PubSubBroker(PROJECT, emulator=service), new_name()
+    handler, before = Handler({b"1": [Retry()]}), datetime.now(UTC).replace(microsecond=0)
+    async with open_runtime(Subscription(broker.subscription(name, create_with_topic=name), handler, decode=int)):
+        await broker.publisher(name).publish(b"1", {"colour": b"green"})
+        after = datetime.now(UTC)
+        await handler.wait_for_calls(2)
+    assert before <= publish_time(handler.seen[0]) == publish_time(handler.seen[1]) <= after
+    assert handler.seen[0].headers == {"colour": b"green"}
+
+
+def test_other_deliveries_have_no_publish_time():
+    with pytest.raises(ValueError, match="from a Pub/Sub source"):
+        publish_time(make_delivery(b"x"))
 
 
 async def test_failed_receipt_keeps_the_order(embedded, broker):
