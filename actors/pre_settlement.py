@@ -9,6 +9,7 @@ Cancellation: the deliveries stay unsettled.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -40,6 +41,7 @@ class PreSettlement:
         self._reply_to, self._replies = trio.open_memory_channel[StepFinished](math.inf)
         self._scopes: dict[Received[Any], trio.CancelScope] = {}
         """The scope of each delivery's current step."""
+        self._conclusions: dict[Received[Any], Callable[[bool], Plan[Any]]] = {}
         self._closed = False
 
     @property
@@ -47,9 +49,18 @@ class PreSettlement:
         """Whether any delivery has steps left."""
         return bool(self._scopes)
 
-    def start(self, settlement: Settlement) -> None:
-        """Take over a delivery whose plan has steps before the settlement."""
+    def tentative(self, plan: Plan[Any]) -> bool:
+        """Return whether the plan has a publish that is skipped if refused, so that its status is not known yet."""
+        return self._link.broker_dead_letters and any(not isinstance(step, Wait) for step in plan.before)
+
+    def start(self, settlement: Settlement, conclude: Callable[[bool], Plan[Any]] | None = None) -> None:
+        """Take over a delivery whose plan has steps before the settlement.
+
+        For a `tentative` plan, `conclude` is called with whether the steps succeeded, and returns the final plan.
+        """
         received = settlement.received
+        if conclude is not None:
+            self._conclusions[received] = conclude
         self._link.undo(received)
         self._route(settlement, settlement.plan.before)
         if received in self._in_flight.open:
@@ -68,6 +79,7 @@ class PreSettlement:
         for scope in self._scopes.values():
             scope.cancel()
         self._scopes.clear()
+        self._conclusions.clear()
 
     def close(self) -> None:
         """Let `run` return once no delivery has steps left."""
@@ -92,7 +104,9 @@ class PreSettlement:
         elif reply.succeeded and pending.remaining:
             self._route(settlement, pending.remaining)
         else:
-            if not reply.succeeded:
+            if (conclude := self._conclusions.get(received)) is not None:
+                settlement = Settlement(received, conclude(reply.succeeded))
+            elif not reply.succeeded:
                 settlement = Settlement(received, Plan(FinalStatus.RETRIED, settlement.plan.instead))
             self._scopes[received] = trio.CancelScope()
             nursery.start_soon(self._settle, settlement)
@@ -125,5 +139,6 @@ class PreSettlement:
 
     def _remove(self, received: Received[Any]) -> None:
         del self._scopes[received]
+        self._conclusions.pop(received, None)
         if self._closed:
             self.close()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
+from functools import partial
 from types import CoroutineType
 from typing import Any, NoReturn, cast
 
@@ -31,7 +32,7 @@ from links.abc import Received, Settlement, log, log_fields
 from settlement.delivery import Delivery, decoded
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, is_outcome, no_outcome
+from settlement.outcomes import Ack, Retry, is_outcome, no_outcome
 from settlement.plans import Plan, Wait
 from settlement.policy import Answer, Ending, FailFast
 
@@ -224,7 +225,8 @@ class Worker:
                 waits = isinstance(plan.before[0], Wait)
                 if waits and not await self._reserve(received, self._in_flight.hold):
                     continue
-                self._pre_settlement.start(Settlement(received, plan))
+                conclude = partial(self._conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
+                self._pre_settlement.start(Settlement(received, plan), conclude)
                 if self._serial and not waits:
                     unblocked.append(self._in_flight.unblocked(received))
                 continue
@@ -249,8 +251,20 @@ class Worker:
     def _decide(self, handled: Handled) -> Plan[Any]:
         delivery = handled.received.delivery
         plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
-        if not plan.plain:
+        if not plan.plain and not self._pre_settlement.tentative(plan):
             self._recorder.decided(delivery, plan, handled.ending, handled.cause)
+        return plan
+
+    def _conclude(self, handled: Handled, plan: Plan[Any], published: bool) -> Plan[Any]:
+        """Report and return the final form of a tentative plan.
+
+        Without the publish it counts as a retry does, so as a dead letter only on the last attempt.
+        """
+        delivery = handled.received.delivery
+        if not published:
+            retry = self._source.decide(Retry(), delivery, self._policy)
+            plan = Plan(retry.line, plan.instead, notice=retry.notice)
+        self._recorder.decided(delivery, plan, handled.ending, handled.cause)
         return plan
 
     async def _reserve(self, received: Received[Any], take: Callable[[Received[Any]], Awaitable[None]]) -> bool:

@@ -9,12 +9,13 @@ from google.auth.credentials import Credentials
 from google.auth.exceptions import RefreshError
 
 from actors import Subscription, connected, open_runtime
+from actors.events import GivenUp
 from actors.testing import make_delivery
 from links.errors import LinkRefused
 from links.pubsub import PubSubBroker, publish_time
 from links.pubsub.ack_results import AckResult, Failure, results_for
 from links.pubsub.wire import PUBLISH
-from settlement import Policy, Retry
+from settlement import FinalStatus, Policy, Retry
 from tests.support.pubsub_fixtures import (
     PROJECT,
     Handler,
@@ -49,13 +50,19 @@ async def test_retry_at_the_limit_is_kept_logged_and_counted(embedded, broker, c
     assert embedded.service.store.subscription(DEAD).config.HasField("expiration_policy")
 
 
-async def test_refused_dead_letter_is_moved_by_the_service(embedded, broker):
+@pytest.mark.parametrize(("denied", "attempts"), [(set(), 1), ({"Publish"}, 5)])
+async def test_dead_letter_is_reported_once_whoever_moves_it(embedded, broker, denied, attempts):
+    events, subscription = [], Subscription(orders(broker), Handler(), decode=json.loads, policy=LIMITED)
     async with connected(broker):
         await create_subscription(broker, "orders")
         await broker.publisher("orders").publish(b"{")
-        embedded.faults.denied.add("Publish")
-        async with open_runtime(Subscription(orders(broker), Handler(), decode=json.loads, policy=LIMITED), grace=1):
-            await until(lambda: embedded.size(DEAD))
+        embedded.faults.denied |= denied
+        async with open_runtime(subscription, observers=[events.append]) as runtime:
+            await until(lambda: runtime.ledger("orders").dead_lettered and embedded.size(DEAD))
+    (given_up,) = [event for event in events if isinstance(event, GivenUp)]
+    assert (given_up.delivery.attempt, given_up.line) == (attempts, FinalStatus.DEAD_LETTERED)
+    assert given_up.why.startswith("JSONDecodeError")
+    assert (runtime.ledger("orders").retried, runtime.ledger("orders").dead_lettered) == (attempts - 1, 1)
 
 
 async def test_dead_letter_keeps_its_attributes(broker):
