@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import importlib
-import inspect
 import warnings
 from asyncio import SelectorEventLoop  # noqa: ASYNC106 -- a name of this module, so that tests can replace the clock
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
@@ -25,6 +24,7 @@ import trio
 
 from links.abc import log
 from links.errors import ConnectionBroken
+from links.pubsub.interrupts import protect_loop, resend_discarded_interrupts
 
 __all__ = ["AsyncioBridge", "open_bridge"]
 
@@ -216,6 +216,7 @@ _CURRENT: Final = trio.lowlevel.RunVar[AsyncioBridge | None]("trio_settlement.li
 
 
 @asynccontextmanager
+@trio.lowlevel.enable_ki_protection
 async def open_bridge(close_timeout: float) -> AsyncGenerator[AsyncioBridge, None]:
     """Use the loop of this `trio.run` for the block, opening it if necessary.
 
@@ -227,8 +228,9 @@ async def open_bridge(close_timeout: float) -> AsyncGenerator[AsyncioBridge, Non
         _CURRENT.set(bridge := _new_bridge())
     bridge.users += 1
     try:
-        await bridge.opened.wait()
-        yield bridge
+        with resend_discarded_interrupts():
+            await bridge.opened.wait()
+            yield bridge
     finally:
         bridge.users -= 1
         if not bridge.users:
@@ -241,16 +243,9 @@ def _new_bridge() -> AsyncioBridge:
     trio_asyncio = _import_trio_asyncio()
     if trio_asyncio is None:
         return _ThreadBridge()
-    _protect_from_interrupts(trio_asyncio.BaseTrioEventLoop)
+    protect_loop(trio_asyncio.BaseTrioEventLoop)
     enclosing = trio_asyncio.current_loop.get()
     return _TaskBridge(trio_asyncio) if enclosing is None else AsyncioBridge(enclosing)
-
-
-def _protect_from_interrupts(loop_class: type) -> None:
-    """Send Ctrl-C to the main task. In one of the loop's tasks it would kill the loop and strand its callers."""
-    for name, function in list(vars(loop_class).items()):
-        if name.startswith("_") and inspect.iscoroutinefunction(function):
-            setattr(loop_class, name, trio.lowlevel.enable_ki_protection(function))
 
 
 def _import_trio_asyncio() -> Any:

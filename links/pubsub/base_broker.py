@@ -70,6 +70,7 @@ class BaseBroker(Broker):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}: {self.presence.value}>"
 
+    @trio.lowlevel.enable_ki_protection
     async def run(
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:

@@ -125,6 +125,7 @@ class PubSubLink(Link[bytes]):
         if ordered:
             self.outstanding.enable_ordering(backoff)
 
+    @trio.lowlevel.enable_ki_protection
     async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         """Return up to `limit` buffered messages, waiting until at least one is ready.
 
@@ -148,6 +149,7 @@ class PubSubLink(Link[bytes]):
         if self._error is not None:
             raise self._error
 
+    @trio.lowlevel.enable_ki_protection
     async def until_broken(self) -> NoReturn:
         """Wait for the link to fail and raise the error. Cancellation: has no effect on the link."""
         await self._broken.wait()
@@ -156,6 +158,7 @@ class PubSubLink(Link[bytes]):
 
     # --- settlement
 
+    @trio.lowlevel.enable_ki_protection
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         """Ack or nack the deliveries in as few calls as possible.
 
@@ -223,6 +226,7 @@ class PubSubLink(Link[bytes]):
 
     # --- leases
 
+    @trio.lowlevel.enable_ki_protection
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
         """Extend the leases, retrying until cancelled. Return the deliveries that are lost or past `max_lease`.
 
@@ -242,6 +246,7 @@ class PubSubLink(Link[bytes]):
                 # The lease keeper cancels a handler a tenth of a lease before expiry, so add that margin.
                 received.token.lease_limit = now + self._max_lease + self._lease / 10
 
+    @trio.lowlevel.enable_ki_protection
     def undo(self, received: Received[bytes]) -> None:
         """Restart `max_lease` for a delivery that stays held after its handler has finished."""
         token: MessageState = received.token
@@ -250,6 +255,7 @@ class PubSubLink(Link[bytes]):
         self._flow.record_handled(1, trio.current_time())
         self._load_changed.set()
 
+    @trio.lowlevel.enable_ki_protection
     def forget(self, received: Received[bytes]) -> None:
         """Abandon a delivery. Pub/Sub redelivers it when its lease expires or `close` nacks it."""
         now = trio.current_time()
@@ -259,6 +265,7 @@ class PubSubLink(Link[bytes]):
         self._abandoned.append(received)
         self._notify_removed()
 
+    @trio.lowlevel.enable_ki_protection
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
         """Nack the deliveries.
 
@@ -276,6 +283,7 @@ class PubSubLink(Link[bytes]):
         if self.outstanding.ordered:
             self._changed.unpark_all()
 
+    @trio.lowlevel.enable_ki_protection
     async def _control_flow(self) -> NoReturn:
         """Keep the stream's allowance close to what the handlers need. Runs until cancelled."""
         while True:
@@ -289,6 +297,7 @@ class PubSubLink(Link[bytes]):
 
     # --- buffered messages
 
+    @trio.lowlevel.enable_ki_protection
     async def _maintain_buffer(self) -> NoReturn:
         """Send receipts and extend buffered messages, or nack them after `stop`. Runs until cancelled."""
         renewal = receipts = trio.current_time() + self._renewal()
@@ -350,6 +359,7 @@ class PubSubLink(Link[bytes]):
 
     # --- lifecycle
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Read the stream and maintain the buffer. Cancellation: shielded until `close` finishes or times out."""
         with trio.CancelScope(shield=True):
@@ -360,12 +370,14 @@ class PubSubLink(Link[bytes]):
                 await self._closed.wait()
                 nursery.cancel_scope.cancel()
 
+    @trio.lowlevel.enable_ki_protection
     async def _read(self) -> None:
         self._error = await self.reader.run()
         if self._error is not None:
             self._broken.set()
             self._changed.unpark_all()
 
+    @trio.lowlevel.enable_ki_protection
     def stop(self) -> None:
         """Stop receiving, and nack the messages that are buffered or still in transit."""
         self._stopped = True

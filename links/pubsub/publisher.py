@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import trio
+
 from links.abc import Publisher
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.codec import encode
@@ -64,6 +66,7 @@ class PubSubPublisher(Publisher):
         """
         return await self.send(OutgoingMessage(body, headers, key))
 
+    @trio.lowlevel.enable_ki_protection
     async def send(self, message: OutgoingMessage) -> str:
         """Publish an `OutgoingMessage` and wait for Pub/Sub to confirm it.
 

@@ -85,6 +85,7 @@ class Sender:
         self._nursery: trio.Nursery
         self._opened = trio.Event()
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Host the sending tasks. Cancellation: shielded until the connection closes, within its close timeout."""
         with trio.CancelScope(shield=True):
@@ -124,6 +125,7 @@ class Sender:
             raise type(result)(*result.args) from result.__cause__  # each caller needs a separate exception
         return result
 
+    @trio.lowlevel.enable_ki_protection
     async def _send_all(self, queue: _SendQueue) -> None:
         """Send batches until the queue is empty."""
         try:

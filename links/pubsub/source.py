@@ -174,6 +174,7 @@ class PubSubSource(Source[bytes]):
         return decide(outcome, delivery, self._facts, policy)
 
     @asynccontextmanager
+    @trio.lowlevel.enable_ki_protection
     async def attach(
         self,
         subscription: str,

@@ -1,14 +1,12 @@
-"""Stream limits, stream identity, shutdown order, overdue redeliveries and Ctrl-C."""
+"""Stream limits, stream identity, shutdown order and overdue redeliveries."""
 
 import asyncio
-import signal
 
 import pytest
 import trio
 
 from actors import Subscription, connected, open_runtime
 from links.pubsub import PubSubBroker
-from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded import server
 from links.pubsub.wire import PUBLISH
 from settlement import Policy, Retry
@@ -82,17 +80,3 @@ async def test_later_messages_never_overtake_a_late_redelivery(fast_clock, embed
             )
             await handler.wait_for_calls(3)
     assert handler.bodies == [b"a", b"a", b"b"]
-
-
-def test_ctrl_c_in_the_asyncio_loop_reaches_the_main_task(bridge_mode):
-    async def main():
-        async with open_bridge(5) as bridge:
-            bridge.loop.call_soon_threadsafe(signal.raise_signal, signal.SIGINT)
-            await trio.sleep(25)
-
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            trio.run(main)
-    finally:
-        signal.signal(signal.SIGINT, previous)

@@ -50,6 +50,7 @@ class EmbeddedPubSub:
         self.service = Service(self.faults)
 
     @asynccontextmanager
+    @trio.lowlevel.enable_ki_protection
     async def serve(self, port: int = 0) -> AsyncGenerator[str, None]:
         """Listen on 127.0.0.1 for the duration of the block.
 
