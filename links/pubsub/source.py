@@ -29,7 +29,7 @@ from links.pubsub.topology import (
     read_settings,
     set_dead_letter_policy,
 )
-from links.pubsub.wire import STREAMING_PULL
+from links.pubsub.wire import PROTOCOL_VERSION_1, STREAMING_PULL
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
 from settlement.groups import alone, raise_bare
@@ -43,10 +43,6 @@ __all__ = ["PubSubSource"]
 
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
-_PROTOCOL: Final = (
-    {"protocol_version": 1} if "protocol_version" in STREAMING_PULL.request.DESCRIPTOR.fields_by_name else {}
-)
-"""Asks Pub/Sub to answer heartbeats. Older versions of google-cloud-pubsub lack the field."""
 _LIKELY_REFUSAL_WAIT: Final = 3.0
 """Replaces `_REFUSAL_WAIT` if reading the settings was denied, since the account may have no role at all."""
 _DEFAULT_LIMIT: Final = 1_000
@@ -249,14 +245,15 @@ class PubSubSource(Source[bytes]):
             if (allowance := flow.start_stream(trio.current_time())) is None:
                 return None
             messages, size = allowance
-            return STREAMING_PULL.request(
+            request = STREAMING_PULL.request(
                 subscription=self.subscription,
                 client_id=client_id,
                 stream_ack_deadline_seconds=int(lease),
                 max_outstanding_messages=messages,
                 max_outstanding_bytes=size,
-                **_PROTOCOL,
             )
+            request.MergeFromString(PROTOCOL_VERSION_1)
+            return request
 
         def reader(link: PubSubLink) -> Reader:
             async def before_reopen() -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 import attrs
 import grpc
 from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
 from google.pubsub_v1.types import pubsub as _types
 from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMissingTypeStubs]
 
@@ -29,11 +30,13 @@ __all__ = [
     "GET_TOPIC",
     "LIST_TOPIC_SUBSCRIPTIONS",
     "MODIFY_ACK_DEADLINE",
+    "PROTOCOL_VERSION_1",
     "PUBLISH",
     "STREAMING_PULL",
     "UPDATE_SUBSCRIPTION",
     "Method",
     "failure_of",
+    "protocol_version",
     "raw",
 ]
 
@@ -41,6 +44,18 @@ DETAILS: Final = "grpc-status-details-bin"
 """The trailing metadata key that holds status details."""
 EXACTLY_ONCE: Final = "EXACTLY_ONCE_ACKID_FAILURE"
 """The `ErrorInfo` reason that lists failed ack IDs. Other reasons apply to the whole call."""
+_PROTOCOL_VERSION_FIELD: Final = 10
+PROTOCOL_VERSION_1: Final = bytes([_PROTOCOL_VERSION_FIELD << 3, 1])
+"""`StreamingPullRequest.protocol_version = 1`, which asks Pub/Sub to answer heartbeats.
+
+It is given in encoded form because older versions of google-cloud-pubsub lack the field.
+"""
+
+
+def protocol_version(request: Any) -> int:
+    """Return the protocol version of a `StreamingPullRequest`, whether or not its class has the field."""
+    fields = cast("Any", UnknownFieldSet(Empty.FromString(request.SerializeToString())))
+    return next((field.data for field in fields if field.field_number == _PROTOCOL_VERSION_FIELD), 0)
 
 
 def raw(name: str) -> Any:

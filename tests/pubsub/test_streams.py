@@ -46,8 +46,8 @@ async def test_successive_streams_share_a_client_id(embedded, address, monkeypat
 async def test_drain_costs_one_attempt_if_the_half_close_is_heeded_late(embedded, address, monkeypatch):
     read = embedded.service._read_requests
 
-    async def late(name, context, confirmations, event):
-        await read(name, context, confirmations, event)
+    async def late(first, context, confirmations, event):
+        await read(first, context, confirmations, event)
         await asyncio.sleep(0.3)
         event.set()
 

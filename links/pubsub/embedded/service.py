@@ -27,7 +27,7 @@ from links.pubsub.embedded.backlog import BacklogEntry, Consumer
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
-from links.pubsub.wire import DETAILS, EXACTLY_ONCE, raw
+from links.pubsub.wire import DETAILS, EXACTLY_ONCE, protocol_version, raw
 from settlement.outcomes import as_seconds
 
 __all__ = ["Service"]
@@ -38,6 +38,8 @@ _PROPERTIES: Final = _RESPONSE.SubscriptionProperties
 _DEADLINES: Final = range(10, 601)
 _MAX_ID_BYTES: Final = 512 * 1024
 _TRANSIENT: Final = "TRANSIENT_FAILURE_SERVICE_UNAVAILABLE"
+_HEARTBEAT: Final = object()
+"""Among the confirmations of a stream, causes a response even if there is nothing else to send."""
 
 
 class Service:
@@ -276,7 +278,7 @@ class Service:
         event, lifetime = asyncio.Event(), self.faults.stream_lifetime
         ends_at = math.inf if lifetime is None else time.time() + lifetime
         confirmations: list[Any] = []
-        reader = asyncio.ensure_future(self._read_requests(name, context, confirmations, event))
+        reader = asyncio.ensure_future(self._read_requests(first, context, confirmations, event))
         self._waiting[name].add(event)
         self._ending[event] = False
         try:
@@ -291,16 +293,24 @@ class Service:
                 timer = asyncio.get_running_loop().call_later(min(ends_at - time.time(), 3600.0), event.set)
                 await event.wait()
                 timer.cancel()
+            reader.result()  # raises if a request was invalid
         finally:
             self._waiting[name].discard(event)
             del self._ending[event]
             reader.cancel()
 
-    async def _read_requests(self, name: str, context: Any, confirmations: list[Any], event: asyncio.Event) -> None:
-        """Apply the client's stream requests until it half-closes the stream."""
+    async def _read_requests(self, first: Any, context: Any, confirmations: list[Any], event: asyncio.Event) -> None:
+        """Apply the client's stream requests until it half-closes the stream. Raises `ServiceError`."""
+        answers_heartbeats = protocol_version(first) >= 1
         try:
             while (request := await context.read()) is not grpc.aio.EOF:
-                await self.bridge.call_trio(self._apply_stream_request, name, request, confirmations)
+                if request.max_outstanding_messages or request.max_outstanding_bytes or protocol_version(request):
+                    raise ServiceError(
+                        "INVALID_ARGUMENT", "only a stream's first request may set flow control or protocol_version"
+                    )
+                if answers_heartbeats and not request.ack_ids and not request.modify_deadline_ack_ids:
+                    await self.bridge.call_trio(confirmations.append, _HEARTBEAT)
+                await self.bridge.call_trio(self._apply_stream_request, first.subscription, request, confirmations)
         finally:
             event.set()
 
@@ -340,7 +350,7 @@ class Service:
             confirmation = confirmations.pop(0)
             if isinstance(confirmation, _RESPONSE.AcknowledgeConfirmation):
                 response.acknowledge_confirmation.CopyFrom(confirmation)
-            else:
+            elif confirmation is not _HEARTBEAT:
                 response.modify_ack_deadline_confirmation.CopyFrom(confirmation)
         return response
 
