@@ -83,6 +83,8 @@ async def _serve(per_response: int, latency: float) -> None:
     service = EmbeddedPubSub()
     service.faults.per_response = per_response
     service.faults.latency = latency
+    service.faults.stream_lifetime = None  # a slow round must not pay for a new stream
+    service.faults.early_headers = True  # otherwise our clock would start only after the first response
     async with service.serve() as address:
         print(address, flush=True)
         await trio.sleep_forever()

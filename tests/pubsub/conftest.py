@@ -12,9 +12,9 @@ __all__ = ["address", "embedded", "emulator", "emulator_or_none", "fast_clock", 
 
 
 @pytest.fixture(autouse=True)
-def quick_attach_on_emulator(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The emulator does not confirm an idle stream, so each attach would wait the whole time for a refusal."""
-    if "emulator" in request.node.name:
+def quick_attach(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither server of `service` confirms an idle stream, so each attach would wait the whole time for a refusal."""
+    if "emulator" in request.node.name or "service" in request.fixturenames:
         monkeypatch.setattr(source, "_REFUSAL_WAIT", 0.02)
 
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from links.abc import Broker
-from links.pubsub import PubSubBroker, PubSubSource
+from links.pubsub import EmbeddedPubSub, PubSubBroker, PubSubSource
 from links.testing import CHECKS, Capabilities, Check, Harness, RetryLimitSupport
 from tests.support.pubsub_clock import SPEED, FastClock
 from tests.support.pubsub_fixtures import PROJECT, create_subscription
@@ -69,7 +69,10 @@ def harness(address: str, kind: str, *, clock_speed: float = 1.0) -> PubSubHarne
 
 @pytest.mark.parametrize("check", CHECKS, ids=str)
 @pytest.mark.parametrize("kind", ["plain", pytest.param("ordered", marks=pytest.mark.long), EXACTLY_ONCE])
-async def test_the_embedded_service_conforms(address: str, kind: str, check: Check, fast_clock: FastClock) -> None:
+async def test_the_embedded_service_conforms(
+    embedded: EmbeddedPubSub, address: str, kind: str, check: Check, fast_clock: FastClock
+) -> None:
+    embedded.faults.early_headers = False
     await check(harness(address, kind, clock_speed=SPEED))
 
 

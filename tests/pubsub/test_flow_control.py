@@ -73,13 +73,11 @@ async def test_held_delays_do_not_stall_consumption(address):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-async def test_ten_minutes_with_a_slow_handler_use_up_no_attempts(embedded, address, emulator_or_none):
-    embedded.faults.stream_lifetime, embedded.faults.per_response = 90, 100
-    address = emulator_or_none or address
-    name, handler, dead = await backlog(address, 2000), Handler(duration=1), Handler()
-    watcher = Subscription(PubSubBroker(PROJECT, emulator=address).subscription(f"{name}-dead"), dead)
+async def test_ten_minutes_with_a_slow_handler_use_up_no_attempts(service):
+    name, handler, dead = await backlog(service, 2000), Handler(duration=1), Handler()
+    watcher = Subscription(PubSubBroker(PROJECT, emulator=service).subscription(f"{name}-dead"), dead)
     with trio.CancelScope() as scope:
-        async with open_runtime(consumer(address, name, handler), watcher):
+        async with open_runtime(consumer(service, name, handler), watcher):
             await until(lambda: len(handler.seen) >= 600, within=850)
             scope.cancel()
     assert dead.seen == []

@@ -1,5 +1,6 @@
 """Routing headers, keepalive and heartbeats agree with Google's client and message definitions."""
 
+import asyncio
 import re
 from contextlib import suppress
 
@@ -12,10 +13,10 @@ from google.pubsub_v1 import PublisherClient, SubscriberClient
 from google.pubsub_v1.services.subscriber.transports import SubscriberGrpcTransport
 
 from actors import Subscription, connected, open_runtime
-from links.pubsub import PubSubBroker, connection, reader, wire
+from links.pubsub import EmbeddedPubSub, PubSubBroker, connection, reader, wire
 from links.pubsub.wire import STREAMING_PULL
 from settlement import Policy, Retry
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -98,3 +99,27 @@ async def test_fields_of_the_first_request_are_refused_in_later_ones(address, fi
         await create_subscription(broker, "orders")
         with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT"):
             await broker.connection.bridge.run(stream())
+
+
+async def test_default_streams_start_silently_send_small_responses_and_end(fast_clock):
+    embedded, name = EmbeddedPubSub(), full_name("subscription", "orders")
+
+    async def open_stream():
+        call = broker.connection.stream(broker.connection.channel, STREAMING_PULL, name)
+        await call.write(STREAMING_PULL.request(subscription=name, stream_ack_deadline_seconds=600))
+        return call, asyncio.ensure_future(call.initial_metadata())
+
+    async with embedded.serve() as address, connected(broker := PubSubBroker(PROJECT, emulator=address)):
+        run, sizes = fast_clock.at_normal_speed(broker.connection.bridge.run), []
+        await create_subscription(broker, "orders")
+        call, headers = await run(open_stream())
+        await until(lambda: embedded.service.streams)
+        await trio.sleep(1)
+        assert not headers.done()
+        await publish_numbers(broker, "orders", 250)
+        while sum(sizes) < 250:
+            sizes.append(len((await run(call.read())).received_messages))
+        assert max(sizes) == 100
+        fast_clock.jump(90)
+        with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
+            await run(call.read())

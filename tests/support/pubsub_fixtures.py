@@ -72,8 +72,13 @@ async def publish_numbers(broker: PubSubBroker, name: str, count: int) -> None:
 
 @pytest.fixture
 def embedded() -> EmbeddedPubSub:
-    """A new embedded service. The `address` fixture starts it."""
-    return EmbeddedPubSub()
+    """A new embedded service. The `address` fixture starts it.
+
+    It confirms streams at once, so that a fault injected after start-up finds the stream open.
+    """
+    embedded = EmbeddedPubSub()
+    embedded.faults.early_headers = True
+    return embedded
 
 
 @pytest.fixture

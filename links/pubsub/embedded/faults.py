@@ -29,16 +29,19 @@ class Fault:
 class Faults:
     """The faults that an `EmbeddedPubSub` injects. They can be changed while the server runs.
 
+    By default no call fails, but streams send no early headers, end periodically and deliver small responses.
+
     Methods are identified by their gRPC names, such as `Acknowledge` or `GetSubscription`.
 
     Attributes:
         denied: The methods that fail with `PERMISSION_DENIED`.
         transient: How many of the next ack IDs fail transiently in `Acknowledge` or `ModifyAckDeadline` calls. Applies
             only to subscriptions with exactly-once delivery.
-        per_response: The maximum number of messages in one streaming pull response.
+        per_response: The maximum number of messages in one streaming pull response; 100 by default.
         mute: The methods that do not respond. A `StreamingPull` opened meanwhile stays silent until the client ends it.
         latency: The delay before each call or stream is served, in seconds or as a `timedelta`.
-        early_headers: Whether a stream sends its headers before its first message. Google's emulator does not.
+        early_headers: Whether a stream sends its headers before its first message. If False, the default,
+            start-up on an empty subscription waits 0.5 s for a refusal, as it does on Google's emulator.
     """
 
     # Released names; see docs/compatibility.md.
@@ -48,15 +51,15 @@ class Faults:
         self.denied: set[str] = set()
         self.transient = 0
         self.latency: Duration = 0.0
-        self.early_headers = True
-        self._stream_lifetime: float | None = None
-        self.per_response = 1_000
+        self.early_headers = False
+        self._stream_lifetime: float | None = 90.0
+        self.per_response = 100
         self.mute: set[str] = set()
         self._faults: defaultdict[str, deque[Fault]] = defaultdict(deque)
 
     @property
     def stream_lifetime(self) -> float | None:
-        """The seconds after which each new stream ends with `UNAVAILABLE`, or None (the default) for no limit.
+        """The seconds after which each new stream ends with `UNAVAILABLE`, 90 by default, or None for no limit.
 
         A `timedelta` can also be assigned.
         """
