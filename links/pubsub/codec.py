@@ -34,9 +34,7 @@ _MAX_KEY: Final = 1024
 KEY_HEADER: Final = "partition-key"
 """Supplies the ordering key if the message has no `key`. Only a dead letter keeps it as an attribute."""
 ATTEMPT_HEADER: Final = "pubsub-delivery-attempt"
-"""The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts."""
-_ADDED_HEADERS: Final = (ATTEMPT_HEADER,)
-"""Headers that this library adds to a delivery, and never republishes."""
+"""The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts. It is never republished."""
 _SCHEMA_HEADERS: Final = ("googclient_schemaencoding", "googclient_schemaname", "googclient_schemarevisionid")
 """Headers that describe the schema of the original topic. Only a dead letter keeps them."""
 _CLIENT_PREFIX: Final = "googclient_"
@@ -65,14 +63,7 @@ def encode(message: OutgoingMessage, topic: str) -> Fields:
     `ValueError` if the message has fields of the wrong type.
     """
     check_message(message)
-    headers = dict(message.headers)
-    verbatim = message.original is not None and ATTEMPT_HEADER in headers  # a dead letter from Pub/Sub
-    for name in _ADDED_HEADERS if verbatim else _ADDED_HEADERS + _SCHEMA_HEADERS:
-        headers.pop(name, None)
-    key = message.key
-    if not verbatim and (key_header := headers.pop(KEY_HEADER, None)) is not None and key is None:
-        key = _decode(key_header, f"header {KEY_HEADER!r}", topic)
-    attributes = {name: _decode(value, f"header {name!r}", topic) for name, value in headers.items()}
+    attributes, key = _attributes_and_key(message, topic) if message.headers else ({}, message.key)
     try:
         violation = find_violation(message.body, attributes, key or "")
     except UnicodeEncodeError as error:
@@ -80,6 +71,17 @@ def encode(message: OutgoingMessage, topic: str) -> Fields:
     if violation:
         raise PublishNotAccepted(f"message not published to topic {topic!r}: {violation}")
     return Fields(message.body, attributes, key or "")
+
+
+def _attributes_and_key(message: OutgoingMessage, topic: str) -> tuple[dict[str, str], str | None]:
+    headers, key = dict(message.headers), message.key
+    counted = headers.pop(ATTEMPT_HEADER, None) is not None
+    if message.original is None or not counted:  # a dead letter from Pub/Sub keeps all its attributes
+        for name in _SCHEMA_HEADERS:
+            headers.pop(name, None)
+        if (key_header := headers.pop(KEY_HEADER, None)) is not None and key is None:
+            key = _decode(key_header, KEY_HEADER, topic)
+    return {name: _decode(value, name, topic) for name, value in headers.items()}, key
 
 
 def headers_of(attributes: Mapping[str, str], attempt: int) -> Mapping[str, bytes]:
@@ -90,13 +92,13 @@ def headers_of(attributes: Mapping[str, str], attempt: int) -> Mapping[str, byte
     return headers
 
 
-def _decode(value: bytes, label: str, topic: str) -> str:
+def _decode(value: bytes, header: str, topic: str) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
         raise PublishNotAccepted(
-            f"message not published to topic {topic!r}: {label} is not valid UTF-8, which Pub/Sub requires; encode "
-            "the value, for example as base64"
+            f"message not published to topic {topic!r}: header {header!r} is not valid UTF-8, which Pub/Sub requires; "
+            "encode the value, for example as base64"
         ) from None
 
 
@@ -109,16 +111,19 @@ def find_violation(data: bytes, attributes: Mapping[str, str], key: str) -> str 
         return "a message needs a non-empty body or at least one attribute (header)"
     if len(attributes) > _MAX_ATTRIBUTES:
         return f"the message has {len(attributes)} attributes (headers); the limit is {_MAX_ATTRIBUTES}"
+    total = len(data)
     for name, value in attributes.items():
         if not name or (name.startswith("goog") and not name.startswith(_CLIENT_PREFIX)):
             return f"attribute (header) name {name!r} must not be empty or start with 'goog'"
         if (size := len(name.encode())) > _MAX_NAME:
             return f"attribute (header) name {name[:40]!r}... is {size} bytes; the limit is {_MAX_NAME}"
+        total += size
         if (size := len(value.encode())) > _MAX_VALUE:
             return f"the value of attribute (header) {name!r} is {size} bytes; the limit is {_MAX_VALUE}"
+        total += size
     if (size := len(key.encode())) > _MAX_KEY:
         return f"the ordering key is {size} bytes; the limit is {_MAX_KEY}"
-    total = len(data) + len(key.encode()) + sum(len(n.encode()) + len(v.encode()) for n, v in attributes.items())
+    total += size
     if total > MAX_BYTES:
         return f"the message is {total} bytes; the limit is {MAX_BYTES}"
     return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable, Generator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -56,6 +56,22 @@ class CallFailed(Exception):
         self.failure = failure
 
 
+class _Users:
+    """Counts the open `with` blocks. Every publish enters one, so it allocates nothing."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.idle = trio.lowlevel.ParkingLot()
+
+    def __enter__(self) -> None:
+        self.count += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.count -= 1
+        if not self.count:
+            self.idle.unpark_all()
+
+
 class PubSubConnection:
     """A gRPC channel to Pub/Sub. `name` identifies the broker in errors."""
 
@@ -67,8 +83,7 @@ class PubSubConnection:
         self._streams: dict[Any, int] = {channel: 0}
         """The number of streams on each channel. Used only on the asyncio loop."""
         self._stubs: dict[Method, Any] = {}
-        self._users = 0
-        self._idle = trio.Event()
+        self._users = _Users()
         self.closed = trio.Event()
         """Set when the connection no longer accepts calls."""
 
@@ -127,17 +142,9 @@ class PubSubConnection:
         )
         return stub(metadata=routing(method, resource))
 
-    @contextmanager
-    def keep_open(self) -> Generator[None, None, None]:
+    def keep_open(self) -> AbstractContextManager[None, None]:
         """Make `close` wait for the block to finish, even after cancellation."""
-        self._users += 1
-        try:
-            yield
-        finally:
-            self._users -= 1
-            if not self._users:
-                idle, self._idle = self._idle, trio.Event()
-                idle.set()
+        return self._users
 
     async def close(self, close_timeout: float) -> None:
         """Wait for all `keep_open` blocks to finish, then close the channel.
@@ -145,8 +152,8 @@ class PubSubConnection:
         Cancellation: each of the two steps is shielded for up to `close_timeout` seconds.
         """
         with trio.move_on_after(close_timeout, shield=True):
-            while self._users:
-                await self._idle.wait()
+            while self._users.count:
+                await self._users.idle.park()
         self.closed.set()
         with trio.move_on_after(close_timeout, shield=True), suppress(ConnectionBroken):
             await self.bridge.run(self._close_channels())

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import trio
 
 from links.abc import Publisher
 from links.pubsub.base_broker import BaseBroker
-from links.pubsub.codec import encode
+from links.pubsub.codec import Fields, encode
 from links.pubsub.wire import raw
 from settlement.delivery import NO_HEADERS, OutgoingMessage
 
@@ -82,8 +83,12 @@ class PubSubPublisher(Publisher):
         Cancellation:
             The message may or may not be published.
         """
-        parts = encode(message, self.name)
-        encoded = _MESSAGE(data=parts.data, attributes=parts.attributes, ordering_key=parts.ordering_key)
+        encoded = _to_protobuf(encode(message, self.name))
         await self._broker.until_up()
         with self._broker.connection.keep_open():
             return await self._broker.sender.publish(self.topic, encoded)
+
+
+def _to_protobuf(fields: Fields) -> Any:
+    """Build a `PubsubMessage`. None skips a field, which is faster than setting it to an empty value."""
+    return _MESSAGE(data=fields.data, attributes=fields.attributes or None, ordering_key=fields.ordering_key or None)
