@@ -29,7 +29,7 @@ from links.pubsub.topology import (
     read_settings,
     set_dead_letter_policy,
 )
-from links.pubsub.wire import STREAMING_PULL
+from links.pubsub.wire import PROTOCOL_VERSION_1, STREAMING_PULL
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
 from settlement.groups import alone, raise_bare
@@ -43,10 +43,6 @@ __all__ = ["PubSubSource"]
 
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
-_PROTOCOL: Final = (
-    {"protocol_version": 1} if "protocol_version" in STREAMING_PULL.request.DESCRIPTOR.fields_by_name else {}
-)
-"""Asks Pub/Sub to answer heartbeats. Older versions of google-cloud-pubsub lack the field."""
 _LIKELY_REFUSAL_WAIT: Final = 3.0
 """Replaces `_REFUSAL_WAIT` if reading the settings was denied, since the account may have no role at all."""
 _DEFAULT_LIMIT: Final = 1_000
@@ -76,7 +72,6 @@ class PubSubSource(Source[bytes]):
         max_bytes: int = 100 * 2**20,
         max_lease: Duration = 3600.0,
         ack_deadline: int | timedelta = 60,
-        publish_time: bool = False,
     ) -> None:
         if isinstance(ack_deadline, timedelta):
             if ack_deadline.microseconds:
@@ -101,7 +96,6 @@ class PubSubSource(Source[bytes]):
         self._adaptive = max_outstanding is None
         self._slots: int | None = None
         self._max_bytes = positive("max_bytes", max_bytes)
-        self._publish_time = publish_time
         self._facts = Facts(name, None, max_lease)
         self._warned_unreadable = False
         self._checked_dead_letter_topic = False
@@ -176,6 +170,7 @@ class PubSubSource(Source[bytes]):
         return decide(outcome, delivery, self._facts, policy)
 
     @asynccontextmanager
+    @trio.lowlevel.enable_ki_protection
     async def attach(
         self,
         subscription: str,
@@ -242,7 +237,6 @@ class PubSubSource(Source[bytes]):
             messages=limit,
             size=self._max_bytes,
             retry_header=RETRY_HEADER,
-            publish_time=self._publish_time,
         )
         flow = FlowControl(outstanding, limit=limit, max_bytes=self._max_bytes, slots=self._slots)
         client_id = str(uuid.uuid4())  # lets Pub/Sub transfer its guarantees from one stream to the next
@@ -251,14 +245,15 @@ class PubSubSource(Source[bytes]):
             if (allowance := flow.start_stream(trio.current_time())) is None:
                 return None
             messages, size = allowance
-            return STREAMING_PULL.request(
+            request = STREAMING_PULL.request(
                 subscription=self.subscription,
                 client_id=client_id,
                 stream_ack_deadline_seconds=int(lease),
                 max_outstanding_messages=messages,
                 max_outstanding_bytes=size,
-                **_PROTOCOL,
             )
+            request.MergeFromString(PROTOCOL_VERSION_1)
+            return request
 
         def reader(link: PubSubLink) -> Reader:
             async def before_reopen() -> None:
