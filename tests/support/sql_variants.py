@@ -2,28 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+import sqlite3
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager
+from datetime import UTC, datetime
 from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
 import attrs
+import psycopg
+import pymysql
 import pytest
 import trio
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
+from links.abc import Link, Lost, Received, Verdict
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from links.sql.passed_over import PassedOver
 from settlement import Delivery, Outcome, Policy
 from settlement.ledger import Ledger
-from settlement.sql import ClaimStrategy
+from settlement.sql import ClaimStrategy, Finish, Verb
 from tests.servers.mysql import KINDS
+from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import Database
+from tests.support.sqlite_fixtures import Database, nothing_lost, seconds, settlement_for, stored
 
-__all__ = ["BACKENDS", "ON_MYSQL", "ON_POSTGRES", "Backend", "serving", "shorten_retry_delays"]
+__all__ = [
+    "BACKENDS",
+    "ON_MYSQL",
+    "ON_POSTGRES",
+    "Backend",
+    "backends",
+    "cases",
+    "linked",
+    "receive",
+    "serving",
+    "set_schema_check_interval",
+    "settle",
+    "shorten_retry_delays",
+]
 
 Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 
@@ -44,6 +63,35 @@ BACKENDS = [
     pytest.param("sqlite advisory", marks=pytest.mark.sqlite, id="sqlite advisory"),
     *ON_MYSQL,
 ]
+
+
+def _select(words: Sequence[str], long: Sequence[str]) -> list[tuple[str, list[Any]]]:
+    """Return the names and marks of the backends whose name contains one of `words`."""
+    found = []
+    for each in BACKENDS:
+        name = str(each.id)
+        if any(word in name for word in words):
+            marks = [mark for mark in each.marks if mark.name != "long"]
+            found.append((name, [*marks, pytest.mark.long] if any(word in name for word in long) else marks))
+    assert found, f"no backend matches {words}"
+    return found
+
+
+def backends(*words: str, long: Sequence[str] = ("mysql",)) -> pytest.MarkDecorator:
+    """Parametrize `variant` over the backends whose name contains one of `words`, or over all of them.
+
+    Those whose name contains a word in `long` run only under `--long`. "mysql" does not match MariaDB.
+    """
+    selected = _select(words or [""], long)
+    return pytest.mark.parametrize("variant", [pytest.param(name, marks=marks) for name, marks in selected])
+
+
+def cases(names: str, *rows: tuple[Any, ...], long: Sequence[str] = ("mysql",)) -> pytest.MarkDecorator:
+    """Parametrize `variant` and `names`. Each row is a word for `backends`, followed by the values for `names`."""
+    found = [
+        pytest.param(name, *values, marks=marks) for word, *values in rows for name, marks in _select([word], long)
+    ]
+    return pytest.mark.parametrize(f"variant, {names}", found, ids=str)
 
 
 @attrs.define
@@ -74,6 +122,14 @@ class Backend:
         return "lease" in self.name
 
     @property
+    def row_lock(self) -> bool:
+        return "row lock" in self.name
+
+    @property
+    def sqlite(self) -> bool:
+        return isinstance(self.tables, Database)
+
+    @property
     def postgres(self) -> bool:
         return isinstance(self.tables, PostgresTables)
 
@@ -97,6 +153,30 @@ class Backend:
                 return RowLock()
             case _:
                 return AdvisoryLock("job-{id}")
+
+    @property
+    def group(self) -> str | None:
+        """A group name, if the tables have a group column."""
+        return "mail" if self.tables.grouped else None
+
+    @property
+    def driver(self) -> Any:
+        """The driver's module, for its exception classes."""
+        return self.choose(postgres=psycopg, mysql=pymysql, sqlite=sqlite3)
+
+    def choose(self, **by_dialect: Any) -> Any:
+        """Return the argument that is named after the dialect: `postgres`, `mysql` or `sqlite`."""
+        return by_dialect["postgres" if self.postgres else "mysql" if self.mysql else "sqlite"]
+
+    def to_seconds(self, value: Any) -> float:
+        """Convert the value of a time column to Unix seconds."""
+        return seconds(value) if self.sqlite else value.replace(tzinfo=value.tzinfo or UTC).timestamp()
+
+    def from_seconds(self, moment: float) -> Any:
+        """Convert Unix seconds to a value for a time column."""
+        if isinstance(self.tables, Database):
+            return stored(moment, self.tables.times)
+        return datetime.fromtimestamp(moment, UTC)
 
     def create(self) -> Backend:
         self.tables.create()
@@ -124,14 +204,60 @@ class Backend:
         """Call `run` in a thread, because the statement may wait for locks held by deliveries in flight."""
         await trio.to_thread.run_sync(self.run, statement)
 
-    def add(self, *payloads: bytes) -> None:
-        self.tables.add(*payloads)
+    async def execute(self, connection: Any, statement: str, *values: Any) -> list[tuple[Any, ...]]:
+        """Execute a statement on a handler's connection and return its rows. Use `?` for placeholders."""
+        result = await connection.execute(statement if self.sqlite else statement.replace("?", "%s"), values)
+        if self.postgres:
+            return await result.fetchall() if result.description else []
+        return result
+
+    @contextmanager
+    def other_transaction(self) -> Generator[Callable[[str], object], None, None]:
+        """Yield a function that executes statements in a separate transaction, which commits after the block."""
+        if isinstance(self.tables, Database):
+            connection: Any = sqlite3.connect(self.tables.path, timeout=30.0, check_same_thread=False)
+        else:
+            connection = (psycopg.connect if self.postgres else connect)(self.tables.url, autocommit=False)
+        with closing(connection):
+            yield connection.cursor().execute
+            connection.commit()
+
+    def add(self, *payloads: bytes, group: str | None = None) -> None:
+        self.tables.add(*payloads, group=group)
+
+    def row(self, table: str = "jobs") -> dict[str, Any]:
+        return self.tables.row(table)
 
     def rows(self, table: str = "jobs") -> list[dict[str, Any]]:
         return self.tables.rows(table)
 
     def payloads(self, table: str = "jobs") -> list[bytes]:
         return [row["payload"] for row in self.rows(table)]
+
+    def create_trigger(self, event: str, effect: str, table: str = "jobs") -> None:
+        """Create a trigger on `event`, such as BEFORE UPDATE, for rows with the payload "bad".
+
+        `effect` is "raise", "ignore" (not on MySQL or MariaDB) or a statement.
+        """
+        effect = self.choose(
+            postgres={"raise": "RAISE 'not this one'", "ignore": "RETURN NULL"},
+            mysql={"raise": "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not this one'"},
+            sqlite={"raise": "SELECT RAISE(ABORT, 'not this one')", "ignore": "SELECT RAISE(IGNORE)"},
+        ).get(effect, effect)
+        payload = "NEW.payload" if "INSERT" in event else "OLD.payload"
+        create = f"CREATE TRIGGER veto {event} ON {table} FOR EACH ROW"
+        if self.sqlite:
+            self.run(f"{create} WHEN {payload} = X'626164' BEGIN {effect}; END")
+        elif self.mysql:
+            self.run(f"{create} IF {payload} = 'bad' THEN {effect}; END IF")
+        else:
+            body = f"BEGIN IF {payload} = 'bad' THEN {effect}; END IF; RETURN COALESCE(NEW, OLD); END"
+            self.run(f"CREATE FUNCTION veto() RETURNS trigger LANGUAGE plpgsql AS $$ {body} $$")
+            self.run(f"{create} EXECUTE FUNCTION veto()")
+
+    async def drop_trigger(self) -> None:
+        """Undo `create_trigger`."""
+        await self.alter("DROP FUNCTION veto CASCADE" if self.postgres else "DROP TRIGGER veto")
 
     def refuse(self, action: str, when: str, table: str = "jobs") -> None:
         """Create a trigger that rejects the payload "bad" while the table `refusing` has a row.
@@ -166,6 +292,35 @@ def shorten_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actors.settlement_retrier.FIRST", 0.1)
     monkeypatch.setattr("actors.settlement_retrier.MOST", 1.0)
     monkeypatch.setattr(PassedOver, "__init__", partialmethod(PassedOver.__init__, first=0.1, longest=1.0))
+
+
+def set_schema_check_interval(monkeypatch: pytest.MonkeyPatch, interval: float) -> None:
+    """Set how long a server's table definitions are cached. SQLite notices every change at once."""
+    for dialect in ("postgres", "mysql"):
+        monkeypatch.setattr(f"links.sql.{dialect}.looked.AGAIN", interval)
+
+
+@asynccontextmanager
+async def linked(
+    queue: SqlQueue[Any], policy: Policy = Policy(), *, lost: Lost = nothing_lost, limit: int = 1, size: int = 1
+) -> AsyncGenerator[Link[Any], None]:
+    """Connect the queue's broker and attach the link "test", with a close timeout that allows for slow machines."""
+    async with queue.broker.connect(), queue.attach("test", lost, 30.0, policy, limit=limit, size=size) as link:
+        yield link
+
+
+async def receive(link: Link[Any], count: int = 1) -> list[Received[Any]]:
+    """Receive exactly `count` deliveries."""
+    found: list[Received[Any]] = []
+    with trio.fail_after(30):
+        while len(found) < count:
+            found += await link.receive(count - len(found))
+    return found
+
+
+async def settle(link: Link[Any], received: Sequence[Received[Any]], action: Verb = Finish()) -> list[Verdict]:
+    """Settle deliveries with the same action, in one call."""
+    return [*await link.settle([settlement_for(each, action) for each in received])]
 
 
 @asynccontextmanager

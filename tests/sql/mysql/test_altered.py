@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import Any
 
 import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.sql.passed_over import PassedOver
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sql_variants import ON_MYSQL, Backend, serving
+from tests.support.sql_variants import ON_MYSQL, Backend, serving, set_schema_check_interval, shorten_retry_delays
 from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
@@ -25,11 +23,9 @@ each_variant = pytest.mark.parametrize("variant", ON_MYSQL)
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("links.sql.mysql.looked.AGAIN", 0.2)
+    set_schema_check_interval(monkeypatch, 0.2)
     monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.2)
-    monkeypatch.setattr("actors.settlement_retrier.FIRST", 0.2)
-    for module in ("lease_link", "pinned_link"):
-        monkeypatch.setattr(f"links.sql.{module}.PassedOver", partial(PassedOver, first=0.2))
+    shorten_retry_delays(monkeypatch)
 
 
 def create_backend(variant: str, request: pytest.FixtureRequest) -> Backend:

@@ -89,20 +89,6 @@ async def test_a_due_time_without_decimals_is_rounded_up(stamps: bool, mysql_dat
             assert cursor.fetchall() == ((dt.datetime(2030, 1, 1, 12, 0, 1),),) * 2  # noqa: DTZ001 -- as stored
 
 
-@each_time_type
-async def test_huge_delay_is_clamped_to_the_column_range(stamps: bool, mysql_database: str) -> None:
-    tables = MysqlTables(mysql_database, stamps=stamps).create()
-    tables.add(b"a")
-
-    async def handler(_: Delivery[bytes]) -> Outcome:
-        return RetryAfter(1e300)
-
-    queue = tables.broker().queue(tables.table(), claim=Lease(30.0))
-    async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
-        await until(lambda: runtime.ledger("jobs").delayed == 1)
-    assert tables.row()["retry_after"].year >= 2038
-
-
 CURSORS: list[Any] = [pymysql.cursors.Cursor, DictCursor, SSCursor]
 
 

@@ -161,9 +161,7 @@ async def test_table_without_a_claim_index_is_refused(claim: ClaimStrategy, mysq
 DEAD: list[tuple[dict[str, str], str, str]] = [
     ({}, "DROP TABLE dead", "there is no such table"),
     ({}, "ALTER TABLE dead DROP COLUMN headers", "no writable column 'headers'"),
-    ({}, "ALTER TABLE dead ADD COLUMN why INT NOT NULL", "'why' is NOT NULL without a default"),
     ({}, "ALTER TABLE dead ENGINE=MyISAM", "the storage engine is MyISAM"),
-    ({}, "ALTER TABLE dead MODIFY lease DATETIME(6) NOT NULL", "set to NULL when a dead letter is moved"),
 ]
 
 

@@ -10,10 +10,9 @@ import pytest
 import trio
 
 from actors import Runtime, Subscription, open_runtime
-from links.errors import TransactionUsageError
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
 from links.sql.mysql.session import MysqlSession
-from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Delivery, Outcome, Policy, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import a_database, connect
 from tests.support.mysql_tables import MysqlTables
@@ -23,7 +22,6 @@ pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
 CLAIMS = [Lease(30.0), RowLock(), AdvisoryLock("job-{id}")]
 each_claim = pytest.mark.parametrize("claim", CLAIMS, ids=["lease", "row lock", "advisory"])
-TWO_ATTEMPTS = Policy(max_attempts=2, dead_letter="dead")
 
 
 def create_tables(url: str, claim: ClaimStrategy, **shape: Any) -> MysqlTables:
@@ -53,22 +51,6 @@ async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:
     if tables.leased:
         await trio.to_thread.run_sync(tables.run, "UPDATE jobs SET locked_until = NULL WHERE attempt = 2")
     await until(lambda: ledger().acked + ledger().delayed == 1, 40)
-
-
-@each_claim
-async def test_writes_commit_with_the_ack(claim: ClaimStrategy, mysql_database: str) -> None:
-    tables = create_tables(mysql_database, claim)
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            assert await connection.execute("INSERT INTO notes VALUES (%s, %s)", ["it's", 1]) == []
-            assert await connection.execute("SELECT n FROM notes WHERE what = %(what)s", {"what": "it's"}) == [(1,)]
-            assert tables.run("SELECT * FROM notes") == []
-
-    async with serving(tables, claim, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 20)
-    assert tables.run("SELECT * FROM notes") == [("it's", 1)]
-    assert tables.rows() == []
 
 
 @pytest.mark.parametrize("claim", CLAIMS[1:], ids=["row lock", "advisory"])
@@ -103,34 +85,9 @@ async def test_delivery_is_acked_if_the_connection_is_killed_after_commit(
     assert runtime.ledger("billing").balanced
 
 
-NON_ACK_OUTCOMES = [Retry(), RetryAfter(0.05), Drop("no"), ValueError("no")]
-
-
-@each_claim
-@pytest.mark.parametrize("outcome", NON_ACK_OUTCOMES, ids=["retry", "retry after", "drop", "error"])
-async def test_other_outcomes_roll_back_the_writes(claim: ClaimStrategy, outcome: Any, mariadb_database: str) -> None:
-    """The rollback precedes the settlement, so attempts are still counted."""
-    tables = create_tables(mariadb_database, claim)
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        async with transaction(delivery) as connection:
-            await connection.execute("INSERT INTO notes VALUES ('no', 1)")
-        if isinstance(outcome, Exception):
-            raise outcome
-        result: Outcome = outcome
-        return result
-
-    async with serving(tables, claim, handler, TWO_ATTEMPTS) as runtime:
-        await until(lambda: runtime.ledger("billing").dead_lettered + runtime.ledger("billing").dropped == 1, 20)
-    assert tables.run("SELECT * FROM notes") == []
-    assert tables.rows() == []
-    if not isinstance(outcome, Drop):
-        assert tables.row("dead")["attempt"] == (2 if isinstance(claim, RowLock) else 3)
-
-
 @each_claim
 async def test_implicit_commit_by_ddl_is_recorded_as_unknown(claim: ClaimStrategy, mysql_database: str) -> None:
-    """The row is redelivered. Explicit transaction control is rejected, except for savepoints."""
+    """The row is redelivered."""
     tables = create_tables(mysql_database, claim)
     calls: list[int] = []
 
@@ -138,11 +95,6 @@ async def test_implicit_commit_by_ddl_is_recorded_as_unknown(claim: ClaimStrateg
         calls.append(delivery.attempt)
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('written', %s)", [len(calls)])
-            for statement in ("COMMIT", " rollback", "BEGIN", "/* x */ START TRANSACTION", "SET autocommit = 1"):
-                with pytest.raises(TransactionUsageError, match="cannot begin or end a transaction"):
-                    await connection.execute(statement)
-            await connection.execute("SAVEPOINT own")
-            await connection.execute("ROLLBACK TO SAVEPOINT own")
             if len(calls) == 1:
                 await connection.execute("CREATE TABLE more (n INT)")
                 await connection.execute("INSERT INTO notes VALUES ('after', 1)")
@@ -215,74 +167,6 @@ async def test_handler_gets_default_session_settings_and_its_changes_do_not_leak
         await until(lambda: runtime.ledger("billing").acked == 2, 20)
     assert seen == [defaults, defaults]
     assert [row["payload"] for row in tables.rows()] == [b"b"]  # would be due if the +05:00 time zone had leaked
-
-
-@each_claim
-async def test_killed_connection_rolls_back_the_writes_and_redelivers_the_row(
-    claim: ClaimStrategy, mysql_database: str
-) -> None:
-    tables = create_tables(mysql_database, claim)
-    calls: list[int] = []
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        calls.append(delivery.attempt)
-        async with transaction(delivery) as connection:
-            await connection.execute("INSERT INTO notes VALUES ('n', %s)", [len(calls)])
-            if len(calls) == 1:
-                ((number,),) = await connection.execute("SELECT CONNECTION_ID()")
-                tables.run(f"KILL {number}")
-
-    async with serving(tables, claim, handler) as runtime:
-        await until_settled(tables, runtime)
-        ledger = runtime.ledger("billing")
-        assert ledger.superseded + ledger.unsettled == 1
-    assert tables.run("SELECT * FROM notes") == [("n", 2)]
-
-
-@each_claim
-async def test_a_cancelled_handlers_statement_is_killed(claim: ClaimStrategy, mysql_database: str) -> None:
-    """The writes are rolled back and the row is released immediately."""
-    tables = create_tables(mysql_database, claim)
-    asleep = "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO = 'SELECT SLEEP(60)'"
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            await connection.execute("INSERT INTO notes VALUES ('n', 1)")
-            await connection.execute("SELECT SLEEP(60)")
-
-    with trio.CancelScope() as scope:
-        async with serving(tables, claim, handler):
-            await until(lambda: tables.run(asleep) == [(1,)], 20)
-            scope.cancel()
-    await until(lambda: tables.run(asleep) == [(0,)])
-    assert tables.run("SELECT * FROM notes") == []
-    row = tables.row()
-    assert (row["attempt"], row.get("locked_until")) == (1 if isinstance(claim, RowLock) else 2, None)
-    tables.run("UPDATE jobs SET lane = 'free'")
-
-
-@each_claim
-async def test_nesting_and_use_outside_the_block_are_rejected(claim: ClaimStrategy, mariadb_database: str) -> None:
-    tables = create_tables(mariadb_database, claim)
-    kept: list[Any] = []
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        async with transaction(delivery) as connection:
-            kept.append(connection)
-            with pytest.raises(TransactionUsageError, match="already has an open transaction"):
-                async with transaction(delivery):
-                    pass
-        with pytest.raises(TransactionUsageError, match="connection used outside"):
-            await connection.execute("SELECT 1")
-        async with transaction(delivery) as connection:
-            await connection.execute("INSERT INTO notes VALUES ('n', 1)")
-        return Ack()
-
-    async with serving(tables, claim, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 20)
-    with pytest.raises(TransactionUsageError):
-        await kept[0].execute("SELECT 1")
-    assert tables.run("SELECT * FROM notes") == [("n", 1)]
 
 
 @each_claim

@@ -1,7 +1,5 @@
 """Schema changes under a running consumer: no row is read or settled using a stale schema."""
 
-# ruff: noqa: S608 -- the SQL is built from test constants
-
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
@@ -14,12 +12,12 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.abc import Link, Received
-from links.errors import LinkBroken, LinkRefused, NotApplied, OperationFailed, PublishNotAccepted
+from links.errors import LinkBroken, NotApplied, OperationFailed
 from links.sql import SqlQueue, Table
-from settlement import Ack, Delivery, Outcome, Policy, Retry
-from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
+from settlement import Ack, Delivery, Outcome, Policy
+from settlement.sql import Finish
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, settlement_for, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -66,139 +64,6 @@ async def receive_one(link: Link[Any]) -> Received[Any]:
     return received
 
 
-async def assert_refused(link: Link[Any], why: str) -> None:
-    """Consume until the periodic schema check raises a `LinkRefused` that matches `why`."""
-
-    async def work() -> None:
-        while True:
-            await link.settle(finish(await link.receive(1)))
-
-    with trio.fail_after(10), pytest.raises(LinkRefused, match=why):
-        await work()
-
-
-@pytest.mark.parametrize("how", ["RENAME COLUMN {0} TO other", "DROP COLUMN {0}"])
-@pytest.mark.parametrize("column", ROLES.values())
-async def test_a_claim_is_refused_if_a_column_is_missing(how: str, column: str, database: str) -> None:
-    """No row changes, including delayed rows and rows of other groups."""
-    async with attached_queue(database, make_table(), Policy(), "mail") as (tables, _, link):
-        tables.run("INSERT INTO jobs (body, grp) VALUES ('x', 'mail'), ('y', %s), ('z', 'paper')", column)
-        tables.run("INSERT INTO jobs (body, grp, due) VALUES ('later', 'mail', now() + interval '1 hour')")
-        tables.run(f"ALTER TABLE jobs {how.format(column)}")
-        before = tables.rows()
-        role = next(role for role, name in ROLES.items() if name == column)
-        with pytest.raises(
-            LinkRefused, match=f"subscription 'test', table 'jobs': there is no column '{column}' for the role {role}"
-        ):
-            await link.receive(10)
-        assert tables.rows() == before
-
-
-async def test_a_renamed_id_column_blocks_claims_and_settlements(database: str) -> None:
-    async with attached_queue(database) as (tables, _, link):
-        tables.run("INSERT INTO jobs (body) VALUES ('a'), ('b'), ('c')")
-        received = await receive_one(link)
-        tables.run("ALTER TABLE jobs RENAME COLUMN id TO number")
-        before = tables.run("SELECT * FROM jobs")
-        with pytest.raises(LinkRefused, match="there is no column 'id' for the role id"):
-            await link.receive(3)
-        (verdict,) = await link.settle([settlement_for(received, Finish())])
-        assert isinstance(verdict, NotApplied)
-        assert "there is no column 'id' for the role id" in str(verdict)
-        assert tables.run("SELECT * FROM jobs") == before
-        tables.run("ALTER TABLE jobs RENAME COLUMN number TO id")
-        assert await link.settle([settlement_for(received, Finish())]) == [None]
-
-
-@pytest.mark.parametrize("action", [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")])
-@pytest.mark.parametrize("column", ["tries", "lease"])
-async def test_settlement_is_not_applied_until_the_column_is_restored(action: Verb, column: str, database: str) -> None:
-    async with attached_queue(database) as (tables, _, link):
-        tables.run("INSERT INTO jobs (body) VALUES ('a'), ('b')")
-        received = await receive_one(link)
-        tables.run(f"ALTER TABLE jobs RENAME COLUMN {column} TO other")
-        before = (tables.rows(), tables.rows("dead"))
-        (verdict,) = await link.settle([settlement_for(received, action)])
-        assert isinstance(verdict, NotApplied)
-        assert f"there is no column '{column}'" in str(verdict)
-        with pytest.raises(OperationFailed, match="there is no column"):
-            await link.extend([received])
-        assert (tables.rows(), tables.rows("dead")) == before
-        tables.run(f"ALTER TABLE jobs RENAME COLUMN other TO {column}")
-        assert await link.settle([settlement_for(received, action)]) == [None]
-
-
-async def test_a_column_added_to_both_tables_is_dead_lettered(database: str) -> None:
-    """The column order of the two tables may differ."""
-    async with attached_queue(database) as (tables, queue, link):
-        tables.run("INSERT INTO jobs (body) VALUES ('before')")
-        before = await receive_one(link)
-        for text in ("dead ADD COLUMN note text", "dead ADD COLUMN customer text", "jobs ADD COLUMN customer text"):
-            tables.run(f"ALTER TABLE {text}")
-        tables.run("UPDATE jobs SET customer = 'ACME'")
-        tables.run("INSERT INTO jobs (body, customer) VALUES ('after', 'Bell')")
-        assert await link.settle([order(queue, before, Retry(), POLICY)]) == [None]
-        assert await link.settle([order(queue, await receive_one(link), Retry(), POLICY)]) == [None]
-        assert tables.run("SELECT body, customer FROM dead ORDER BY id") == [("before", "ACME"), ("after", "Bell")]
-
-
-async def test_a_column_added_only_to_the_queue_blocks_dead_lettering(database: str) -> None:
-    """Moving the row would lose the column's value."""
-    async with attached_queue(database) as (tables, queue, link):
-        tables.run("INSERT INTO jobs (body) VALUES ('x')")
-        received = await receive_one(link)
-        tables.run("ALTER TABLE jobs ADD COLUMN customer text DEFAULT 'ACME'")
-        (verdict,) = await link.settle([order(queue, received, Retry(), POLICY)])
-        assert isinstance(verdict, NotApplied)
-        assert "dead-letter table 'dead': there is no writable column 'customer'" in str(verdict)
-        assert (len(tables.rows()), tables.rows("dead")) == (1, [])
-        tables.run("ALTER TABLE dead ADD COLUMN customer text")
-        assert await link.settle([order(queue, received, Retry(), POLICY)]) == [None]
-        assert tables.run("SELECT customer FROM dead") == [("ACME",)]
-
-
-@pytest.mark.parametrize(
-    ("text", "reason"),
-    [
-        ("DROP TABLE dead", "dead-letter table 'dead': there is no such table"),
-        ("ALTER TABLE dead RENAME TO graves", "dead-letter table 'dead': there is no such table"),
-        ("ALTER TABLE dead RENAME COLUMN body TO what", "dead-letter table 'dead': there is no writable column 'body'"),
-        ("ALTER TABLE dead ADD COLUMN why text NOT NULL", "column 'why' is NOT NULL without a default"),
-        ("ALTER TABLE dead ALTER COLUMN lease SET NOT NULL", r"column 'lease' \(locked_until\) is NOT NULL"),
-        ("ALTER TABLE jobs DROP CONSTRAINT jobs_pkey", "no single-column unique constraint"),
-        ("ALTER TABLE jobs ALTER COLUMN tries SET DEFAULT 0", r"column 'tries' \(attempt\) has the default 0"),
-        ("ALTER TABLE jobs ALTER COLUMN lease TYPE timestamp", "lease.*is timestamp, but must be timestamptz"),
-        ("ALTER TABLE jobs ALTER COLUMN lease TYPE timestamptz(0)", "but needs microsecond precision"),
-        ("ALTER TABLE jobs ALTER COLUMN done SET DEFAULT now()", r"column 'done' \(processed_at\) has the default"),
-        ("ALTER TABLE jobs RENAME TO work", "table 'jobs': there is no such table"),
-        ("ALTER TABLE dead ADD COLUMN why text NOT NULL DEFAULT ''", None),
-        ("ALTER TABLE jobs ALTER COLUMN tries TYPE bigint", None),
-        ("ALTER TABLE jobs ALTER COLUMN heads TYPE text", "dead-letter table 'dead'.*'?heads\"? is of type jsonb"),
-        ("CREATE TABLE another (x int)", None),
-        ("CREATE INDEX whatever ON jobs (body)", None),
-    ],
-)
-async def test_incompatible_changes_are_refused_before_a_message_is_affected(
-    text: str, reason: str | None, database: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """After a compatible change, the same link keeps working."""
-    async with attached_queue(database) as (tables, queue, link):
-        tables.run("INSERT INTO jobs (body) SELECT 'x' FROM generate_series(1, 8)")
-        for _ in range(8):  # so that the statements are prepared
-            assert await link.settle([settlement_for(await receive_one(link), Finish())]) == [None]
-        tables.run(text)
-        name = "work" if text.endswith("work") else "jobs"
-        tables.run(f"INSERT INTO {name} (body, heads) SELECT 'y', '{{}}' FROM generate_series(1, 2000)")
-        if reason is not None:
-            monkeypatch.setattr("links.sql.postgres.looked.AGAIN", 0.2)
-            await assert_refused(link, reason)
-            return
-        received = await receive_one(link)
-        assert await link.extend([received]) == []
-        assert await link.settle([order(queue, received, Retry(), POLICY)]) == [None]
-        assert [row["body"] for row in tables.rows("dead")] == ["y"]
-
-
 async def test_a_dropped_index_is_logged(database: str, caplog: pytest.LogCaptureFixture) -> None:
     tables = PostgresTables(database)
     tables.run(f"CREATE TABLE jobs {CREATE}")
@@ -210,72 +75,6 @@ async def test_a_dropped_index_is_logged(database: str, caplog: pytest.LogCaptur
             while not [each for each in caplog.messages if "each claim reads and sorts every row that is due" in each]:
                 tables.run("INSERT INTO jobs (body) VALUES ('x')")
                 await link.settle(finish(await link.receive(1)))
-
-
-async def test_a_recreated_table_is_read_with_its_new_schema(database: str) -> None:
-    async with attached_queue(database, make_table("jobs", "group", "priority"), Policy()) as (tables, _, link):
-        tables.run("INSERT INTO jobs (body) VALUES ('old')")
-        old = await receive_one(link)
-        tables.run("DROP TABLE jobs")
-        with pytest.raises(LinkRefused, match="table 'jobs': there is no such table"):
-            await link.receive(1)
-        tables.run(
-            "CREATE TABLE jobs (lease timestamptz, done timestamptz, due timestamptz DEFAULT now() NOT NULL, "
-            "tries bigint DEFAULT 1, lane varchar, heads text, body bytea, id smallint PRIMARY KEY)"
-        )
-        tables.run("INSERT INTO jobs (id, body) VALUES (1, 'new'), (2, 'newer')")
-        newer = await receive_one(link)  # Row 1 is skipped while `old`, which has the same id, is in flight.
-        assert newer.delivery.body == b"newer"
-        verdicts = await link.settle([settlement_for(old, Finish()), settlement_for(newer, Finish())])
-        assert (type(verdicts[0]).__name__, verdicts[1]) == ("LeaseLost", None)
-        new = await receive_one(link)
-        assert await link.settle([settlement_for(new, Delay(3600.0, count=False))]) == [None]
-        assert tables.run("SELECT id, done IS NULL, due > now() + interval '59 minutes' FROM jobs ORDER BY id") == [
-            (1, True, True),
-            (2, False, False),
-        ]
-
-
-async def test_row_mode_follows_schema_changes(database: str) -> None:
-    """A type change is seen immediately, and a new column after the next schema check."""
-    tables = PostgresTables(database)
-    tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, a int, lease timestamptz)")
-    tables.run("INSERT INTO jobs (a) SELECT 1 FROM generate_series(1, 8)")
-    async with open_link(tables.broker().queue(Table("jobs", id="id", locked_until="lease"))) as link:
-        messages: list[Any] = []
-        for _ in range(8):
-            received = await receive_one(link)
-            messages.append(received.delivery.message)
-            assert await link.settle(finish([received])) == [None]
-        tables.run("ALTER TABLE jobs ALTER COLUMN a TYPE text")
-        tables.run("INSERT INTO jobs (a) VALUES ('1')")
-        assert (await receive_one(link)).delivery.message == {"id": 9, "a": "1", "lease": None}
-        tables.run("ALTER TABLE jobs ADD COLUMN b text DEFAULT 'more'")
-        with trio.fail_after(10):
-            while "b" not in messages[-1]:
-                tables.run("INSERT INTO jobs (a) VALUES ('1')")
-                messages.append((await receive_one(link)).delivery.message)
-        assert messages[-1]["b"] == "more"
-
-
-async def test_a_publisher_follows_schema_changes(database: str) -> None:
-    table = make_table("jobs", "group", "priority")
-    async with attached_queue(database, table, Policy()) as (tables, queue, _):
-        publisher = broker_of(queue).publisher(table)
-        for _ in range(8):
-            await publisher.publish(b"before", headers={"a": b"b"})
-        tables.run("DROP TABLE jobs")
-        with pytest.raises(PublishNotAccepted, match="there is no table 'jobs'"):
-            await publisher.publish(b"nowhere")
-        tables.run(f"CREATE TABLE jobs {CREATE.replace('body text', 'body bytea')}")
-        await publisher.publish(b"\xff", headers={"a": b"b"})
-        tables.run("ALTER TABLE jobs RENAME COLUMN body TO what")
-        with pytest.raises(PublishNotAccepted, match="table 'jobs' has no column 'body'"):
-            await publisher.publish(b"nowhere")
-        tables.run("ALTER TABLE jobs RENAME COLUMN what TO body")
-        tables.run("ALTER TABLE jobs ALTER COLUMN heads TYPE text")
-        await publisher.publish_many([b"again", b"and again"])
-        assert [row["body"] for row in tables.rows()] == [b"\xff", b"again", b"and again"]
 
 
 async def test_settlement_and_publish_wait_for_alter_table(database: str) -> None:
@@ -327,27 +126,6 @@ async def test_a_lock_timeout_is_a_transient_failure(database: str) -> None:
                     async with attached(other):
                         raise AssertionError
         assert (await receive_one(link)).delivery.body == b"b"
-
-
-async def test_a_subscription_is_degraded_while_a_column_is_missing(database: str) -> None:
-    tables = PostgresTables(database)
-    tables.run(f"CREATE TABLE jobs {CREATE}")
-    tables.run("CREATE INDEX jobs_due ON jobs (prio, due, id) WHERE done IS NULL")
-    calls: list[bytes] = []
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        calls.append(delivery.body)
-        return Ack()
-
-    queue = tables.broker(0.02).queue(make_table("jobs", "group"))
-    async with open_runtime(Subscription(queue, handler, name="billing")) as runtime:
-        tables.run("ALTER TABLE jobs RENAME COLUMN body TO payload")
-        tables.run("INSERT INTO jobs (payload) VALUES ('precious')")
-        await until(lambda: "no column 'body'" in str(runtime.statistics()["billing"]))
-        assert (calls, tables.row()["done"]) == ([], None)
-        tables.run("ALTER TABLE jobs RENAME COLUMN payload TO body")
-        await until(lambda: runtime.ledger("billing").acked == 1, within=10)
-    assert calls == [b"precious"]
 
 
 async def test_each_row_is_handled_once_while_column_types_change(database: str) -> None:

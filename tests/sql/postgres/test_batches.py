@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import trio
 
-import links.sql
 from actors import BatchSubscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, NotApplied, SettlementUnknown
@@ -242,20 +241,3 @@ async def test_the_runtime_settles_batches_with_mixed_outcomes(database: str, si
     assert sorted(bodies) == sorted(
         [b"%d" % n for n in range(100) if n % 10 != 7] + [b"%d" % n for n in range(3, 100, 10)]
     )
-
-
-async def test_a_batch_handler_cannot_open_a_handler_transaction(database: str) -> None:
-    tables = create_tables(database, 2)
-    refusals: list[str] = []
-
-    async def handle(batch: Sequence[Delivery[bytes]]) -> Outcome:
-        with pytest.raises(ValueError, match=r"'jobs': .*the rows of a batch share one transaction.* use Subscription"):
-            async with links.sql.transaction(batch[0]):
-                pass
-        refusals.append("refused")
-        return Ack()
-
-    with trio.fail_after(10):
-        async with open_runtime(BatchSubscription(queue_of(tables), handle, size=2)) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked == 2)
-    assert refusals

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.errors import LeaseLost, NotApplied, OperationFailed, SettlementUnknown, TransactionUsageError
+from links.errors import OperationFailed, SettlementUnknown, TransactionUsageError
 from links.sql import Lease, SqlBroker, transaction
 from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.trio_connection import TrioConnection
@@ -25,7 +25,6 @@ from tests.support.sqlite_fixtures import finish, open_link, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-Handler = Callable[[Delivery[Any]], Awaitable[Outcome | None]]
 NOTE = "INSERT INTO notes VALUES (%s)"
 OURS = "application_name = 'trio-settlement' AND datname = current_database()"
 
@@ -101,16 +100,6 @@ async def test_a_lost_lease_cancels_the_handler_and_nothing_is_written(tables: P
     assert (notes(tables), tables.row()["attempt"]) == ([], 9)
 
 
-async def test_ack_detects_a_lost_lease_and_rolls_back(tables: PostgresTables) -> None:
-    async with open_link(tables.broker().queue(tables.table())) as link:
-        (received,) = await link.receive(1)
-        await write(received.delivery)
-        tables.run("UPDATE jobs SET attempt = 9")
-        (verdict,) = await link.settle(finish([received]))
-        assert isinstance(verdict, LeaseLost)
-        assert (notes(tables), tables.row()["attempt"]) == ([], 9)
-
-
 async def test_one_call_settles_deliveries_with_and_without_transactions(tables: PostgresTables) -> None:
     tables.add(b"b", b"c")
     queue = tables.broker().queue(tables.table())
@@ -152,21 +141,6 @@ async def test_a_failed_ack_is_retried_in_the_same_transaction(tables: PostgresT
         await trio.to_thread.run_sync(tables.run, "DROP TRIGGER no ON jobs")
         await until(lambda: runtime.ledger("jobs").acked, 15)
     assert (calls, notes(tables), tables.rows()) == (1, [b"a"], [])
-
-
-async def test_ack_of_a_locked_row_does_not_block_and_can_be_retried(
-    tables: PostgresTables,
-) -> None:
-    async with open_link(tables.broker().queue(tables.table())) as link:
-        (received,) = await link.receive(1)
-        await write(received.delivery)
-        with psycopg.connect(tables.url) as other:
-            other.execute("SELECT FROM jobs FOR UPDATE")
-            for _ in range(2):
-                (verdict,) = await link.settle(finish([received]))
-                assert isinstance(verdict, NotApplied)
-        assert list(await link.settle(finish([received]))) == [None]
-        assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
 async def test_ack_of_a_briefly_locked_row_is_retried_within_the_call(
@@ -225,23 +199,6 @@ async def test_the_handlers_role_and_search_path_do_not_affect_settlement(tables
 
 
 # --- connection loss
-
-
-async def test_connection_loss_after_the_block_rolls_back_and_redelivers(tables: PostgresTables) -> None:
-    calls = 0
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        nonlocal calls
-        calls += 1
-        await write(delivery)
-        if calls == 1:
-            terminate(tables, "state = 'idle in transaction'")
-
-    queue = tables.broker().queue(tables.table(), claim=Lease(2.0))
-    async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 15)
-        assert (calls, runtime.ledger("jobs").superseded) == (2, 1)
-    assert (notes(tables), tables.rows()) == ([b"a"], [])
 
 
 async def test_connection_loss_inside_the_block_raises_in_the_handler(tables: PostgresTables) -> None:

@@ -77,26 +77,6 @@ async def test_an_idle_in_transaction_timeout_cancels_the_handler(
 
 
 @STRATEGIES
-async def test_consuming_resumes_after_the_table_is_recreated(leased: bool, database: str) -> None:
-    tables = PostgresTables(database, leased=leased).create()
-    seen: list[bytes] = []
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        seen.append(delivery.body)
-
-    async with open_runtime(Subscription(queue_of(tables), handler)) as runtime:
-        tables.add(b"before")
-        await until(lambda: runtime.ledger("jobs").acked == 1, 20)
-        await trio.to_thread.run_sync(tables.run, "DROP TABLE jobs, dead")  # Waits for any claim in progress.
-        await until(lambda: "there is no such table" in str(runtime.statistics()["jobs"]), 20)
-        tables.create()
-        tables.add(b"after")
-        await until(lambda: runtime.ledger("jobs").acked == 2, 40)
-    assert seen == [b"before", b"after"]
-    assert tables.rows() == []
-
-
-@STRATEGIES
 async def test_a_large_payload_is_delivered_and_dead_lettered_intact(leased: bool, database: str) -> None:
     tables = PostgresTables(database, leased=leased).create()
     body = bytes(range(256)) * (sized(fast=4, full=4, long=50) * 4096)

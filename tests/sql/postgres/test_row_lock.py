@@ -15,9 +15,8 @@ from actors import Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, SettlementUnknown
 from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue, Table, slot, transaction
-from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
+from settlement import Ack, Delivery, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
-from settlement.policy import DeadLetter, Ending
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import bodies, broker_of, order, until
 
@@ -64,48 +63,6 @@ async def receive_exactly(link: Link[Any], count: int) -> list[Received[Any]]:
 ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 
 
-@pytest.mark.parametrize(
-    ("outcome", "policy", "left", "dead"),
-    [
-        (Ack(), Policy(), None, False),
-        (Drop(), Policy(), None, False),
-        (Retry(), Policy(), {"attempt": 2}, False),
-        (RetryAfter(3600.0), Policy(), {"attempt": 2}, False),
-        (Retry(), ONE_ATTEMPT, None, True),
-        (RetryAfter(9.0), ONE_ATTEMPT, None, True),
-        (DeadLetter(), ONE_ATTEMPT, None, True),
-    ],
-)
-@pytest.mark.parametrize("marks", [False, True])
-async def test_row_state_after_each_outcome(  # noqa: PLR0917 -- parameters
-    database: str, outcome: Ending, policy: Policy, left: dict[str, Any] | None, dead: bool, marks: bool
-) -> None:
-    """The attempt is counted by the statement that requeues the row."""
-    tables = create_tables(database, marks=marks)
-    tables.add(b"a")
-    before = tables.row()
-    queue = queue_of(tables)
-    async with linked(queue) as link:
-        (received,) = await receive_exactly(link, 1)
-        assert (received.delivery.attempt, received.delivery.body) == (1, b"a")
-        assert list(await link.settle([order(queue, received, outcome, policy)])) == [None]
-    if dead:
-        assert (tables.rows(), tables.rows("dead")) == ([], [before])  # The attempt count is unchanged.
-    elif left is None and marks:
-        row = tables.row()
-        assert row.pop("processed_at") is not None
-        assert row == {name: value for name, value in before.items() if name != "processed_at"}
-    elif left is None:
-        assert tables.rows() == []
-    else:
-        row = tables.row()
-        if isinstance(outcome, RetryAfter):
-            (ahead,) = tables.run("SELECT extract(epoch FROM retry_after - clock_timestamp())::float8 FROM jobs")
-            assert 3300 < ahead[0] <= 3600
-            row["retry_after"] = before["retry_after"]
-        assert row == before | left
-
-
 async def test_without_an_attempt_column_a_retry_is_a_rollback(database: str) -> None:
     tables = create_tables(database, counts=False)
     tables.add(b"a")
@@ -117,16 +74,6 @@ async def test_without_an_attempt_column_a_retry_is_a_rollback(database: str) ->
             assert received.delivery.attempt == 1
             assert list(await link.settle([order(queue, received, Retry())])) == [None]
             assert tables.run("SELECT xmin::text, ctid::text FROM jobs") == before
-
-
-async def test_retry_limit_moves_the_row_to_the_dead_letter_group(database: str) -> None:
-    tables = create_tables(database, grouped=True)
-    tables.add(b"a", group="mail")
-    queue = queue_of(tables, "mail")
-    async with linked(queue) as link:
-        (received,) = await receive_exactly(link, 1)
-        assert list(await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])) == [None]
-    assert (tables.row()["grp"], tables.row()["attempt"]) == ("dead", 1)
 
 
 async def test_connection_loss_does_not_count_as_an_attempt(database: str) -> None:

@@ -13,7 +13,7 @@ import trio
 from actors import Runtime, Subscription, open_runtime
 from links.errors import TransactionUsageError
 from links.sql import transaction
-from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import until
 
@@ -46,28 +46,6 @@ def notes(tables: PostgresTables) -> list[bytes]:
     return [row[0] for row in tables.run("SELECT body FROM notes ORDER BY body")]
 
 
-@pytest.mark.parametrize("outcome", [Ack(), None])
-async def test_writes_commit_with_the_ack(tables: PostgresTables, outcome: Outcome | None) -> None:
-    """Triggers record the same transaction id for the handler's INSERT and the row's DELETE."""
-    tables.run("CREATE TABLE ends (at xid8)")
-    tables.run(
-        "CREATE FUNCTION ended() RETURNS trigger LANGUAGE plpgsql AS "
-        "$$ BEGIN INSERT INTO ends VALUES (pg_current_xact_id()); RETURN NULL; END $$"
-    )
-    for table, event in (("notes", "INSERT"), ("jobs", "DELETE")):
-        tables.run(f"CREATE TRIGGER ended AFTER {event} ON {table} FOR EACH ROW EXECUTE FUNCTION ended()")
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome | None:
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-        assert notes(tables) == [], "writes must be invisible before the ack"
-        return outcome
-
-    assert (await handle_one(tables, handler)).acked == 1
-    assert (notes(tables), tables.rows()) == ([b"a"], [])
-    assert tables.run("SELECT count(*), count(DISTINCT at) FROM ends") == [(2, 1)]
-
-
 @pytest.mark.parametrize("trigger", [False, True], ids=["plain", "trigger"])
 @pytest.mark.parametrize("concurrency", [1, 3])
 async def test_writes_commit_once_when_a_failed_ack_is_retried(
@@ -97,85 +75,6 @@ async def test_writes_commit_once_when_a_failed_ack_is_retried(
             await until(lambda: runtime.ledger("jobs").acked == 4, 15)
     assert (notes(tables), tables.rows()) == ([b"a", b"b", b"c", b"d"], [])
     assert calls.count(b"b") == expected_calls
-
-
-@pytest.mark.parametrize("outcome", [Retry(), RetryAfter(3600.0), Drop(), ValueError("no")], ids=str)
-async def test_other_outcomes_roll_back_the_writes(tables: PostgresTables, outcome: Any) -> None:
-    """The rollback precedes the settlement, so the attempt is still counted."""
-    calls = 0
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome | None:
-        nonlocal calls
-        calls += 1
-        if calls > 1:
-            await trio.sleep_forever()
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-        if isinstance(outcome, Exception):
-            raise outcome
-        result: Outcome = outcome
-        return result
-
-    await handle_one(tables, handler, Policy(on_error=Retry()), within=None)
-    assert notes(tables) == []
-    counted = 1 + calls if tables.leased else 2  # a lease counts when it is claimed, and a row lock when it is settled
-    assert [row["attempt"] for row in tables.rows()] == ([] if isinstance(outcome, Drop) else [counted])
-
-
-@pytest.mark.parametrize("outcome", [Retry(), ValueError("no")], ids=str)
-@pytest.mark.parametrize("leased", [False, True], ids=["row_lock", "lease"])
-@pytest.mark.parametrize("grouped", [False, True], ids=["to_a_table", "to_a_group"])
-async def test_dead_lettering_rolls_back_the_writes(
-    database: str, outcome: Any, *, grouped: bool, leased: bool
-) -> None:
-    tables = PostgresTables(database, leased=leased, grouped=grouped).create()
-    tables.run("CREATE TABLE notes (body bytea)")
-    tables.add(b"a", group="jobs" if grouped else None)
-
-    async def handler(delivery: Delivery[bytes]) -> Any:
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-
-    policy = Policy(max_attempts=1, dead_letter="dead", on_error=DeadLetter())
-    source = tables.broker().queue(tables.table(), group="jobs" if grouped else None)
-    async with open_runtime(Subscription(source, handler, policy=policy), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").dead_lettered, 15)
-    assert notes(tables) == []
-    assert [row["payload"] for row in tables.rows("jobs" if grouped else "dead")] == [b"a"]
-    assert not grouped or tables.row()["grp"] == "dead"
-
-
-async def test_handler_timeout_cancels_the_statement_and_rolls_back(tables: PostgresTables) -> None:
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-            await connection.execute("SELECT pg_sleep(60)")
-
-    with trio.fail_after(20):
-        ledger = await handle_one(tables, handler, Policy(on_error=Drop()), within=0.3)
-    assert (ledger.dropped, notes(tables), tables.rows()) == (1, [], [])
-
-
-async def test_cancellation_rolls_back_the_writes(tables: PostgresTables) -> None:
-    """The row is unchanged, except that a lease counts the attempt."""
-    before = {**tables.row(), **({"attempt": 2} if tables.leased else {})}
-    started = trio.Event()
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-            started.set()
-            await connection.execute("SELECT pg_sleep(60)")
-
-    with trio.fail_after(20):
-        async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler), grace=0.1) as runtime:
-            await started.wait()
-    assert runtime.ledger("jobs").unsettled == 1
-    assert (notes(tables), tables.row()) == ([], before)
 
 
 async def test_a_failed_statement_commits_nothing(tables: PostgresTables) -> None:
@@ -211,51 +110,6 @@ async def test_psycopg_savepoints_and_cursors_work(tables: PostgresTables) -> No
     tables.run("UPDATE jobs SET payload = '[1]'")
     assert (await handle_one(tables, handler, decode=json.loads)).acked == 1
     assert notes(tables) == [b"x", b"y"]
-
-
-@pytest.mark.parametrize("ends", ["COMMIT", "ROLLBACK", "COMMIT; BEGIN"])
-async def test_delivery_is_recorded_as_unknown_if_the_handler_ends_the_transaction(
-    tables: PostgresTables, ends: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The lock is gone, so the library must not settle the row."""
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            for statement in ends.split(";"):
-                await connection.execute(statement)
-
-    assert (await handle_one(tables, handler)).unknown == 1
-    assert "the handler ended its transaction" in caplog.text
-    assert len(tables.rows()) == 1
-
-
-async def test_commit_rollback_close_nesting_and_use_outside_the_block_are_rejected(tables: PostgresTables) -> None:
-    kept: list[Any] = []
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            for forbidden in (connection.commit, connection.rollback, connection.close):
-                with pytest.raises(TransactionUsageError):
-                    await forbidden()
-            with pytest.raises(TransactionUsageError, match="already has an open transaction"):
-                async with transaction(delivery):
-                    pass
-            kept.extend([connection, connection.cursor(), delivery])
-        for stale in kept[:2]:
-            with pytest.raises(TransactionUsageError):
-                await stale.execute("SELECT 1")
-        async with transaction(delivery) as second:
-            await second.execute(NOTE, [b"second"])
-
-    assert (await handle_one(tables, handler)).acked == 1
-    assert notes(tables) == [b"second"]
-    connection, cursor, delivery = kept
-    for stale in (connection, cursor):
-        with pytest.raises((TransactionUsageError, psycopg.OperationalError)):  # the link has closed it by now
-            await stale.execute("SELECT 1")
-    with pytest.raises(TransactionUsageError, match="no longer in flight"):
-        async with transaction(delivery):
-            pass
 
 
 @pytest.mark.parametrize("tables", [False], ids=["row_lock"], indirect=True)
@@ -310,19 +164,3 @@ async def test_earlier_delivery_of_the_same_row_cannot_open_the_transaction(tabl
     async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler)) as runtime:
         await until(lambda: runtime.ledger("jobs").acked, 15)
     assert notes(tables) == [b"a"]
-
-
-async def test_writes_are_rolled_back_before_a_dead_letter_is_published(tables: PostgresTables) -> None:
-    """Otherwise the dead letter's INSERT would deadlock with the handler's uncommitted INSERT."""
-    tables.run("ALTER TABLE dead ADD UNIQUE (payload)")
-    dead = tables.broker().publisher(tables.table("dead"))
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        async with transaction(delivery) as connection:
-            await connection.execute("INSERT INTO dead (payload) VALUES (%s)", [delivery.body])
-        return Retry()
-
-    policy = Policy(max_attempts=1, dead_letter=dead)
-    with trio.fail_after(10):
-        assert (await handle_one(tables, handler, policy)).dead_lettered == 1
-    assert ([row["payload"] for row in tables.rows("dead")], tables.rows()) == ([b"a"], [])

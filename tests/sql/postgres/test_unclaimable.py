@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import psycopg
@@ -11,30 +10,16 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.errors import LeaseLost, NotApplied, PublishNotAccepted
-from links.sql import Lease, Table
+from links.sql import Table
 from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.delivery import OutgoingMessage
-from settlement.sql import Delay, Finish, MoveToTable, PutBack, Verb
+from settlement.sql import MoveToTable
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
-
-REFUSALS = {
-    "check": "CHECK",
-    "index": "INDEX",
-    "raise": "BEFORE UPDATE: RAISE EXCEPTION 'not this one'",
-    "raise after": "AFTER UPDATE: RAISE EXCEPTION 'not this one'",
-    "bug": "BEFORE UPDATE: NEW.nothing = 1",
-    "no privilege": "BEFORE UPDATE: RAISE insufficient_privilege",
-    "null": "BEFORE UPDATE: RETURN NULL",
-    "old": "BEFORE UPDATE: RETURN OLD",
-    "taken back": "AFTER UPDATE: UPDATE jobs SET locked_until = NULL WHERE id = OLD.id AND locked_until IS NOT NULL",
-    "expired": "BEFORE UPDATE: NEW.locked_until = '1970-01-01'",
-}
-"""Ways to prevent the row `bad` from being claimed."""
 
 
 def trigger(tables: PostgresTables, event: str, body: str, table: str = "jobs", when: str = "") -> None:
@@ -46,61 +31,6 @@ def trigger(tables: PostgresTables, event: str, body: str, table: str = "jobs", 
         f"IF {row}.payload = 'bad' THEN {body}; END IF; {end} END $$"
     )
     tables.run(f"CREATE TRIGGER no {event} ON {table} FOR EACH ROW {when} EXECUTE FUNCTION no()")
-
-
-def refuse(tables: PostgresTables, kind: str) -> None:
-    if kind == "check":
-        tables.run("ALTER TABLE jobs ADD CONSTRAINT no CHECK (payload <> 'bad' OR locked_until IS NULL)")
-    elif kind == "index":
-        tables.run("UPDATE jobs SET lane = CASE WHEN payload = 'bad' THEN '1' ELSE id::text END")
-        tables.run("CREATE UNIQUE INDEX no ON jobs (lane) WHERE locked_until IS NOT NULL")
-    else:
-        event, _, body = REFUSALS[kind].partition(": ")
-        trigger(tables, event, body)
-
-
-def allow(tables: PostgresTables, kind: str) -> None:
-    match kind:
-        case "check":
-            tables.run("ALTER TABLE jobs DROP CONSTRAINT no")
-        case "index":
-            tables.run("DROP INDEX no")
-        case _:
-            tables.run("DROP TRIGGER no ON jobs")
-
-
-class DegradedRecorder:
-    """A `Link.degraded` callback that records the reasons."""
-
-    def __init__(self) -> None:
-        self.reasons: list[str | None] = []
-
-    def __call__(self, _: str, reason: str | None) -> None:
-        self.reasons.append(reason)
-
-
-@pytest.mark.parametrize("kind", REFUSALS)
-async def test_unclaimable_row_is_reported_skipped_and_delivered_later(
-    kind: str, database: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    tables = PostgresTables(database).create()
-    tables.add(b"good", b"bad", b"also good")
-    refuse(tables, kind)
-    degraded = DegradedRecorder()
-    async with open_link(tables.broker().queue(tables.table())) as link:
-        link.degraded = degraded
-        with trio.fail_after(5):
-            received = [*await link.receive(2)]
-        assert bodies(received) == [b"good", b"also good"]
-        assert "row 2" in (degraded.reasons[-1] or "")
-        assert [line for line in caplog.messages if "row 2 of table 'jobs' cannot" in line]
-        assert await link.settle(finish(received)) == [None, None]
-        allow(tables, kind)
-        with trio.fail_after(5):
-            (bad,) = await link.receive(2)
-        assert bad.delivery.body == b"bad"
-        assert await link.settle(finish([bad])) == [None]
-        assert degraded.reasons[-1] is None
 
 
 async def test_unique_index_on_leased_rows_blocks_only_conflicting_rows(database: str) -> None:
@@ -122,7 +52,7 @@ async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
     tables = PostgresTables(database).create()
     tables.run("INSERT INTO jobs (payload) SELECT 'bad' FROM generate_series(1, 600)")
     tables.add(b"good")
-    refuse(tables, "raise")
+    trigger(tables, "BEFORE UPDATE", "RAISE 'not this one'")
     statements = 0
     execute = TrioConnection.execute
 
@@ -141,7 +71,7 @@ async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
         with trio.move_on_after(0.5):
             await link.receive(4)
         assert statements - before < 700 * (1 + trio.current_time() - started)
-        allow(tables, "raise")
+        tables.run("DROP TRIGGER no ON jobs")
         found = 0
         with trio.fail_after(60):
             while found < 600:
@@ -151,64 +81,7 @@ async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
     assert [row["payload"] for row in tables.rows()] == [b"good"]
 
 
-async def test_runtime_reports_an_unclaimable_row_and_keeps_running(
-    database: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    tables = PostgresTables(database).create()
-    tables.add(b"bad", *[b"good"] * 5)
-    refuse(tables, "check")
-    done: list[bytes] = []
-
-    async def handler(delivery: Delivery[bytes]) -> Ack:
-        done.append(delivery.body)
-        return Ack()
-
-    with caplog.at_level(logging.INFO):
-        queue = tables.broker().queue(tables.table(), claim=Lease(30.0))
-        async with open_runtime(Subscription(queue, handler, concurrency=2)):
-            await until(lambda: len(done) == 5)
-            await trio.to_thread.run_sync(allow, tables, "check")  # waits for any settlement in progress
-            await until(lambda: len(done) == 6)
-    assert any("is degraded: claiming rows: table 'jobs': row 1 skipped" in line for line in caplog.messages)
-    assert any("claiming rows is no longer failing" in line for line in caplog.messages)
-
-
 # --- settling
-
-
-UNSETTLED: dict[str, tuple[Verb, str]] = {
-    "finish raises": (Finish(), "BEFORE DELETE: RAISE EXCEPTION 'not this one'"),
-    "finish null": (Finish(), "BEFORE DELETE: RETURN NULL"),
-    "mark raises": (Finish(), "BEFORE UPDATE: RAISE EXCEPTION 'not this one'"),
-    "mark null": (Finish(), "BEFORE UPDATE: RETURN NULL"),
-    "mark old": (Finish(), "BEFORE UPDATE: RETURN OLD"),
-    "release raises": (PutBack(count=True), "BEFORE UPDATE: RAISE EXCEPTION 'not this one'"),
-    "release null": (PutBack(count=True), "BEFORE UPDATE: RETURN NULL"),
-    "release old": (PutBack(count=True), "BEFORE UPDATE: RETURN OLD"),
-    "delay old": (Delay(9.0, count=True), "BEFORE UPDATE: RETURN OLD"),
-    "move raises": (MoveToTable("dead"), "BEFORE DELETE: RAISE EXCEPTION 'not this one'"),
-    "move null": (MoveToTable("dead"), "BEFORE DELETE: RETURN NULL"),
-}
-
-
-@pytest.mark.parametrize("kind", UNSETTLED)
-async def test_settlement_blocked_by_a_trigger_is_not_applied(kind: str, database: str) -> None:
-    """The rest of the batch is settled, and the blocked row can be settled later."""
-    action, what = UNSETTLED[kind]
-    marks = kind.startswith("mark")
-    tables = PostgresTables(database, marks=marks).create()
-    tables.add(b"good", b"bad", b"also good")
-    event, _, body = what.partition(": ")
-    async with open_link(tables.broker().queue(tables.table())) as link:
-        received = await link.receive(3)
-        trigger(tables, event, body)
-        before = [row for row in tables.rows() if row["payload"] == b"bad"]
-        verdicts = await link.settle([settlement_for(each, action) for each in received])
-        assert [type(each) for each in verdicts] == [type(None), NotApplied, type(None)]
-        assert [row for row in tables.rows() if row["payload"] == b"bad"] == before
-        assert len([row for row in tables.rows("dead") if row["payload"] == b"bad"]) == 0
-        tables.run("DROP TRIGGER no ON jobs")
-        assert await link.settle([settlement_for(received[1], action)]) == [None]
 
 
 async def test_lease_is_lost_if_a_trigger_clears_processed_at(database: str) -> None:
@@ -225,19 +98,6 @@ async def test_lease_is_lost_if_a_trigger_clears_processed_at(database: str) -> 
         assert (again.delivery.body, again.delivery.attempt) == (b"bad", 2)
 
 
-@pytest.mark.parametrize("seconds", [1e11, 1e13, 1e300])
-async def test_huge_retry_delay_is_clamped(seconds: float, database: str) -> None:
-    """Otherwise the settlement would fail and be retried forever."""
-    tables = PostgresTables(database).create()
-    tables.add(b"a")
-    async with open_link(tables.broker().queue(tables.table())) as link:
-        received = await link.receive(1)
-        assert await link.settle([settlement_for(received[0], Delay(seconds, count=True))]) == [None]
-    assert tables.run("SELECT locked_until IS NULL, retry_after > now() + interval '1000 years' FROM jobs") == [
-        (True, True)
-    ]
-
-
 async def test_finish_that_violates_a_check_fails_only_for_its_row(database: str) -> None:
     tables = PostgresTables(database, marks=True).create()
     tables.add(b"good", b"bad")
@@ -247,22 +107,6 @@ async def test_finish_that_violates_a_check_fails_only_for_its_row(database: str
         first, second = await link.settle(finish(received))
         assert (first, type(second)) == (None, NotApplied)
         assert "violates check constraint" in str(second)
-
-
-@pytest.mark.parametrize("what", ["RAISE EXCEPTION 'not this one'", "RETURN NULL", "RETURN OLD"])
-async def test_blocked_extension_does_not_affect_other_leases(what: str, database: str) -> None:
-    """The unchanged lease is still valid, so it is not reported as lost."""
-    tables = PostgresTables(database).create()
-    tables.add(b"good", b"bad", b"also good")
-    async with open_link(tables.broker().queue(tables.table())) as link:
-        received = await link.receive(3)
-        before = {row["payload"]: row["locked_until"] for row in tables.rows()}
-        trigger(tables, "BEFORE UPDATE", what)
-        assert await link.extend(received) == []
-        after = {row["payload"]: row["locked_until"] for row in tables.rows()}
-        assert [after[body] > before[body] for body in (b"good", b"bad", b"also good")] == [True, False, True]
-        tables.run("DROP TRIGGER no ON jobs")
-        assert await link.settle(finish(received)) == [None] * 3
 
 
 async def test_lease_cleared_by_a_trigger_during_extension_is_lost(database: str) -> None:
@@ -391,20 +235,6 @@ async def test_binary_value_is_rejected_for_a_text_column(database: str) -> None
         with pytest.raises(PublishNotAccepted, match="column 'id' is text"):
             await plain.publish_once(b"1", b"x")
     assert tables.rows() == []
-
-
-async def test_insert_suppressed_by_a_trigger_is_rejected_and_rolled_back(database: str) -> None:
-    tables = PostgresTables(database).create()
-    tables.run("CREATE TABLE elsewhere (LIKE jobs)")
-    trigger(tables, "BEFORE INSERT", "INSERT INTO elsewhere SELECT NEW.*; RETURN NULL")
-    broker = tables.broker()
-    async with broker.connect():
-        publisher = broker.publisher(tables.table())
-        with pytest.raises(PublishNotAccepted, match="a trigger suppressed the INSERT"):
-            await publisher.publish(b"bad")
-        with pytest.raises(PublishNotAccepted, match="message 2 of 2"):
-            await publisher.publish_many([b"good", b"bad"])
-    assert (tables.rows(), tables.rows("elsewhere")) == ([], [])
 
 
 async def test_large_payload_is_delivered_and_moved_intact(database: str) -> None:

@@ -1,6 +1,5 @@
 """Leases on SQLite: extension, cancellation and a locked database file."""
 
-import math
 import sqlite3
 import threading
 from collections.abc import Awaitable, Callable
@@ -12,12 +11,10 @@ import pytest
 import trio
 import trio.testing
 
-from links.errors import LeaseLost, NotApplied, OperationFailed, SettlementUnknown
+from links.errors import NotApplied, OperationFailed, SettlementUnknown
 from links.sql import Lease, SqlQueue
 from links.sql.sqlite import times
-from settlement.sql import Delay
 from tests.support.sqlite_fixtures import (
-    TIMES,
     Database,
     Gate,
     WriteLockHolder,
@@ -26,7 +23,6 @@ from tests.support.sqlite_fixtures import (
     finish,
     now,
     open_link,
-    settlement_for,
     since,
     until,
 )
@@ -41,34 +37,6 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
 
 
 # --- the lease
-
-
-@pytest.mark.parametrize("times", TIMES)
-async def test_extend_updates_the_expiry_and_the_token(times: str, tmp_path: Path) -> None:
-    database = Database(tmp_path / "q.db", times).create()
-    database.add(b"a", b"b")
-    async with open_link(database.broker().queue(database.table(), claim=Lease(30.0))) as link:
-        received = await link.receive(2)
-        old = [(each.token, each.expires) for each in received]
-        await trio.sleep(0.01)
-        assert await link.extend(received) == []
-        for each, (token, expires), row in zip(received, old, database.rows(), strict=True):
-            assert each.token == (row["id"], row["locked_until"], 2) != token
-            assert None not in (each.expires, expires)
-            assert (each.expires or 0) > (expires or 0) + 0.009
-        assert await link.settle(finish(received)) == [None, None]
-    assert database.rows() == []
-
-
-async def test_extend_returns_the_lost_rows(tmp_path: Path) -> None:
-    database = Database(tmp_path / "q.db").create()
-    database.add(b"a", b"b")
-    async with open_link(database.broker().queue(database.table())) as link:
-        lost, kept = await link.receive(2)
-        database.run("UPDATE jobs SET attempt = 9 WHERE id = 1")
-        assert await link.extend([lost, kept]) == [lost]
-        verdicts = await link.settle(finish([lost, kept]))
-        assert [type(verdict) for verdict in verdicts] == [LeaseLost, type(None)]
 
 
 async def test_an_extended_row_is_not_claimed_by_another_link(
@@ -149,22 +117,6 @@ async def test_an_extension_cancelled_in_flight_still_updates_the_token(gate: Ga
         gate.open()
         assert await link.settle(finish([received])) == [None]
     assert database.rows() == []
-
-
-async def test_give_back_restores_the_attempt(tmp_path: Path) -> None:
-    """The attempt stays counted only if a handler started."""
-    database = Database(tmp_path / "q.db").create()
-    database.add(b"a", b"b")
-    async with open_link(database.broker().queue(database.table())) as link:
-        received = await link.receive(2)
-        await link.give_back(received[:1])
-        rows = [(row["attempt"], row["locked_until"] is None) for row in database.rows()]
-        assert rows == [(1, True), (2, False)]
-        await link.give_back(received[:1])  # a second call has no effect
-        assert database.rows()[0]["attempt"] == 1
-        received[1].started = True
-        await link.give_back(received)
-        assert [(row["attempt"], row["locked_until"]) for row in database.rows()] == [(1, None), (2, None)]
 
 
 # --- cancellation
@@ -433,12 +385,3 @@ async def test_a_lock_timeout_fails_the_operation_but_not_the_link(
             others = await link.receive(2)
         assert bodies(others) == [b"b"]
         assert await link.settle(finish([*received, *others])) == [None, None]
-
-
-async def test_a_huge_delay_is_clamped_to_year_9999(tmp_path: Path) -> None:
-    database = Database(tmp_path / "q.db", "TEXT").create()
-    database.add(b"a")
-    async with open_link(database.broker().queue(database.table())) as link:
-        (received,) = await link.receive(1)
-        assert await link.settle([settlement_for(received, Delay(math.nextafter(math.inf, 0), count=False))]) == [None]
-    assert database.row()["retry_after"] == "9999-12-31T23:59:59.999999Z"

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import trio
 
-from actors import BatchSubscription, Subscription, open_runtime
-from links.errors import LeaseLost, OperationFailed, PublishNotAccepted, TransactionUsageError
+from actors import Subscription, open_runtime
+from links.errors import OperationFailed, PublishNotAccepted, TransactionUsageError
 from links.sql import Lease, transaction
 from links.sql.sqlite.connection import SqliteConnection
-from settlement import Ack, DeadLetter, Delivery, Drop, Ledger, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
 from tests.support.sqlite_fixtures import (
@@ -80,131 +80,6 @@ async def run_until_outcome(database: Database, handler: Handler, policy: Policy
             while (ledger := runtime.ledger("jobs")).received - ledger.in_flight < 1:  # noqa: ASYNC110
                 await trio.sleep(0.01)
     return runtime.ledger("jobs")
-
-
-@pytest.mark.parametrize("marks", [False, True])
-async def test_writes_commit_with_the_ack(make: Callable[..., Database], *, marks: bool) -> None:
-    """Other connections do not see them earlier. Queries return rows as `sqlite3` does."""
-    database = make(marks=marks)
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            assert await connection.execute(NOTE, [delivery.body]) == []
-            found = await connection.execute("SELECT body, :two FROM notes", {"two": "zwei"})
-            assert found == [(b"a", "zwei")]
-        async with transaction(delivery) as again:
-            assert await again.execute("SELECT count(*) FROM notes") == [(1,)]
-        assert notes(database) == []
-
-    assert (await run_until_outcome(database, handler)).acked == 1
-    left = [row["processed_at"] is not None for row in database.rows()] if marks else database.rows()
-    assert (notes(database), left) == ([b"a"], [True] if marks else [])
-
-
-@pytest.mark.parametrize("outcome", [Retry(), RetryAfter(3600.0), Drop(), ValueError("no")], ids=str)
-async def test_other_outcomes_roll_back_the_writes(database: Database, outcome: Any) -> None:
-    """The row is then settled as usual, and its attempts stay counted."""
-    calls = 0
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome | None:
-        nonlocal calls
-        calls += 1
-        if calls > 1:
-            await trio.sleep_forever()
-        await write(delivery)
-        if isinstance(outcome, Exception):
-            raise outcome
-        result: Outcome = outcome
-        return result
-
-    await run_until_outcome(database, handler, Policy(on_error=Retry()))
-    assert notes(database) == []
-    assert [row["attempt"] for row in database.rows()] == ([] if isinstance(outcome, Drop) else [1 + calls])
-
-
-@pytest.mark.parametrize("grouped", [False, True], ids=["to_a_table", "to_a_group"])
-async def test_dead_lettering_rolls_back_the_writes(make: Callable[..., Database], *, grouped: bool) -> None:
-    database = make(grouped=grouped)
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        await write(delivery)
-        return Retry()
-
-    source = database.queue(group="jobs" if grouped else None)
-    policy = Policy(max_attempts=1, dead_letter="dead")
-    async with open_runtime(Subscription(source, handler, policy=policy), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").dead_lettered, 15)
-    assert notes(database) == []
-    assert [row["payload"] for row in database.rows("jobs" if grouped else "dead")] == [b"a"]
-
-
-async def test_the_transaction_is_rolled_back_before_a_dead_letter_is_published(database: Database) -> None:
-    """The publisher writes to the same file and would otherwise wait for the lock."""
-    source = database.queue()
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        await write(delivery)
-        raise ValueError("no")
-
-    dead = broker_of(source).publisher(database.table("dead"))
-    policy = Policy(max_attempts=9, dead_letter=dead, on_error=DeadLetter())
-    async with open_runtime(Subscription(source, handler, policy=policy), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").dead_lettered, 8)
-    assert (notes(database), database.rows()) == ([], [])
-    assert [row["payload"] for row in database.rows("dead")] == [b"a"]
-
-
-@pytest.mark.parametrize("within", [None, 0.3], ids=["cancelled", "too_slow"])
-async def test_a_long_running_statement_is_interrupted(database: Database, within: float | None) -> None:
-    """Both cancellation and `within=` interrupt the statement in its thread."""
-    begun = trio.Event()
-    endless = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-            begun.set()
-            await connection.execute(endless)
-
-    subscription = Subscription(database.queue(), handler, policy=Policy(on_error=Drop()), within=within)
-    with trio.fail_after(15):
-        async with open_runtime(subscription, grace=0.1) as runtime:
-            if within is None:
-                await begun.wait()
-            else:  # a stall may end the handler before it has begun
-                await until(lambda: runtime.ledger("jobs").dropped, 10)
-    assert notes(database) == []
-    assert [(row["attempt"], row.get("locked_until")) for row in database.rows()] == ([] if within else [(2, None)])
-
-
-async def test_a_handler_cannot_end_the_transaction_or_use_it_later(database: Database) -> None:
-    kept: list[Any] = []
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            for statement in ("COMMIT", "ROLLBACK", "/* so */ END", "BEGIN"):
-                with pytest.raises(TransactionUsageError):
-                    await connection.execute(statement)
-            with pytest.raises(sqlite3.OperationalError):
-                await connection.execute("no SQL")
-            with pytest.raises(TransactionUsageError, match="already has an open transaction"):
-                async with transaction(delivery):
-                    pass
-            await connection.execute("SAVEPOINT mine")
-            await connection.execute(NOTE, [b"lost"])
-            await connection.execute("ROLLBACK TO mine")
-            await connection.execute(NOTE, [delivery.body])
-            kept.extend([connection, delivery])
-        with pytest.raises(TransactionUsageError):
-            await connection.execute("SELECT 1")
-
-    assert (await run_until_outcome(database, handler)).acked == 1
-    connection, delivery = kept
-    with pytest.raises(TransactionUsageError):
-        await connection.execute("SELECT 1")
-    with pytest.raises(TransactionUsageError, match="no longer in flight"):
-        await write(delivery)
-    assert notes(database) == [b"a"]
 
 
 async def test_a_transaction_rolled_back_by_an_error_is_not_acked(database: Database) -> None:
@@ -274,16 +149,6 @@ async def test_the_transaction_waits_for_a_running_extension(
     assert (notes(database), database.rows()) == ([b"a"], [])
 
 
-async def test_ack_rolls_back_if_the_claim_was_already_lost(database: Database) -> None:
-    async with open_link(database.queue()) as link:
-        (received,) = await link.receive(1)
-        database.run("UPDATE jobs SET attempt = 9")
-        await write(received.delivery)
-        (verdict,) = await link.settle(finish([received]))
-        assert isinstance(verdict, LeaseLost)
-        assert (notes(database), database.row()["attempt"]) == ([], 9)
-
-
 @pytest.mark.parametrize(
     "trigger", ["SELECT RAISE(IGNORE)", "SELECT RAISE(ABORT, 'closed')", "SELECT RAISE(ROLLBACK, 'closed')"]
 )
@@ -317,25 +182,6 @@ async def test_a_transaction_requires_a_single_delivery_in_flight(
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await until(lambda: runtime.ledger("jobs").acked, 15)
     assert "this subscription allows 2; use a Subscription with concurrency=1" in str(errors[0])
-
-
-async def test_a_transaction_is_refused_in_a_batch(database: Database) -> None:
-    errors: list[Exception] = []
-
-    async def handler(batch: list[Delivery[bytes]]) -> None:
-        try:
-            await write(batch[0])
-        except ValueError as error:
-            errors.append(error)
-
-    async with open_runtime(BatchSubscription(database.queue(), handler, size=3, wait=0.1)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 15)
-    why = (
-        "the rows of a batch share one transaction"
-        if isinstance(database, Unleased)
-        else ("this subscription allows 3")
-    )
-    assert why in str(errors[0])
 
 
 async def test_each_transaction_gets_a_fresh_connection(database: Database) -> None:

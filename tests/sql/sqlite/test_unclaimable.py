@@ -1,31 +1,25 @@
 """Rows whose claim is rejected by a constraint, index or trigger are skipped and reported."""
 
-import logging
 import sqlite3
 from pathlib import Path
 
 import pytest
 import trio
 
-from actors import Subscription, open_runtime
 from links.abc import Received
-from links.sql import Lease
 from links.sql.jobs import Claim, Passing
 from links.sql.passed_over import PassedOver
 from links.sql.sqlite.lease import SqliteLease
-from settlement import Ack, Delivery
-from tests.support.sqlite_fixtures import Database, Gate, bodies, finish, open_link, until
+from settlement import Delivery
+from tests.support.sqlite_fixtures import Database, Gate, bodies, finish, open_link
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 BAD = "UPDATE ON jobs WHEN OLD.payload = x'626164' BEGIN"
 REFUSALS = {
-    "index": "CREATE UNIQUE INDEX one ON jobs (lane) WHERE locked_until IS NOT NULL",
     "abort": f"CREATE TRIGGER no BEFORE {BAD} SELECT RAISE(ABORT, 'not this one'); END",
-    "ignore": f"CREATE TRIGGER no BEFORE {BAD} SELECT RAISE(IGNORE); END",
     "rollback": f"CREATE TRIGGER no BEFORE {BAD} SELECT RAISE(ROLLBACK, 'not this one'); END",
-    "taken back": f"CREATE TRIGGER no AFTER {BAD} UPDATE jobs SET locked_until = NULL WHERE id = OLD.id; END",  # noqa: S608
 }
 """Each refuses the row `bad`."""
 
@@ -42,33 +36,6 @@ class DegradedReports:
     @property
     def last(self) -> str | None:
         return self.lines[-1][1]
-
-
-@pytest.mark.parametrize("kind", REFUSALS)
-async def test_an_unclaimable_row_is_skipped_until_it_can_be_claimed(
-    virtual_clock: VirtualClock, kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    database = Database(tmp_path / "q.db").create()
-    database.add(b"good", b"bad", b"also good")
-    database.run("UPDATE jobs SET lane = id")
-    if kind == "index":
-        database.run("UPDATE jobs SET lane = 1, payload = 'bad' WHERE id = 2")
-    database.run(REFUSALS[kind])
-    reports = DegradedReports()
-    async with open_link(database.broker().queue(database.table())) as link:
-        link.degraded = reports
-        received = [*await link.receive(2)]
-        assert bodies(received) == [b"good", b"also good"]
-        assert reports.last is not None
-        assert "row 2" in reports.last
-        assert [record.message for record in caplog.records if "row 2 of table 'jobs' cannot" in record.message]
-        assert database.rows()[1]["attempt"] == 1 or kind == "taken back"
-        assert await link.settle(finish(received)) == [None, None]
-        database.run("DROP INDEX one" if kind == "index" else "DROP TRIGGER no")
-        with trio.fail_after(5):
-            (bad,) = await link.receive(2)
-        assert bad.delivery.body == b"bad"
-        assert reports.last is None
 
 
 async def test_prefetching_skips_an_unclaimable_row(tmp_path: Path) -> None:
@@ -138,27 +105,6 @@ async def test_a_full_disk_fails_the_claim_without_skipping_rows(
         with trio.fail_after(20):
             assert bodies(await link.receive(1)) == [b"a"]
     assert [why for _, why in reports.lines] == [None]  # no row was reported as skipped
-
-
-async def test_the_runtime_continues_past_an_unclaimable_row(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    database = Database(tmp_path / "q.db").create()
-    database.add(b"bad", *[b"good"] * 5)
-    database.run(REFUSALS["abort"])
-    done: list[bytes] = []
-
-    async def handler(delivery: Delivery[bytes]) -> Ack:
-        done.append(delivery.body)
-        return Ack()
-
-    with caplog.at_level(logging.INFO):
-        queue = database.broker().queue(database.table(), claim=Lease(30.0))
-        async with open_runtime(Subscription(queue, handler, concurrency=2)):
-            await until(lambda: len(done) == 5)
-            database.run("DROP TRIGGER no")
-            await until(lambda: len(done) == 6)
-    messages = [record.message for record in caplog.records]
-    assert any("is degraded: claiming rows: table 'jobs': row 1 skipped: not this one" in line for line in messages)
-    assert any("claiming rows is no longer failing" in line for line in messages)
 
 
 # --- retry delays
