@@ -28,6 +28,12 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     shorten_retry_delays(monkeypatch)
 
 
+@pytest.fixture
+def _no_schema_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep attempt counts exact after DDL: a move that finds a stale schema can end an advisory claim."""
+    set_schema_check_interval(monkeypatch, 0.0)
+
+
 def create_backend(variant: str, request: pytest.FixtureRequest) -> Backend:
     return Backend.of(variant, 1, request).create()
 
@@ -68,6 +74,7 @@ async def test_retry_limit_applies_if_a_trigger_reverts_the_delay(variant: str, 
 
 
 @pytest.mark.parametrize("variant", [each for each in ON_MYSQL if "advisory" in str(each.id)])
+@pytest.mark.usefixtures("_no_schema_cache")
 async def test_row_is_skipped_while_a_trigger_reverts_its_attempt_count(
     variant: str, request: pytest.FixtureRequest
 ) -> None:
@@ -261,6 +268,7 @@ async def test_ack_blocked_by_a_foreign_key_is_retried(variant: str, request: py
 
 
 @each_variant
+@pytest.mark.usefixtures("_no_schema_cache")
 async def test_row_waits_while_a_check_constraint_rejects_its_next_attempt(
     variant: str, request: pytest.FixtureRequest
 ) -> None:
