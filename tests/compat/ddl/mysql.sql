@@ -1,0 +1,120 @@
+-- minimal
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- row mode
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `lease` DATETIME(6) NULL
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `lease` DATETIME(6) NULL
+) ENGINE=InnoDB;
+
+-- every role except group
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `priority` INT NOT NULL DEFAULT 0,
+    `retry_after` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `processed_at` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `payload` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`processed_at`, `priority`, `retry_after`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `priority` INT NOT NULL DEFAULT 0,
+    `retry_after` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `processed_at` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `payload` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- groups
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `queue` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `body` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`queue`, `due`, `id`)
+) ENGINE=InnoDB;
+
+-- FIFO with leases
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `queue` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `priority` INT NOT NULL DEFAULT 0,
+    `retry_after` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `processed_at` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `payload` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`queue`, `processed_at`, `priority`, `retry_after`, `id`),
+    INDEX `jobs_in_work` (`queue`, `locked_until`)
+) ENGINE=InnoDB;
+
+-- FIFO with row locks
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `queue` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`queue`, `id`)
+) ENGINE=InnoDB;
+
+-- quoted names
+CREATE TABLE IF NOT EXISTS `main`.`My jobs` (
+    `select` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `when%` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `b"o``dy` LONGBLOB NOT NULL,
+    INDEX `My jobs_due` (`when%`, `select`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `main`.`dead_My jobs` (
+    `select` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `when%` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `b"o``dy` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- long name
+CREATE TABLE IF NOT EXISTS `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `queue` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `lease` DATETIME(6) NULL,
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due` (`queue`, `id`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work` (`queue`, `lease`)
+) ENGINE=InnoDB;
+
+-- minimal outbox
+CREATE TABLE IF NOT EXISTS `outbox` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `name` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `sent_at` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `payload` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- outbox with every role and a quoted name
+CREATE TABLE IF NOT EXISTS `main`.`My outbox` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `name` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `sent_at` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `processed_at` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `payload` LONGBLOB NOT NULL,
+    INDEX `My outbox_waiting` (`processed_at`, `id`)
+) ENGINE=InnoDB;

@@ -1,0 +1,120 @@
+-- minimal
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    body BLOB NOT NULL
+);
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    body BLOB NOT NULL
+);
+
+-- row mode
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    lease REAL
+);
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    lease REAL
+);
+
+-- every role except group
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    priority INTEGER NOT NULL DEFAULT 0,
+    retry_after REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    processed_at REAL,
+    partition_key TEXT,
+    headers TEXT,
+    payload BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (priority, retry_after, id) WHERE processed_at IS NULL;
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    priority INTEGER NOT NULL DEFAULT 0,
+    retry_after REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    processed_at REAL,
+    partition_key TEXT,
+    headers TEXT,
+    payload BLOB NOT NULL
+);
+
+-- groups
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue TEXT NOT NULL,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (queue, due, id);
+
+-- FIFO with leases
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue TEXT NOT NULL,
+    priority INTEGER NOT NULL DEFAULT 0,
+    retry_after REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    processed_at REAL,
+    partition_key TEXT,
+    headers TEXT,
+    payload BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (queue, priority, retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX IF NOT EXISTS jobs_in_work ON jobs (queue) WHERE locked_until IS NOT NULL;
+
+-- FIFO with row locks
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue TEXT NOT NULL,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (queue, id);
+
+-- quoted names
+CREATE TABLE IF NOT EXISTS main."My jobs" (
+    "select" INTEGER PRIMARY KEY AUTOINCREMENT,
+    "when%" REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    "b""o`dy" BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS main."My jobs_due" ON "My jobs" ("when%", "select");
+CREATE TABLE IF NOT EXISTS main."dead_My jobs" (
+    "select" INTEGER PRIMARY KEY AUTOINCREMENT,
+    "when%" REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    "b""o`dy" BLOB NOT NULL
+);
+
+-- long name
+CREATE TABLE IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue TEXT NOT NULL,
+    lease REAL
+);
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue, id);
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue) WHERE lease IS NOT NULL;
+
+-- minimal outbox
+CREATE TABLE IF NOT EXISTS outbox (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    name TEXT NOT NULL,
+    sent_at REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    payload BLOB NOT NULL
+);
+
+-- outbox with every role and a quoted name
+CREATE TABLE IF NOT EXISTS main."My outbox" (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    name TEXT NOT NULL,
+    sent_at REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    processed_at REAL,
+    partition_key TEXT,
+    headers TEXT,
+    payload BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS main."My outbox_waiting" ON "My outbox" (id) WHERE processed_at IS NULL;

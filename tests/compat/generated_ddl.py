@@ -1,0 +1,46 @@
+"""Print what `Table.ddl` and `Outbox.ddl` generate for several table shapes, without their comments.
+
+PYTHONPATH=. python tests/compat/generated_ddl.py DIALECT > tests/compat/ddl/DIALECT.sql
+"""
+
+import sys
+
+from links.sql import Outbox, OutboxTable, SqlBroker, Table
+
+
+def columns(*roles: str) -> dict[str, str]:
+    return {role: role for role in roles}
+
+
+_OPTIONAL = ("headers", "partition_key", "processed_at")
+_QUEUE = columns("id", "payload", "priority", "retry_after", "attempt", "locked_until", *_OPTIONAL)
+_OUTBOX = columns("id", "name", "payload", "sent_at")
+TABLES = {
+    "minimal": Table("jobs", id="id", payload="body"),
+    "row mode": Table("jobs", id="id", locked_until="lease"),
+    "every role except group": Table("jobs", **_QUEUE),
+    "groups": Table("jobs", id="id", payload="body", group="queue", retry_after="due", attempt="attempt"),
+    "FIFO with leases": Table("jobs", **_QUEUE, group="queue", fifo=True),
+    "FIFO with row locks": Table("jobs", id="id", payload="body", group="queue", fifo=True),
+    "quoted names": Table("main.My jobs", id="select", payload='b"o`dy', retry_after="when%"),
+    "long name": Table("j" * 58, id="id", group="queue", locked_until="lease", fifo=True),
+}
+OUTBOXES = {
+    "minimal outbox": OutboxTable("outbox", **_OUTBOX),
+    "outbox with every role and a quoted name": OutboxTable("main.My outbox", **_OUTBOX, **columns(*_OPTIONAL)),
+}
+
+
+def generate(dialect: str) -> str:
+    broker = SqlBroker("sqlite:///db" if dialect == "sqlite" else f"{dialect}://user@localhost/db")
+    scripts = {shape: table.ddl(dialect) for shape, table in TABLES.items()}
+    scripts |= {shape: Outbox(table, broker).ddl() for shape, table in OUTBOXES.items()}
+    lines = []
+    for shape, script in scripts.items():
+        code = (line.partition("--")[0].rstrip() for line in script.splitlines())
+        lines += [f"-- {shape}", *filter(None, code), ""]
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(generate(sys.argv[1]))
