@@ -24,7 +24,6 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.sql import AdvisoryLock, Lease, SqlQueue
-from links.sql.postgres import writer as postgres_writer
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 from tests.support.mysql_tables import MysqlTables
@@ -153,12 +152,6 @@ class Child:
         return [line[1] for line in self.events_of("ledger")]
 
     @property
-    def seconds(self) -> float:
-        """The CPU time that the process has used."""
-        fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    @property
     def errors(self) -> str:
         """The process's log, at level WARNING and above."""
         return self._errors.read_text()
@@ -177,8 +170,7 @@ async def consumer_process(folder: Path, *, ahead: float = 0.0, **options: Any) 
         folder: The directory for the log file.
         ahead: Seconds by which the process's wall clock is ahead.
         **options: `url` (a server) or `path` (a SQLite file), `lease` (see `queue_of`), `claimers` (the number of
-            runtimes, each with its own broker), `concurrency`, `poll`, and `reconnect` (seconds for which a lost
-            PostgreSQL connection is retried before the broker restarts).
+            runtimes, each with its own broker), `concurrency` and `poll`.
     """
     environment = dict(os.environ)
     if ahead and FAKETIME.exists():
@@ -216,5 +208,4 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING)
     if "ahead" in given:
         _set_clock(given["ahead"])
-    postgres_writer.RECONNECT = given.get("reconnect", postgres_writer.RECONNECT)
     trio.run(_main, given)

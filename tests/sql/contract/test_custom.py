@@ -17,7 +17,6 @@ from actors import Subscription, open_runtime
 from links.abc import Link
 from links.errors import LeaseLost, LinkRefused, NotApplied
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
-from links.sql.custom import check_custom, for_psycopg
 from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
 from settlement.policy import DeadLetter, Ending
 from settlement.sql import ClaimStrategy
@@ -29,23 +28,7 @@ from tests.support.sqlite_fixtures import order, until
 RETRY_LIMIT = Policy(max_attempts=9, dead_letter="nowhere")
 
 
-# --- parsing and validation
-
-
-@pytest.mark.sqlite
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("DELETE FROM t WHERE id = :id", "DELETE FROM t WHERE id = %(id)s"),
-        ("UPDATE t SET a = now()::date, b = :now", "UPDATE t SET a = now()::date, b = clock_timestamp()"),
-        ("SELECT ':id', \":id\", 10 % 3, :id::text -- :id", "SELECT ':id', \":id\", 10 %% 3, %(id)s::text -- :id"),
-        ("SELECT $$ :id $$, $a$ :b $$ $a$,  || :group", "SELECT $$ :id $$, $a$ :b $$ $a$,  || %(group)s"),
-        ("SELECT /* :id\n */ :attempt, :delay, :token", "SELECT /* :id\n */ %(attempt)s, %(delay)s, %(token)s"),
-    ],
-)
-def test_colons_in_strings_identifiers_comments_and_casts_are_not_parameters(text: str, expected: str) -> None:
-    assert check_custom({"ack": text}, RowLock(), Table("t", id="id")) == {"ack": text}
-    assert for_psycopg(text) == expected
+# --- validation
 
 
 @pytest.mark.sqlite

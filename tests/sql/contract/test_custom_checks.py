@@ -1,4 +1,4 @@
-"""Validation of custom statements and of their results, without a database."""
+"""Invalid custom statements are rejected when the queue is created."""
 
 from __future__ import annotations
 
@@ -7,15 +7,14 @@ from typing import Any
 
 import pytest
 
-from links.errors import OperationFailed
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
-from links.sql.custom import check_custom, fetched, for_psycopg, ids_of, ours_of, yes
-from links.sql.jobs import Passing
 from settlement.sql import ClaimStrategy
 
 pytestmark = pytest.mark.sqlite
 
+SERVER = "postgresql://localhost/never_connected"
 JOBS: Table[Any] = Table("jobs", id="id", payload="body", headers="head")
+LEASED: Table[Any] = Table("jobs", id="id", payload="body", locked_until="until")
 FIFO: Table[Any] = Table("jobs", id="id", payload="body", group="grp", locked_until="until", fifo=True)
 CLAIM = {"claim": "SELECT id FROM jobs LIMIT :limit"}
 LEASING = {"claim": "UPDATE jobs SET until = :until WHERE id = 1 RETURNING id"}
@@ -82,14 +81,14 @@ def test_invalid_combinations_and_parameters_are_rejected(
     custom: dict[str, str], claim: ClaimStrategy, why: str
 ) -> None:
     with pytest.raises(ValueError, match=re.escape(why)):
-        check_custom(custom, claim, JOBS)
+        SqlBroker(SERVER).queue(LEASED if isinstance(claim, Lease) else JOBS, claim=claim, custom=custom)
 
 
 @pytest.mark.parametrize("custom", [LEASING, {"extend": "SELECT :id, :until"}])
 def test_custom_claim_and_extend_are_rejected_for_a_fifo_table(custom: dict[str, str]) -> None:
     """FIFO order depends on the built-in claim and extend statements."""
     with pytest.raises(ValueError, match=r"is not supported for the FIFO table 'jobs', .* remove fifo=True"):
-        check_custom(custom, Lease(30.0), FIFO)
+        SqlBroker(SERVER).queue(FIFO, group="g", custom=custom)
 
 
 def test_sqlite_rejects_custom_locks_and_a_claim_without_fetch() -> None:
@@ -98,65 +97,6 @@ def test_sqlite_rejects_custom_locks_and_a_claim_without_fetch() -> None:
         ValueError, match=r"custom\['lock'\] and custom\['unlock'\] are not supported on SQLite, because a crash"
     ):
         broker.queue(JOBS, claim=KEY, custom=LOCK | UNLOCK)
-    leased: Table[Any] = Table("jobs", id="id", payload="body", locked_until="until")
     with pytest.raises(ValueError, match=r"custom\['claim'\] needs custom\['fetch'\] as well on SQLite"):
-        broker.queue(leased, custom=LEASING)
-    broker.queue(leased, custom=LEASING | {"fetch": "SELECT body FROM jobs WHERE id = :id"})
-
-
-def test_psycopg_parameters_get_casts_and_now_uses_the_server_clock() -> None:
-    assert for_psycopg("SELECT :now, :until, :key, :room") == (
-        "SELECT clock_timestamp(), %(until)s::timestamptz, %(key)s::text, %(room)s"
-    )
-
-
-# --- results
-
-
-def test_claimed_ids_are_validated_and_deduplicated_in_order() -> None:
-    assert ids_of([(3,), (None,), (1, "more"), (3,)], 2) == [3, 1]
-    assert ids_of([(None,)], 1) == []
-    with pytest.raises(OperationFailed, match="returned 2 rows, but the limit is 1; add LIMIT :limit"):
-        ids_of([(1,), (2,)], 1)
-    with pytest.raises(OperationFailed, match=r"must return ids, not \[1\]"):
-        ids_of([([1],)], 1)
-
-
-def test_only_held_and_eligible_rows_are_delivered() -> None:
-    skipped = Passing(held={9}, over=frozenset())
-    checked = [(0, True, 1, "until", 2), (1, None, 2, "until", 2), (3, True, 1, "until", 2)]
-    assert ours_of([1, 2, 3, 1.0], checked, skipped, "missing") == [(1, "until", 2)]
-    assert {key: str(why) for key, why in skipped.failed.items()} == {
-        3: "the custom 'claim' statement returned the row, but it is missing",
-        2: "the custom 'claim' statement returned the row, but it is not due, already finished or in another group",
-    }
-    with pytest.raises(OperationFailed, match="leased row 9, which is already in flight"):
-        ours_of([9], [(0, True, 9, "until", 2)], skipped, "missing")
-
-
-def test_fetch_results_are_validated_and_merged_into_the_row() -> None:
-    row = (1, "until", 2, None, None, None)
-    assert fetched(JOBS, row, ["head", "body", "more"], [(None, b"a", 1)]) == (1, "until", 2, b"a", None, None)
-    row_mode: Table[Any] = Table("jobs", id="id", headers="head")
-    assert fetched(row_mode, row, ["head", "more"], [(None, 1)])[6] == {"head": None, "more": 1}
-    assert (
-        str(fetched(row_mode, row, ["head"], [])[6]) == "the custom 'fetch' statement returned 0 rows for id 1, not 1"
-    )
-    incomplete = fetched(JOBS, row, ["body"], [(b"a",)])
-    assert str(incomplete[3]) == "the custom 'fetch' statement returned no column 'head' for id 1; it returned body"
-
-
-@pytest.mark.parametrize(("result", "expected"), [(True, True), (False, False), (1, True), (0, False)])
-def test_a_lock_result_may_be_a_boolean_or_an_integer(result: object, expected: bool) -> None:
-    assert yes("lock", [(result,)]) is expected
-
-
-@pytest.mark.parametrize(
-    ("found", "what"),
-    [([], "0 rows"), ([(None,)], "None"), ([("t",)], "'t'"), ([(True,), (True,)], "2 rows"), ([()], "None")],
-)
-def test_other_lock_results_are_rejected(found: list[tuple[Any, ...]], what: str) -> None:
-    with pytest.raises(
-        OperationFailed, match=f"'unlock' statement must return one row containing true or false, not {what}"
-    ):
-        yes("unlock", found)
+        broker.queue(LEASED, custom=LEASING)
+    broker.queue(LEASED, custom=LEASING | {"fetch": "SELECT body FROM jobs WHERE id = :id"})

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 import trio
 
@@ -13,8 +15,10 @@ from links.errors import LeaseLost
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import Finish
+from tests.faults.schedule import sized
 from tests.servers.mysql import KINDS
 from tests.support.fifo_tables import VARIANTS, FifoTable, linked, nothing, receive_from_any, some
+from tests.support.mysql_fixtures import connect
 from tests.support.sql_variants import shorten_retry_delays
 from tests.support.sqlite_fixtures import finish, order, settlement_for, until
 
@@ -332,3 +336,59 @@ def test_postgresql_supports_fifo_with_leases_and_row_locks(variant: str) -> Non
     lock = "lock" if variant == "lease" else None
     table: Table[bytes] = Table("jobs", id="id", payload="body", group="grp", locked_until=lock, fifo=True)
     assert SqlBroker("postgresql://h/d").queue(table, group="g", claim=STRATEGIES[variant]).limit(1) == 1
+
+
+# --- competing sessions
+
+
+@for_variants("lease", "row lock")
+async def test_a_head_locked_by_another_transaction_is_not_overtaken(fifo: FifoTable) -> None:
+    fifo.add(b"a", b"b")
+    with (connect if fifo.mysql else psycopg.connect)(fifo.url, autocommit=False) as other:
+        other.cursor().execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
+        async with linked(fifo.queue()) as link:
+            await nothing(link)
+            other.rollback()
+            assert (await some(link)).delivery.body == b"a"
+
+
+@for_variants()
+async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -> None:
+    """Despite random retries and delays, each row in flight is the head of its group."""
+    groups, count = tuple("abcd"), sized(fast=20, full=20, long=60)
+    for group in groups:
+        fifo.add(*[b"%d" % number for number in range(count)], group=group)
+    rng = random.Random(7)  # noqa: S311 -- not used for security
+    outcomes: list[Outcome] = [Ack(), Retry(), RetryAfter(0.02)]
+    working = dict.fromkeys(groups, 0)
+    violations: list[str] = []
+    calls = 0
+
+    async def handler(delivery: Delivery[bytes]) -> Outcome:
+        nonlocal calls
+        calls += 1
+        group = delivery.source
+        working[group] += 1
+        head = "SELECT id FROM jobs WHERE grp = ? ORDER BY prio, due, id LIMIT 1"
+        ((first,),) = await trio.to_thread.run_sync(fifo.run, head, group)
+        if working[group] != 1 or str(first) != delivery.id:
+            violations.append(f"{group}: {working[group]} in flight, {delivery.id} before {first}")
+        await trio.sleep(rng.random() * 0.004)
+        working[group] -= 1
+        return rng.choices(outcomes, [70, 15, 15])[0]
+
+    policy = Policy(on_error=Retry())
+    one, two = (
+        [Subscription(queue, handler, policy=policy) for queue in queues_of_one_broker(fifo, groups)] for _ in range(2)
+    )
+    async with open_runtime(*one), open_runtime(*two):
+        await until(lambda: not fifo.left(), 60)
+    assert violations == []
+    assert calls > len(groups) * count
+
+
+def queues_of_one_broker(fifo: FifoTable, groups: tuple[str, ...]) -> list[Any]:
+    first = fifo.queue(groups[0])
+    claim = Lease(30.0) if fifo.leased else RowLock()
+    broker: Any = first.broker
+    return [first, *[broker.queue(fifo.table(), group=group, claim=claim) for group in groups[1:]]]

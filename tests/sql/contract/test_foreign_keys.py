@@ -14,8 +14,7 @@ import trio
 from actors import connected
 from links.errors import LinkRefused, OperationFailed
 from links.memory import MemoryBroker
-from links.sql import RowLock, SqlBroker, SqlQueue, Table
-from links.sql.foreign_keys import ForeignKey, review
+from links.sql import RowLock, SqlBroker, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import attached, order, until
@@ -176,12 +175,6 @@ async def test_a_table_whose_finished_rows_are_deleted(
     assert ("notes'" in warning) == ("sqlite" in variant), "a server cascades, as the schema asks"
     with pytest.raises(LinkRefused, match=r"publishing a dead letter.*notes'.*processed_at="):
         await start(backend.queue(), Policy(max_attempts=1, dead_letter=MemoryBroker().publisher("dead")))
-
-
-def test_custom_statements_are_not_checked() -> None:
-    keys = [ForeignKey("notes", "CASCADE"), ForeignKey("tags", "RESTRICT")]
-    found = review(keys, Table("jobs", id="id"), MOVE, {"ack", "drop", "dead_letter"})
-    assert (found.refusal, found.warnings) == (None, [])
 
 
 @dialects

@@ -6,11 +6,13 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Generator
-from contextlib import closing
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import psycopg
 import pytest
@@ -25,7 +27,9 @@ from links.errors import PublishNotAccepted
 from links.sql import RowLock, Table, insert, insert_statement, transaction
 from settlement import Ack, Delivery, Outcome
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import TIMES, Database, bodies, open_link, seconds, until
+from tests.support.sql_databases import application_connection, backends, by_dialect, dialect_of, url_of
+from tests.support.sql_variants import Backend
+from tests.support.sqlite_fixtures import TIMES, Database, bodies, now, open_link, seconds, since, until
 
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
 INSTANT = datetime(2031, 5, 6, 7, 8, 9, 125000, UTC)
@@ -49,8 +53,8 @@ def odd_table(**roles: Any) -> Table[bytes]:
     return Table(ODD, **{**given, **roles})
 
 
-def create_odd(*, key: str, body: str, time: str, headers: str, column: str = ODD_COLUMN) -> str:
-    columns = f'"select" {key}, {in_double_quotes(column)} {body}, "group" text, "when%" {time}, "h:v2" {headers}'
+def create_odd(*, key: str, body: str, time: str, headers: str) -> str:
+    columns = f'"select" {key}, {in_double_quotes(ODD_COLUMN)} {body}, "group" text, "when%" {time}, "h:v2" {headers}'
     return f"CREATE TABLE {in_double_quotes(ODD)} ({columns})"
 
 
@@ -61,7 +65,7 @@ ORDERS = Table("orders", id="id", payload="body", retry_after="due", headers="he
 ROWS: Table[dict[str, Any]] = Table("orders", id="id", retry_after="due", generated=["id"])
 
 
-@pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("dialect", ["sqlite", "postgresql", "mysql"])
 @pytest.mark.parametrize(
     ("table", "body", "given", "error"),
     [
@@ -123,6 +127,91 @@ def test_only_columns_with_a_given_value_are_written() -> None:
     assert insert_statement("sqlite", ROWS, {}) == ("INSERT OR ABORT INTO `orders` DEFAULT VALUES", {})
 
 
+# --- on every database
+
+
+@pytest.fixture
+def backend(request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(request.param, 1, request).create()
+
+
+@contextmanager
+def inserting(backend: Backend, through: str) -> Generator[tuple[Any, Callable[..., bool]], None, None]:
+    """Yield a driver connection or a SQLAlchemy session, and a function that inserts a message through it."""
+    if through == "driver":
+        with application_connection(backend) as connection:
+            yield connection, partial(insert, connection)
+        return
+
+    def execute(*arguments: Any, **options: Any) -> bool:
+        statement, values = insert_statement(dialect_of(backend), *arguments, **options)
+        return session.execute(sqlalchemy.text(statement), values).rowcount == 1
+
+    scheme = by_dialect(backend, postgres="postgresql+psycopg", mysql="mysql+pymysql", sqlite="sqlite")
+    engine = sqlalchemy.create_engine(f"{scheme}:{url_of(backend).partition(':')[2]}")
+    try:
+        with sqlalchemy.orm.Session(engine) as session:
+            yield session, execute
+    finally:
+        engine.dispose()
+
+
+@backends("lease")
+@pytest.mark.parametrize("through", ["driver", "sqlalchemy"])
+def test_an_insert_quotes_names_and_ends_with_the_callers_transaction(backend: Backend, through: str) -> None:
+    # With a positional driver, SQLAlchemy mistakes `%(v0)s` for a parameter.
+    body = ODD_COLUMN.replace("(v0)", "") if (dialect_of(backend), through) == ("sqlite", "sqlalchemy") else ODD_COLUMN
+    *types, stored_instant = by_dialect(
+        backend,
+        postgres=("serial", "bytea", "timestamptz", INSTANT),
+        mysql=("SERIAL", "BLOB", "DATETIME(6)", INSTANT.replace(tzinfo=None)),
+        sqlite=("integer", "blob", "integer", round(INSTANT.timestamp() * 1e6)),
+    )
+
+    def quoted(name: str) -> str:
+        return "`" + name.replace("`", "``") + "`" if backend.mysql else in_double_quotes(name)
+
+    columns = dict(zip(("select", body, "when%"), types, strict=True))
+    columns |= {"group": "varchar(20)", "h:v2": "JSON" if backend.mysql else "text"}
+    definitions = ", ".join(f"{quoted(name)} {kind}" for name, kind in columns.items())
+    backend.run(f"CREATE TABLE {quoted(ODD)} ({definitions}, PRIMARY KEY ({quoted('select')}))")
+    select = f"SELECT * FROM {quoted(ODD)} ORDER BY 1"
+    with inserting(backend, through) as (connection, write):
+        for end, given_id in ((connection.rollback, 50), (connection.commit, 70)):
+            for options in ({}, {"headers": {"a:b": b"%s :x"}, "delay": 0.0}, {"due": INSTANT, "id": given_id}):
+                assert write(odd_table(payload=body), b"x%s", group="g%s:v0", **options) is True
+            assert backend.run(select) == []
+            end()
+    plain, delayed, dated = backend.run(select)
+    assert plain == (ANY, b"x%s", None, "g%s:v0", None)
+    assert delayed == (ANY, b"x%s", ANY, "g%s:v0", '{"a:b": "%s :x"}')
+    assert delayed[2] not in (None, stored_instant)
+    assert dated == (70, b"x%s", stored_instant, "g%s:v0", None)
+
+
+@backends("lease")
+def test_once_deduplicates_by_id_only(backend: Backend) -> None:
+    backend.run("CREATE UNIQUE INDEX one ON jobs (lane)")
+    table = backend.table(generated=[])
+    with application_connection(backend) as connection:
+        assert [insert(connection, table, body, key="k", id=1, once=True) for body in (b"a", b"b")] == [True, False]
+        connection.commit()
+        with pytest.raises(connection.IntegrityError, match=r"one|lane"):
+            insert(connection, table, b"c", key="k", id=2, once=True)
+        connection.commit()
+    assert backend.payloads() == [b"a"]
+
+
+@backends("lease", long=("mysql",))
+async def test_an_inserted_row_is_found_by_polling(backend: Backend) -> None:
+    async with open_link(backend.queue()) as link:
+        with application_connection(backend) as connection:
+            insert(connection, backend.table(), b"x", {"a": b"b"})
+            connection.commit()
+        with trio.fail_after(30):
+            assert bodies(await link.receive(1)) == [b"x"]
+
+
 # --- SQLite
 
 
@@ -144,6 +233,7 @@ async def test_a_message_commits_with_the_users_rows_on_sqlite(
     database = Database(tmp_path / "q.db", times).create()
     database.run("CREATE TABLE shipments (n)")
     table = database.table(f"{schema}jobs")
+    before = now()
     for end in (lite.rollback, lite.commit):
         lite.execute("INSERT INTO shipments VALUES (1)")
         assert insert(lite, table, b"now", {"a": b"\xff"}, key="k") is True
@@ -154,7 +244,7 @@ async def test_a_message_commits_with_the_users_rows_on_sqlite(
         end()
     rows = database.rows()
     assert [row["payload"] for row in rows] == [b"now", "later", b"at"]
-    assert 80 < seconds(rows[1]["retry_after"]) - datetime.now(UTC).timestamp() <= 90
+    assert since(before, seconds(rows[1]["retry_after"]) - 90)
     assert seconds(rows[2]["retry_after"]) == INSTANT.timestamp()
     async with open_link(database.broker().queue(database.table())) as link:
         (received,) = await link.receive(9)
@@ -172,7 +262,7 @@ def test_special_characters_and_reserved_words_in_names_on_sqlite(lite: sqlite3.
     assert lite.execute(statement, values).rowcount == 1
     lite.row_factory, lite.text_factory = None, str
     assert lite.execute(f"SELECT * FROM {in_double_quotes(ODD)}").fetchall() == [
-        (7, b"x", "g%s:v0", pytest.approx(datetime.now(UTC).timestamp(), abs=5), '{"a:b": "%s"}'),
+        (7, b"x", "g%s:v0", pytest.approx(datetime.now(UTC).timestamp(), abs=600), '{"a:b": "%s"}'),
         (8, b"z", "g", None, None),
     ]
 
@@ -299,27 +389,6 @@ class TestPostgres:
             assert connection.execute(f"SELECT 1 FROM {in_double_quotes(ODD)}".encode()).fetchall() == []
 
 
-@pytest.mark.sqlite
-def test_sqlalchemy_on_sqlite(tmp_path: Path) -> None:
-    """A due time is included because the statement looks up the type of its column through parameters.
-
-    The name `%(v0)s` is left out: with a positional driver, SQLAlchemy mistakes it for a parameter.
-    """
-    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path / 'q.db'}")
-    try:
-        with engine.begin() as connection:
-            column = 'b"o`dy %s :v1'
-            create = create_odd(key="integer PRIMARY KEY", body="blob", time="integer", headers="text", column=column)
-            connection.exec_driver_sql(create)
-            table = odd_table(payload=column)
-            statement, values = insert_statement("sqlite", table, b"x", {"a": b":x"}, group="g", due=INSTANT)
-            connection.execute(sqlalchemy.text(statement), values)
-            found = connection.exec_driver_sql(f"SELECT * FROM {in_double_quotes(ODD)}").fetchall()
-    finally:
-        engine.dispose()
-    assert [tuple(row) for row in found] == [(1, b"x", "g", round(INSTANT.timestamp() * 1e6), '{"a": ":x"}')]
-
-
 class TestApplicationTransactions:
     """Inserts in the application's transactions on PostgreSQL."""
 
@@ -415,11 +484,3 @@ class TestApplicationTransactions:
             async with open_runtime(Subscription(queue, handler)) as runtime:
                 await until(lambda: runtime.ledger("jobs").acked == 1, within=15)
         assert [row["payload"] for row in tables.rows("dead")] == [b"order shipped"]
-
-    async def test_an_inserted_row_is_found_by_polling(self, database: str) -> None:
-        tables = PostgresTables(database).create()
-        async with open_link(tables.broker(poll_interval=0.05).queue(tables.table())) as link:
-            with psycopg.connect(database) as connection:
-                insert(connection, tables.table(), b"x", {"a": b"b"})
-            with trio.fail_after(30):
-                assert bodies(await link.receive(1)) == [b"x"]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
 
 import attrs
+import psycopg
 import pytest
 import sqlalchemy
 import trio
@@ -137,13 +139,12 @@ async def test_record_accepts_an_asynchronous_connection(database: str) -> None:
     tables = RecordTables(database).create()
     outbox = tables.outbox()
     outbox.register("orders", FakePublisher())
-    from links.sql.postgres.trio_connection import TrioConnection  # noqa: PLC0415 -- AsyncConnection needs asyncio
 
-    connection = await TrioConnection.open(database)
-    try:
-        assert await outbox.record(connection, "orders", b"a") == 1
-    finally:
-        connection.finish()
+    async def record() -> None:
+        async with await psycopg.AsyncConnection.connect(database) as connection:
+            assert await outbox.record(connection, "orders", b"a") == 1
+
+    await trio.to_thread.run_sync(asyncio.run, record())
     assert tables.rows() == [(1, "orders", b"a", False)]
 
 

@@ -48,16 +48,15 @@ async def test_unprocessed_records_are_republished_in_order(tables: RecordTables
 
     outbox, to = tables.outbox(), FakePublisher()
     outbox.register("orders", to)
-    page, limits = outbox._records.page, list[int]()
 
-    def paged(names: Any, until: Any, after: int | None, limit: int) -> Any:
-        limits.append(limit)
-        return page(names, until, after, limit)
+    def change_payloads(message: OutgoingMessage) -> None:
+        if len(to.messages) in (0, 100):
+            tables.run(f"UPDATE outbox SET payload = 'after {len(to.messages)}'")  # noqa: S608 -- a number
 
-    outbox._records.page = paged  # type: ignore[method-assign]
+    to.fail = change_payloads
     async with outbox.broker.connect():
         assert await outbox.republish() == 249
-        assert limits == [100, 100, 100]  # only one page is in memory at a time
+        assert to.bodies[99:] == [b"99", *[b"after 0"] * 100, *[b"after 100"] * 49]  # read one page at a time
         assert to.ids == [*range(1, 7), *range(8, 251)]
         assert to.messages[0].key == "k"
         assert to.messages[0].headers["n"] == b"\xff"

@@ -193,14 +193,17 @@ async def test_an_unsuitable_table_is_refused_with_a_reason(tables: RecordTables
 @pytest.mark.parametrize("times", ["REAL", "INTEGER", "TEXT"])
 async def test_every_time_column_type_works_on_sqlite(tmp_path: Path, times: str) -> None:
     """An invalid time counts as past, so that no record waits forever."""
-    from links.sql.sqlite.times import DEFAULTS  # noqa: PLC0415
-
+    defaults = {
+        "REAL": "(julianday('now') * 86400.0 - 210866760000.0)",
+        "INTEGER": "(CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER) * 1000)",
+        "TEXT": "(strftime('%Y-%m-%dT%H:%M:%f000Z', 'now'))",
+    }
     path = tmp_path / "o.db"
     sqlite3.connect(path).close()
     tables = RecordTables(f"sqlite:///{path}")
     tables.run(
         f"CREATE TABLE outbox (id INTEGER PRIMARY KEY, name TEXT, payload BLOB, sent_at {times} DEFAULT "
-        f"{DEFAULTS[times]}, processed_at {times})"
+        f"{defaults[times]}, processed_at {times})"
     )
     outbox = tables.outbox(OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at"))
     to = FakePublisher()

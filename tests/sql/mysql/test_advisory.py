@@ -10,11 +10,10 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.abc import Link, Received, Verdict
-from links.errors import LeaseLost
 from links.sql import AdvisoryLock
 from links.sql.mysql import advisory
 from links.sql.mysql.session import Answer, MysqlSession
-from settlement import Ack, Delivery, RetryAfter
+from settlement import Ack, Delivery
 from settlement.policy import Ending
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
@@ -156,15 +155,3 @@ async def test_rows_are_claimed_again_if_the_connection_breaks_during_a_batch_cl
             while len(found) < 2:
                 found += bodies(await link.receive(2))
     assert sorted(found) == [b"a", b"b"]
-
-
-@pytest.mark.parametrize("outcome", [Ack(), RetryAfter(9)], ids=str)
-async def test_settling_a_deleted_row_reports_lease_lost(outcome: Ending, mysql_database: str) -> None:
-    tables = create_tables(mysql_database, "a", "b")
-    async with advisory_link(tables, limit=1) as link:
-        first = await receive_one(link)
-        tables.run("DELETE FROM jobs WHERE lane = 'a'")
-        verdict = await settle(tables, link, first, outcome)
-        assert type(verdict) is LeaseLost
-        assert "the row was deleted" in str(verdict)
-        assert (await receive_one(link)).delivery.body == b"b"

@@ -1,4 +1,4 @@
-"""Lost connections and rows locked by other sessions on MySQL and MariaDB."""
+"""Session set-up, failed claims and rows locked by other sessions on MySQL and MariaDB."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ import ssl
 import time
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any
 
-import pymysql
 import pytest
 import trio
 
@@ -28,62 +27,12 @@ from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy, Finish
 from tests.support.mysql_fixtures import Mysqls, connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import bodies, broker_of, open_link, settlement_for, until
+from tests.support.sqlite_fixtures import open_link, settlement_for, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
 CLAIMS = [Lease(30.0), RowLock(), AdvisoryLock("job-{id}")]
 each_claim = pytest.mark.parametrize("claim", CLAIMS, ids=["lease", "row lock", "advisory"])
-OTHER_CONNECTIONS = "SELECT ID FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND ID <> CONNECTION_ID()"
-
-
-def kill(tables: MysqlTables) -> int:
-    """Kill all other connections to the database and return their number, which may include ones that were closing."""
-    killed = 0
-    for (number,) in tables.run(OTHER_CONNECTIONS):
-        with suppress(pymysql.OperationalError):  # already closed
-            tables.run(f"KILL {number}")
-            killed += 1
-    return killed
-
-
-async def test_a_lease_outlives_its_connections(mysql_database: str) -> None:
-    """Leased rows can be extended and settled on a new connection."""
-    tables = MysqlTables(mysql_database).create()
-    tables.add(b"a", b"b")
-    queue = tables.broker().queue(tables.table())
-    async with open_link(queue) as link:
-        received = await link.receive(2)
-        assert kill(tables) >= 2
-        assert list(await link.extend(received)) == []
-        assert kill(tables) > 0
-        assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None, None]
-        assert kill(tables) > 0
-        await broker_of(queue).publisher(tables.table()).publish(b"c")
-        with trio.fail_after(30):
-            assert bodies(await link.receive(1)) == [b"c"]
-
-
-@each_claim
-async def test_all_rows_are_handled_after_connections_are_killed(claim: ClaimStrategy, mysql_database: str) -> None:
-    tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
-    tables.add(*[b"%d" % number for number in range(6)])
-    seen: list[bytes] = []
-    gate = trio.Event()
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        seen.append(delivery.body)
-        await gate.wait()
-
-    queue = tables.broker().queue(tables.table(), claim=claim)
-    async with open_runtime(Subscription(queue, handler, concurrency=2, name="jobs")) as runtime:
-        await until(lambda: len(seen) == 2)
-        kill(tables)
-        if not isinstance(claim, Lease):  # losing the lock cancels the handler, and the row is redelivered
-            await until(lambda: len(seen) >= 4, 20)
-        gate.set()
-        await until(lambda: tables.rows() == [], 30)
-        await until(lambda: runtime.ledger("jobs").acked == 6)
 
 
 async def test_sessions_override_a_short_wait_timeout(

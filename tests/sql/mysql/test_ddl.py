@@ -1,27 +1,19 @@
-"""`Table.ddl` on MariaDB and MySQL creates usable tables for every combination of roles."""
+"""`Table.ddl` on MariaDB and MySQL: comments, collation and the JSON column."""
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
 import pymysql
 import pytest
-import trio
 from pymysql.constants import CLIENT
 
-from links.sql import Lease, RowLock, SqlBroker, Table
-from settlement import Policy
-from settlement.sql import Finish, MoveToTable
+from links.sql import SqlBroker, Table
 from tests.support.mysql_fixtures import connect, run
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, settlement_for
+from tests.support.sqlite_fixtures import bodies, open_link
 
 ON_SERVERS = [pytest.mark.mysql, pytest.mark.servers]
 OPTIONAL = {"group": "group", "priority": "rank", "retry_after": "due", "processed_at": "done"}
-SUBSETS = [
-    [role for role, present in zip(OPTIONAL, chosen, strict=True) if present]
-    for chosen in itertools.product((False, True), repeat=4)
-]
 
 
 def make_table(roles: list[str], name: str = "jobs", **options: Any) -> Table[Any]:
@@ -69,73 +61,10 @@ def test_ddl_has_comments_and_a_dead_letter_table() -> None:
     assert "INDEX" not in dead
 
 
-@pytest.mark.mysql
-def test_row_mode_ddl_shows_where_to_add_columns() -> None:
-    assert "the whole row is the message: add your columns here" in Table("jobs", id="id").ddl("mysql")
-
-
 class TestServers:
     """Tests that execute the unmodified DDL."""
 
     pytestmark = ON_SERVERS
-
-    @pytest.mark.parametrize("leased", [True, False], ids=["lease", "row lock"])
-    @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
-    async def test_generated_tables_work_without_warnings(
-        self, roles: list[str], leased: bool, mysql_database: str, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        table = make_table(roles, **({"locked_until": "lock"} if leased else {}))
-        create(mysql_database, table)
-        group = "mail" if table.group else None
-        policy = Policy() if group else Policy(max_attempts=3, dead_letter="dead_jobs")
-        queue = SqlBroker(mysql_database).queue(table, group=group, claim=Lease(30.0) if leased else RowLock())
-        async with queue.broker.connect(), attached(queue, policy=policy) as link:
-            publisher = broker_of(queue).publisher(table, group=group)
-            for body in (b"a\xff", b"b\x00"):
-                await publisher.publish(body, {"x": b"y"}, key="k")
-            second_action = Finish() if group else MoveToTable("dead_jobs")
-            with trio.fail_after(20):
-                for body, action in ((b"a\xff", Finish()), (b"b\x00", second_action)):
-                    (received,) = await link.receive(1)
-                    assert (received.delivery.body, received.delivery.attempt) == (body, 1)
-                    assert await link.settle([settlement_for(received, action)]) == [None]
-        if not group:
-            assert run(mysql_database, "SELECT body FROM dead_jobs") == [(b"b\x00",)]
-        assert [record.message for record in caplog.records] == []
-
-    async def test_fifo_table_delivers_one_row_per_group_without_warnings(
-        self, mysql_database: str, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        table = make_table(["group", "retry_after"], locked_until="lock", fifo=True)
-        create(mysql_database, table)
-        queue = SqlBroker(mysql_database).queue(table, group="g")
-        async with open_link(queue) as link:
-            publisher = broker_of(queue).publisher(table, group="g")
-            await publisher.publish_many([b"a", b"b"])
-            first = await link.receive(2)
-            assert bodies(first) == [b"a"]
-            assert await link.settle(finish(first)) == [None]
-            assert bodies(await link.receive(2)) == [b"b"]
-        assert [record.message for record in caplog.records] == []
-
-    async def test_rerunning_ddl_keeps_rows_and_creates_missing_tables(self, mysql_database: str) -> None:
-        table = make_table(["retry_after"], locked_until="lock")
-        create(mysql_database, table)
-        run(mysql_database, "INSERT INTO jobs (body) VALUES ('a')")
-        run(mysql_database, "DROP TABLE dead_jobs")
-        create(mysql_database, table)
-        assert run(mysql_database, "SELECT body, attempt, due <= UTC_TIMESTAMP(6) FROM jobs") == [(b"a", 1, 1)]
-        assert run(mysql_database, "SELECT COUNT(*) FROM dead_jobs") == [(0,)]
-
-    @pytest.mark.parametrize("name", ["my table", 'd`e"ad', "order", "%s :x", "123", "ä" * 59])
-    async def test_names_are_quoted(self, name: str, mysql_database: str) -> None:
-        """For a long table name, the index name must also be shortened."""
-        table = make_table(["retry_after", "priority"], name, locked_until="lock")
-        create(mysql_database, table)
-        queue = SqlBroker(mysql_database).queue(table)
-        async with open_link(queue) as link:
-            await broker_of(queue).publisher(table).publish(b"x")
-            assert bodies(await link.receive(1)) == [b"x"]
 
     async def test_groups_match_exactly_whatever_the_database_collation(self, mysql_database: str) -> None:
         run(mysql_database, "ALTER DATABASE CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci")

@@ -1,4 +1,4 @@
-"""`links.sql.insert` on a PyMySQL connection: time zones, deduplication, unusual names and privileges."""
+"""`links.sql.insert` on a PyMySQL connection: time zones, deduplication, result conversion and privileges."""
 
 # ruff: noqa: S608 -- SQL is built from test constants
 
@@ -13,12 +13,10 @@ from urllib.parse import urlsplit
 
 import pymysql
 import pytest
-import sqlalchemy
-import sqlalchemy.orm
 from pymysql.converters import conversions
 
 from links.errors import PublishNotAccepted
-from links.sql import Table, insert, insert_statement
+from links.sql import insert
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
@@ -151,17 +149,6 @@ def test_once_detects_a_duplicate_newer_than_the_snapshot(level: str, mysql_data
     assert [row["payload"] for row in tables.rows()] == [b"theirs"]
 
 
-def test_once_raises_for_a_duplicate_in_another_unique_column(mysql_database: str) -> None:
-    tables = MysqlTables(mysql_database).create()
-    tables.run("CREATE UNIQUE INDEX one ON jobs (lane)")
-    table = tables.table(generated=[])
-    with connect(mysql_database) as connection:
-        assert insert(connection, table, b"a", key="k", id=1, once=True)
-        with pytest.raises(pymysql.IntegrityError, match="one"):
-            insert(connection, table, b"b", key="k", id=2, once=True)
-    assert [row["id"] for row in tables.rows()] == [1]
-
-
 @pytest.mark.parametrize("zero", [0, Decimal(0)], ids=repr)
 def test_id_zero_requires_no_auto_value_on_zero(zero: Any, mysql_database: str) -> None:
     """Without that SQL mode the server generates a new id each time, which defeats deduplication."""
@@ -180,7 +167,7 @@ def test_id_zero_requires_no_auto_value_on_zero(zero: Any, mysql_database: str) 
     assert [row["id"] for row in tables.rows()] == [0]
 
 
-# --- connections, names and privileges
+# --- connections and privileges
 
 
 ENCODERS_ONLY = {kind: each for kind, each in conversions.items() if not isinstance(kind, int)}
@@ -202,43 +189,6 @@ def test_insert_is_independent_of_the_connections_result_conversion(kind: str, m
     ):
         insert(connection, tables.table(), "y")
     assert [row["payload"] for row in tables.rows()] == [b"x"]
-
-
-ODD = 'or`d"er%s :x'
-BODY = 'b`o"dy %(v0)s :v1'
-ODD_TABLE = Table(ODD, id="select", payload=BODY, group="group", retry_after="when%", headers="h:v2")
-
-
-def quoted(name: str) -> str:
-    return "`" + name.replace("`", "``") + "`"
-
-
-@pytest.mark.parametrize("driver", ["pymysql", "sqlalchemy"])
-def test_insert_quotes_unusual_names(driver: str, mysql_database: str) -> None:
-    columns = f"`select` BIGINT AUTO_INCREMENT PRIMARY KEY, {quoted(BODY)} BLOB, `group` VARCHAR(20)"
-    run(mysql_database, f"CREATE TABLE {quoted(ODD)} ({columns}, `when%` DATETIME(6), `h:v2` JSON)")
-    calls: list[dict[str, Any]] = [{"headers": {"a:b": b"%s"}, "delay": 0.0}, {"due": INSTANT, "id": 70}, {}]
-    if driver == "pymysql":
-        with connect(mysql_database, autocommit=False) as connection:
-            for end in (connection.rollback, connection.commit):
-                for call in calls:
-                    assert insert(connection, ODD_TABLE, b"x%s", group="g%s:v0", **call)
-                end()
-    else:
-        engine = sqlalchemy.create_engine(urlsplit(mysql_database)._replace(scheme="mysql+pymysql").geturl())
-        try:
-            with sqlalchemy.orm.Session(engine) as session:
-                for end in (session.rollback, session.commit):
-                    for call in calls:
-                        text, values = insert_statement("mysql", ODD_TABLE, b"x%s", group="g%s:v0", **call)
-                        result: Any = session.execute(sqlalchemy.text(text), values)
-                        assert result.rowcount == 1
-                    end()
-        finally:
-            engine.dispose()
-    text = f"SELECT `group`, {quoted(BODY)}, `when%` = '2031-05-06 07:08:09.125001', `h:v2` IS NULL FROM {quoted(ODD)}"
-    rows = run(mysql_database, f"{text} ORDER BY `when%`")
-    assert rows == [("g%s:v0", b"x%s", None, 1), ("g%s:v0", b"x%s", 0, 0), ("g%s:v0", b"x%s", 1, 1)]
 
 
 def test_insert_needs_only_the_insert_privilege(mysql_database: str) -> None:

@@ -14,25 +14,20 @@ from psycopg.conninfo import conninfo_to_dict
 from trio.testing import MockClock
 
 from actors import Subscription, open_runtime
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed, SettlementUnknown
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql import AdvisoryLock, SqlBroker
 from links.sql.jobs import Job
 from links.sql.postgres import writer
 from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.postgres.turn import PostgresTurn
-from settlement import Ack, Delivery, Policy, Retry
+from settlement import Delivery, Policy, Retry
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 LIBRARY_SESSIONS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
-
-
-def backend_pids(tables: PostgresTables) -> set[int]:
-    """Return the backend PIDs of the library's connections."""
-    return {pid for (pid,) in tables.run(f"SELECT pid {LIBRARY_SESSIONS}")}
 
 
 def terminate_all(tables: PostgresTables) -> int:
@@ -86,108 +81,6 @@ async def test_leased_deliveries_survive_repeated_connection_loss(database: str)
         assert ledger.acked + ledger.unknown + ledger.superseded == ledger.received
         assert ledger.acked >= len(seen) - ledger.unknown
     assert {*seen} == {b"%d" % number for number in range(30)}
-
-
-async def test_a_terminated_idle_connection_is_replaced(database: str) -> None:
-    tables = PostgresTables(database).create()
-    queue = tables.broker().queue(tables.table())
-    tables.add(b"a")
-    async with open_link(queue) as link:
-        (received,) = await link.receive(1)
-        before = backend_pids(tables)
-        assert terminate_all(tables)
-        await until(lambda: before.isdisjoint(backend_pids(tables)))  # Avoid racing with the publish.
-        with trio.fail_after(10):
-            assert list(await link.settle([order(queue, received, Ack())])) == [None]
-            await broker_of(queue).publisher(tables.table()).publish(b"b")
-            assert bodies(await link.receive(1)) == [b"b"]
-
-
-@pytest.mark.parametrize("before", [True, False])
-async def test_settlement_is_retried_after_connection_loss(
-    database: str, monkeypatch: pytest.MonkeyPatch, *, before: bool
-) -> None:
-    """If the retry affects no row, the first try may have succeeded, so the result is unknown."""
-    tables = PostgresTables(database).create()
-    queue = tables.broker().queue(tables.table())
-    tables.add(b"a", b"b")
-    async with open_link(queue) as link:
-        received = await link.receive(2)
-        link.stop()  # Keep a claim out of this round trip; test_lost_replies.py covers that case.
-        async with breaking(monkeypatch, "WITH held", before=before):
-            with trio.fail_after(10):
-                verdicts = await link.settle([order(queue, each, Ack()) for each in received])
-        assert [type(verdict) for verdict in verdicts] == [type(None) if before else SettlementUnknown] * 2
-        assert tables.rows() == []
-
-
-@pytest.mark.parametrize("counts", [True, False])
-async def test_connection_loss_during_lease_renewal(
-    database: str, monkeypatch: pytest.MonkeyPatch, *, counts: bool
-) -> None:
-    """The lease tokens are read back by id and attempt."""
-    tables = PostgresTables(database, counts=counts).create()
-    queue = tables.broker().queue(tables.table())
-    tables.add(b"a")
-    async with open_link(queue) as link:
-        (received,) = await link.receive(1)
-        old = received.token
-        async with breaking(monkeypatch, "WITH held", before=False):
-            with trio.fail_after(10):
-                lost = await link.extend([received])
-        if counts:
-            assert list(lost) == []
-            assert received.token != old
-            assert list(await link.settle([order(queue, received, Ack())])) == [None]
-        else:
-            assert list(lost) == [received]  # Without an attempt column, the lease's owner is unknown.
-
-
-async def test_connection_loss_fails_the_current_claim(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Any rows that the claim leased are redelivered when their leases expire."""
-    tables = PostgresTables(database).create()
-    queue = tables.broker().queue(tables.table(), claim=None)
-    tables.add(b"a")
-    async with open_link(queue) as link:
-        async with breaking(monkeypatch, "WITH due", before=False):
-            with pytest.raises(OperationFailed, match="'test'"):
-                await link.receive(1)
-        assert tables.row()["locked_until"] is not None
-        tables.run("UPDATE jobs SET locked_until = clock_timestamp()")
-        with trio.fail_after(10):
-            (received,) = await link.receive(1)
-        assert received.delivery.attempt == 2
-
-
-@pytest.mark.parametrize("before", [True, False])
-async def test_a_publish_is_not_retried_after_connection_loss(
-    database: str, monkeypatch: pytest.MonkeyPatch, *, before: bool
-) -> None:
-    tables = PostgresTables(database).create()
-    broker = tables.broker()
-    async with broker.connect():
-        publisher = broker.publisher(tables.table())
-        async with breaking(monkeypatch, "INSERT", before=before):
-            with pytest.raises(LinkBroken, match="may or may not have been committed"):
-                await publisher.publish(b"a")
-        await publisher.publish(b"b")
-        assert [row["payload"] for row in tables.rows()] == ([b"b"] if before else [b"a", b"b"])
-
-
-async def test_a_publish_with_a_lost_reply_wakes_local_consumers(
-    database: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tables = PostgresTables(database).create()
-    queue = tables.broker(poll_interval=3600.0).queue(tables.table())
-    publisher = broker_of(queue).publisher(tables.table())
-    async with open_link(queue) as link:
-        await publisher.publish(b"first")
-        assert bodies(await link.receive(2)) == [b"first"]
-        async with breaking(monkeypatch, "INSERT", before=False):
-            with pytest.raises(LinkBroken, match="may or may not have been committed"):
-                await publisher.publish(b"a")
-        with trio.fail_after(10):
-            assert bodies(await link.receive(1)) == [b"a"]
 
 
 async def test_connection_loss_while_attaching_an_advisory_queue(

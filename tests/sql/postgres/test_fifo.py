@@ -1,10 +1,9 @@
-"""FIFO groups on PostgreSQL: the guard lock, crashes, concurrent workers and the cost of a claim."""
+"""FIFO groups on PostgreSQL: the guard lock, connection loss and the cost of a claim."""
 
 # ruff: noqa: S608 -- the SQL is built from test constants
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -13,7 +12,6 @@ import psycopg
 import pytest
 import trio
 
-from actors import Subscription, open_runtime
 from links.errors import LinkRefused
 from links.sql.jobs import Passing
 from links.sql.postgres import lease, row_lock
@@ -21,7 +19,7 @@ from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 from links.sql.postgres.trio_connection import TrioConnection
-from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack
 from settlement.ledger import FinalStatus
 from settlement.sql import Lease, RowLock
 from tests.faults.schedule import sized
@@ -183,16 +181,6 @@ def one_token(fifo: FifoTable) -> tuple[Any, ...]:
 # --- ordering
 
 
-@pytest.mark.parametrize("fifo", STRATEGIES, indirect=True)
-async def test_a_head_row_locked_by_another_transaction_is_not_overtaken(fifo: FifoTable) -> None:
-    fifo.add(b"a", b"b")
-    async with linked(fifo.queue()) as link:
-        with psycopg.connect(fifo.url) as other:
-            other.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
-            await nothing(link)
-        assert (await some(link)).delivery.body == b"a"
-
-
 @pytest.mark.parametrize("fifo", ["row lock"], indirect=True)
 async def test_connection_loss_preserves_the_order(fifo: FifoTable) -> None:
     """Another consumer receives the same row, with its attempt count unchanged."""
@@ -208,50 +196,6 @@ async def test_connection_loss_preserves_the_order(fifo: FifoTable) -> None:
             again = await some(second)
             await until(lambda: losses.reported == [(b"a", FinalStatus.UNSETTLED)])
             assert (again.delivery.body, again.delivery.attempt) == (b"a", received.delivery.attempt)
-
-
-@pytest.mark.parametrize("fifo", STRATEGIES, indirect=True)
-async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -> None:
-    """Despite random retries and delays, each row in flight is the head of its group."""
-    groups, count = tuple("abcd"), sized(fast=20, full=20, long=60)
-    for group in groups:
-        fifo.run(
-            "INSERT INTO jobs (payload, grp) SELECT n::text::bytea, ? FROM generate_series(1, ?::int) n", group, count
-        )
-    rng = random.Random(7)  # noqa: S311 -- not used for security
-    outcomes: list[Outcome] = [Ack(), Retry(), RetryAfter(0.02)]
-    working = dict.fromkeys(groups, 0)
-    violations: list[str] = []
-    calls = 0
-
-    async def handler(delivery: Delivery[bytes]) -> Outcome:
-        nonlocal calls
-        calls += 1
-        group = delivery.source
-        working[group] += 1
-        head = "SELECT id FROM jobs WHERE grp = ? ORDER BY prio, due, id LIMIT 1"
-        ((first,),) = await trio.to_thread.run_sync(fifo.run, head, group)
-        if working[group] != 1 or str(first) != delivery.id:
-            violations.append(f"{group}: {working[group]} in flight, {delivery.id} before {first}")
-        await trio.sleep(rng.random() * 0.004)
-        working[group] -= 1
-        return rng.choices(outcomes, [70, 15, 15])[0]
-
-    policy = Policy(on_error=Retry())
-    one, two = (
-        [Subscription(queue, handler, policy=policy) for queue in queues_of_one_broker(fifo, groups)] for _ in range(2)
-    )
-    async with open_runtime(*one), open_runtime(*two):
-        await until(lambda: not fifo.left(), 60)
-    assert violations == []
-    assert calls > len(groups) * count
-
-
-def queues_of_one_broker(fifo: FifoTable, groups: tuple[str, ...]) -> list[Any]:
-    first = fifo.queue(groups[0])
-    claim = Lease(30.0) if fifo.leased else RowLock()
-    broker: Any = first.broker
-    return [first, *[broker.queue(fifo.table(), group=group, claim=claim) for group in groups[1:]]]
 
 
 async def test_a_blank_padded_group_column_is_refused(fifo: FifoTable) -> None:

@@ -7,23 +7,18 @@ import sqlite3
 import subprocess
 import sys
 import time
-from collections import Counter
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 
-from actors import BatchSubscription, Subscription, open_runtime
-from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused
-from links.sql import AdvisoryLock, SqlBroker, SqlQueue, Table
+from links.sql import AdvisoryLock, SqlBroker
 from links.sql.sqlite.keys import Ring
-from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
-from settlement.policy import DeadLetter, Ending
+from settlement import Ack, Policy, Retry
+from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
 from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order, until
 from tests.support.virtual_clock import VirtualClock
 
@@ -35,98 +30,6 @@ ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
 @pytest.fixture
 def database(tmp_path: Path) -> Unleased:
     return Unleased(tmp_path / "q.db").create()
-
-
-@asynccontextmanager
-async def open_limited_link(queue: SqlQueue[Any], *, limit: int = 4, size: int = 1) -> AsyncGenerator[Link[Any], None]:
-    async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=limit, size=size) as link:
-        yield link
-
-
-async def receive_exactly(link: Link[Any], count: int) -> list[Received[Any]]:
-    found: list[Received[Any]] = []
-    with trio.fail_after(20):
-        while len(found) < count:
-            found += await link.receive(count - len(found))
-    return found
-
-
-async def receives_nothing(link: Link[Any], seconds: float = 0.3) -> bool:
-    """Return whether the link delivers nothing for `seconds`."""
-    with trio.move_on_after(seconds):
-        return not await link.receive(1)
-    return True
-
-
-@pytest.mark.parametrize(
-    ("outcome", "policy", "left", "dead"),
-    [
-        (Ack(), Policy(), None, False),
-        (Drop(), Policy(), None, False),
-        (Retry(), Policy(), {"attempt": 2}, False),
-        (RetryAfter(3600.0), Policy(), {"attempt": 2}, False),
-        (Retry(), ONE_ATTEMPT, None, True),
-        (RetryAfter(9.0), ONE_ATTEMPT, None, True),
-        (DeadLetter(), ONE_ATTEMPT, None, True),
-    ],
-)
-@pytest.mark.parametrize("marks", [False, True])
-async def test_row_after_each_outcome(  # noqa: PLR0917 -- parameters
-    tmp_path: Path, outcome: Ending, policy: Policy, left: dict[str, Any] | None, dead: bool, marks: bool
-) -> None:
-    """The claim has already counted the attempt."""
-    database = Unleased(tmp_path / "q.db", marks=marks).create()
-    database.put("seven", b"a")
-    before = database.row()
-    queue = database.queue()
-    async with open_limited_link(queue) as link:
-        (received,) = await receive_exactly(link, 1)
-        assert (received.delivery.attempt, received.delivery.body) == (1, b"a")
-        assert database.row() == before | {"attempt": 2}, "the claim must be committed"
-        link.stop()
-        assert list(await link.settle([order(queue, received, outcome, policy)])) == [None]
-    if dead:
-        assert (database.rows(), database.rows("dead")) == ([], [before | {"attempt": 2}])
-    elif left is None and marks:
-        row = database.row()
-        assert row.pop("processed_at") is not None
-        assert row == {name: value for name, value in before.items() if name != "processed_at"} | {"attempt": 2}
-    elif left is None:
-        assert database.rows() == []
-    else:
-        row = database.row()
-        if isinstance(outcome, RetryAfter):
-            assert 3000 < row["retry_after"] - time.time() <= 3600
-            row["retry_after"] = before["retry_after"]
-        assert row == before | left
-
-
-async def test_retry_limit_moves_the_row_to_the_dead_letter_group(tmp_path: Path) -> None:
-    database = Unleased(tmp_path / "q.db", grouped=True).create()
-    database.add(b"a", group="mail")
-    queue = database.queue(group="mail")
-    async with open_limited_link(queue) as link:
-        (received,) = await receive_exactly(link, 1)
-        assert list(await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])) == [None]
-    assert (database.row()["grp"], database.row()["attempt"]) == ("dead", 2)
-
-
-async def test_rows_with_the_same_key_are_delivered_one_at_a_time(
-    virtual_clock: VirtualClock, database: Unleased
-) -> None:
-    """Other keys are not blocked, and the next row is found without waiting for a poll."""
-    database.put("a", b"1", b"2")
-    database.put("b", b"3")
-    database.put(None, b"4", b"5")
-    queue = database.queue(poll=60.0)
-    async with open_limited_link(queue) as link:
-        first = await receive_exactly(link, 3)
-        assert sorted(bodies(first)) == [b"1", b"3", b"4"]
-        assert await receives_nothing(link)
-        (one,) = [received for received in first if received.delivery.body == b"1"]
-        assert list(await link.settle([order(queue, one, Ack())])) == [None]
-        (second,) = await receive_exactly(link, 1)
-        assert second.delivery.body == b"2"
 
 
 async def test_any_value_can_be_a_key(virtual_clock: VirtualClock, database: Unleased) -> None:
@@ -315,7 +218,9 @@ async def test_a_claim_skips_ten_thousand_locked_rows_quickly(database: Unleased
     assert min(spent) < 0.05
 
 
-async def test_a_failed_settlement_releases_the_key(virtual_clock: VirtualClock, database: Unleased) -> None:
+async def test_the_next_row_of_a_key_is_delivered_after_a_failed_settlement(
+    virtual_clock: VirtualClock, database: Unleased
+) -> None:
     """The row stays as the claim left it and is skipped for a second, while other rows are delivered."""
     database.put("a", b"1", b"2")
     database.run(
@@ -338,30 +243,6 @@ async def test_a_failed_settlement_releases_the_key(virtual_clock: VirtualClock,
         database.run("DROP TRIGGER no")
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
     assert database.rows() == []
-
-
-@pytest.mark.parametrize("how", ["ABORT", "FAIL", "ROLLBACK", "IGNORE", "CHECK"])
-async def test_an_unclaimable_row_is_skipped_and_reported(
-    virtual_clock: VirtualClock, tmp_path: Path, how: str
-) -> None:
-    database = Unleased(tmp_path / "q.db").create()
-    if how == "CHECK":
-        database.run("ALTER TABLE jobs ADD odd INTEGER CHECK (payload <> X'31' OR attempt < 2)")
-    else:
-        what = "IGNORE" if how == "IGNORE" else f"{how}, 'no'"
-        database.run(
-            f"CREATE TRIGGER no BEFORE UPDATE ON jobs WHEN OLD.payload = X'31' BEGIN SELECT RAISE({what}); END"
-        )
-    database.put("a", b"1", b"2")
-    reasons: list[str | None] = []
-    queue = database.queue()
-    async with open_limited_link(queue, limit=1) as link:
-        link.degraded = lambda what, why: reasons.append(why) if what == "claiming rows" else None
-        (received,) = await receive_exactly(link, 1)
-        assert received.delivery.body == b"2", "the skipped row's key must be released"
-        assert list(await link.settle([order(queue, received, Ack())])) == [None]
-    assert any(why is not None and "row 1 skipped" in why for why in reasons)
-    assert database.row()["attempt"] == 1
 
 
 async def test_settling_a_changed_row_reports_lease_lost(database: Unleased) -> None:
@@ -387,43 +268,18 @@ async def test_a_row_stays_claimed_if_its_key_changes(virtual_clock: VirtualCloc
         assert await receives_nothing(link)
 
 
-async def test_claim_and_retry_write_nothing_without_an_attempt_column(tmp_path: Path) -> None:
-    database = Unleased(tmp_path / "q.db", counts=False).create()
-    database.put("a", b"1")
-    before = database.rows()
-    queue = database.queue()
-    async with open_limited_link(queue, limit=1) as link:
-        for _ in range(2):
-            (received,) = await receive_exactly(link, 1)
-            assert received.delivery.attempt == 1
-            assert list(await link.settle([order(queue, received, Retry())])) == [None]
-        assert database.rows() == before
-        (received,) = await receive_exactly(link, 1)
-        assert list(await link.settle([order(queue, received, Ack())])) == [None]
-    assert database.rows() == []
-
-
-async def test_a_forgotten_row_is_released_immediately(database: Unleased) -> None:
-    """The attempt stays counted only if a handler started."""
-    database.put("a", b"1")
-    async with open_limited_link(database.queue(), limit=1) as link:
-        (received,) = await receive_exactly(link, 1)
-        received.started = True
-        link.forget(received)
-        (received,) = await receive_exactly(link, 1)
-        assert received.delivery.attempt == 2
-    assert database.row()["attempt"] == 2
-
-
 @pytest.mark.parametrize("taken", [False, True])
-async def test_cancellation_restores_the_attempt_of_unstarted_rows(database: Unleased, *, taken: bool) -> None:
+async def test_cancellation_restores_the_attempt_of_separately_claimed_rows(
+    virtual_clock: VirtualClock, database: Unleased, *, taken: bool
+) -> None:
     """It does so whether or not `receive` has returned them."""
     database.put("a", b"1")
     database.put("b", b"2")
     before = database.rows()
     with trio.CancelScope() as scope:
         async with open_limited_link(database.queue(), limit=2) as link:
-            await until(lambda: len(link._ready) == 2)  # type: ignore[attr-defined]
+            await until(lambda: [row["attempt"] for row in database.rows()] == [2, 2])
+            await trio.sleep(1)  # virtual time passes only once both claims have returned
             if taken:
                 for received in await receive_exactly(link, 2):
                     received.started = received.delivery.body == b"1"
@@ -432,8 +288,7 @@ async def test_cancellation_restores_the_attempt_of_unstarted_rows(database: Unl
     assert database.rows() == [before[0] | {"attempt": 1 + taken}, before[1]]
 
 
-async def test_a_batch_has_one_row_of_each_key(database: Unleased) -> None:
-    """A failed settlement affects only its own row."""
+async def test_a_trigger_that_rolls_back_fails_only_its_own_row_of_a_batch(database: Unleased) -> None:
     for lane in ("a", "b", "c"):
         database.put(lane, *(b"%s%d" % (lane.encode(), n) for n in range(2)))
     database.run(
@@ -527,69 +382,3 @@ async def test_added_columns_are_copied_to_the_dead_letter_table(database: Unlea
         link.stop()
         assert list(await link.settle([order(queue, received, Retry(), ONE_ATTEMPT)])) == [None]
     assert database.row("dead")["note"] == "n"
-
-
-async def test_a_key_with_an_unknown_column_is_refused(database: Unleased) -> None:
-    """The error lists the existing columns."""
-    queue = database.queue(AdvisoryLock("order-{customer}"))
-    async with queue.broker.connect():
-        with pytest.raises(
-            LinkRefused, match=r"'test', table 'jobs': there is no column 'customer' for the advisory lock key.*lane"
-        ):
-            async with queue.attach("test", nothing_lost, 5.0):
-                pass
-
-
-async def test_row_mode(database: Unleased) -> None:
-    """The message is the row as it was before the claim."""
-    database.put("a", b"1")
-    before = database.row()
-    table = Table("jobs", id="id", attempt="attempt")
-    queue = database.queue(table=table)
-    async with open_limited_link(queue, limit=1) as link:
-        (received,) = await receive_exactly(link, 1)
-        assert received.delivery.message == before
-
-
-async def test_runtimes_never_process_one_key_concurrently(database: Unleased) -> None:
-    """Eight workers on two brokers process 200 rows with 10 keys and mixed outcomes."""
-    with closing(sqlite3.connect(database.path)) as connection, connection:
-        connection.executemany(
-            "INSERT INTO jobs (payload, lane) VALUES (?, ?)", [(b"%d" % n, str(n % 10)) for n in range(1, 201)]
-        )
-    busy: set[str] = set()
-    seen: Counter[bytes] = Counter()
-
-    async def handle(delivery: Delivery[bytes]) -> Outcome:
-        assert delivery.key is not None
-        assert delivery.key not in busy
-        busy.add(delivery.key)
-        await trio.sleep(0.002)
-        busy.remove(delivery.key)
-        seen[delivery.body] += 1
-        return Retry() if int(delivery.body) % 7 == 0 and delivery.attempt == 1 else Ack()
-
-    with trio.fail_after(60):
-        async with (
-            open_runtime(Subscription(database.queue(), handle, concurrency=4)) as one,
-            open_runtime(Subscription(database.queue(), handle, concurrency=4)) as two,
-        ):
-            while one.ledger("jobs").acked + two.ledger("jobs").acked < 200:  # noqa: ASYNC110 -- bounded above
-                await trio.sleep(0.02)
-    assert (database.rows(), seen.total(), len(seen)) == ([], 228, 200)
-
-
-async def test_runtime_batches_have_distinct_keys(database: Unleased) -> None:
-    for n in range(40):
-        database.put(str(n % 10), b"%d" % n)
-
-    async def handle(batch: list[Delivery[bytes]]) -> Outcome:
-        keys = [delivery.key for delivery in batch]
-        assert len(set(keys)) == len(keys)
-        return Ack()
-
-    with trio.fail_after(60):
-        async with open_runtime(BatchSubscription(database.queue(), handle, size=20, concurrency=2)) as runtime:
-            while runtime.ledger("jobs").acked < 40:  # noqa: ASYNC110 -- bounded above
-                await trio.sleep(0.02)
-    assert database.rows() == []

@@ -1,0 +1,239 @@
+"""Connection loss: no message is lost, nothing is applied twice, and an uncertain result is reported as unknown."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import trio
+
+from actors import Subscription, open_runtime
+from links.errors import LinkBroken, OperationFailed, SettlementUnknown
+from links.sql import SqlBroker, SqlQueue
+from settlement import Delivery
+from settlement.sql import Delay, Finish, MoveToTable, PutBack
+from tests.support.faulty_network import Direction, FaultyNetwork, faulty_network
+from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, set_to_past, terminate, url_of
+from tests.support.sql_links import receive_exactly
+from tests.support.sql_variants import Backend
+from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for, until
+
+each_server = backends("lease", on=SERVERS, long=("mysql",))
+each_action = pytest.mark.parametrize(
+    "action",
+    [Finish(), PutBack(count=False), Delay(900.0, count=False), MoveToTable("dead")],
+    ids=lambda action: type(action).__name__,
+)
+
+
+@pytest.fixture
+def backend(request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(request.param, 1, request).create()
+
+
+# --- the server ends sessions
+
+
+@backends("lease", on=SERVERS)
+async def test_leases_and_publishers_outlive_their_connections(backend: Backend) -> None:
+    async def disconnect() -> None:
+        ended = sessions(backend)
+        assert terminate(backend, *ended)
+        await until(lambda: ended.isdisjoint(sessions(backend)))
+
+    queue = backend.queue()
+    publisher = queue.broker.publisher(backend.table())
+    async with open_link(queue) as link:
+        await publisher.publish_many([b"a", b"b"])
+        received = await receive_exactly(link, 2)
+        await disconnect()
+        assert list(await link.extend(received)) == []
+        await disconnect()
+        assert list(await link.settle(finish(received))) == [None, None]
+        await disconnect()
+        await publisher.publish(b"c")
+        assert bodies(await receive_exactly(link, 1)) == backend.payloads() == [b"c"]
+
+
+@backends(*STRATEGIES, on=SERVERS)
+async def test_all_rows_are_handled_after_connections_are_terminated(backend: Backend) -> None:
+    """A leased delivery continues. Losing a lock cancels the handler, and the row is redelivered."""
+    payloads = [b"%d" % number for number in range(6)]
+    backend.add(*payloads)
+    seen: list[bytes] = []
+    resume = trio.Event()
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        seen.append(delivery.body)
+        await resume.wait()
+
+    async with open_runtime(Subscription(backend.queue(), handler, concurrency=2)) as runtime:
+        await until(lambda: len(seen) == 2)
+        terminate(backend, *sessions(backend))
+        if not backend.leased:
+            await until(lambda: len(seen) == 4)
+        resume.set()
+        await until(lambda: runtime.ledger("jobs").acked == 6)
+    assert (set(seen), len(seen), backend.rows()) == (set(payloads), 6 if backend.leased else 8, [])
+    assert runtime.ledger("jobs").balanced
+
+
+# --- the network loses a request or a reply
+
+
+class Tripwire(Direction):
+    """Cuts the network instead of forwarding data, the first time that `condition` is true."""
+
+    def __init__(self, network: FaultyNetwork) -> None:
+        super().__init__()
+        self._network = network
+        self.condition: Callable[[], bool] | None = None
+
+    async def wait_until_thawed(self) -> None:
+        if self.condition is not None and self.condition():
+            self.condition = None
+            self._network.cut()
+        await super().wait_until_thawed()
+
+
+class Proxy:
+    """Times faults by the table's contents, so that they do not depend on the statements that the library sends."""
+
+    def __init__(self, backend: Backend, network: FaultyNetwork) -> None:
+        self._backend = backend
+        self._requests = network.to_server = Tripwire(network)
+        self._replies = network.to_client = Tripwire(network)
+        self.broker = SqlBroker(network.url(url_of(backend)), poll_interval=3600.0)
+
+    def queue(self, **roles: Any) -> SqlQueue[bytes]:
+        return self.broker.queue(self._backend.table(**roles))
+
+    @contextmanager
+    def losing(self, what: str) -> Generator[None, None, None]:
+        """Lose the next "request", or the "reply" to the next commit that changes the table."""
+        before = self._backend.rows()
+        tripwire = self._requests if what == "request" else self._replies
+        tripwire.condition = lambda: what == "request" or self._backend.rows() != before
+        yield
+        assert tripwire.condition is None, f"no {what} was lost"
+
+
+@asynccontextmanager
+async def proxied(backend: Backend) -> AsyncGenerator[Proxy, None]:
+    url = urlsplit(url_of(backend))
+    async with faulty_network(url.hostname, url.port) as network:
+        proxy = Proxy(backend, network)
+        async with proxy.broker.connect():
+            yield proxy
+
+
+@each_server
+@each_action
+@pytest.mark.parametrize("lost", ["request", "reply"])
+async def test_an_interrupted_settlement_is_applied_once(backend: Backend, action: Any, lost: str) -> None:
+    """After a lost reply, the retry affects no row. That is an unknown result, not a lost lease."""
+    backend.add(b"a")
+    async with proxied(backend) as proxy, attached(proxy.queue()) as link:
+        (received,) = await link.receive(1)
+        with proxy.losing(lost):
+            (verdict,) = await link.settle([settlement_for(received, action)])
+        assert type(verdict) is (SettlementUnknown if lost == "reply" else type(None))
+    left = [(name, row["locked_until"], row["attempt"]) for name in ("jobs", "dead") for row in backend.rows(name)]
+    assert left == {Finish: [], MoveToTable: [("dead", None, 2)]}.get(type(action), [("jobs", None, 2)])
+
+
+@each_server
+@pytest.mark.parametrize("lost", ["request", "reply"])
+async def test_a_stopped_link_retries_an_interrupted_batch_of_acks(backend: Backend, lost: str) -> None:
+    backend.add(b"a", b"b")
+    async with proxied(backend) as proxy, attached(proxy.queue()) as link:
+        received = await link.receive(2)
+        link.stop()
+        with proxy.losing(lost):
+            verdicts = await link.settle(finish(received))
+    assert [type(verdict) for verdict in verdicts] == [SettlementUnknown if lost == "reply" else type(None)] * 2
+    assert backend.rows() == []
+
+
+@each_server
+@pytest.mark.parametrize("action", [PutBack(count=False), Delay(0.2, count=False)], ids=["PutBack", "Delay"])
+async def test_a_requeue_with_a_lost_reply_wakes_the_link(backend: Backend, action: Any) -> None:
+    backend.add(b"a")
+    async with proxied(backend) as proxy, attached(proxy.queue()) as link:
+        (received,) = await link.receive(2)
+        with proxy.losing("reply"):
+            (verdict,) = await link.settle([settlement_for(received, action)])
+        assert isinstance(verdict, SettlementUnknown)
+        assert bodies(await receive_exactly(link, 1)) == [b"a"]
+
+
+@each_server
+@pytest.mark.parametrize("lost", ["request", "reply"])
+async def test_an_interrupted_renewal_keeps_the_lease(backend: Backend, lost: str) -> None:
+    """Only the row that another consumer has claimed is lost."""
+    backend.add(b"a", b"taken")
+    async with proxied(backend) as proxy, attached(proxy.queue()) as link:
+        kept, taken = await link.receive(2)
+        backend.run("UPDATE jobs SET attempt = 9 WHERE id = 2")
+        expiry = backend.rows()[0]["locked_until"]
+        with proxy.losing(lost):
+            assert list(await link.extend([kept, taken])) == [taken]
+        assert backend.rows()[0]["locked_until"] > expiry
+        assert list(await link.settle(finish([kept]))) == [None]
+
+
+@each_server
+async def test_a_renewal_with_a_lost_reply_loses_the_lease_without_an_attempt_column(backend: Backend) -> None:
+    """Nothing shows which consumer wrote the new expiry."""
+    backend.add(b"a")
+    async with proxied(backend) as proxy, attached(proxy.queue(attempt=None)) as link:
+        (received,) = await link.receive(1)
+        with proxy.losing("reply"):
+            assert list(await link.extend([received])) == [received]
+
+
+@each_server
+async def test_a_claim_with_a_lost_reply_is_redelivered_after_its_lease(backend: Backend) -> None:
+    """The lost claim counts as an attempt."""
+    backend.add(b"a", b"b")
+    async with proxied(backend) as proxy, attached(proxy.broker.queue(backend.table(), poll_interval=0.05)) as link:
+        with proxy.losing("reply"), pytest.raises(OperationFailed, match="'test'"):
+            await link.receive(5)
+        assert backend.run("SELECT attempt FROM jobs WHERE locked_until IS NOT NULL") == [(2,), (2,)]
+        set_to_past(backend, "locked_until")
+        received = await receive_exactly(link, 2)
+        assert [each.delivery.attempt for each in received] == [2, 2]
+        assert list(await link.settle(finish(received))) == [None, None]
+
+
+@each_server
+async def test_a_release_with_a_lost_reply_restores_the_attempt_once(
+    backend: Backend, caplog: pytest.LogCaptureFixture
+) -> None:
+    backend.add(b"a")
+    async with proxied(backend) as proxy:
+        with ExitStack() as while_closing:
+            async with attached(proxy.queue(), close_timeout=30.0) as link:
+                assert bodies(await link.receive(1)) == [b"a"]
+                while_closing.enter_context(proxy.losing("reply"))
+    assert backend.run("SELECT attempt, locked_until FROM jobs") == [(1, None)]
+    assert "could not release" not in caplog.text
+
+
+@each_server
+@pytest.mark.parametrize("lost", ["request", "reply"])
+async def test_an_interrupted_publish_is_not_repeated(backend: Backend, lost: str) -> None:
+    """Local consumers are woken, because the row may exist."""
+    async with proxied(backend) as proxy, attached(proxy.queue()) as link:
+        publisher = proxy.broker.publisher(backend.table())
+        await publisher.publish(b"before")
+        assert bodies(await link.receive(2)) == [b"before"]
+        with proxy.losing(lost), pytest.raises(LinkBroken, match="may or may not have been committed"):
+            await publisher.publish(b"a")
+        if lost == "reply":
+            assert bodies(await receive_exactly(link, 1)) == [b"a"]
+        await publisher.publish(b"after")
+    assert backend.payloads() == ([b"before", b"a", b"after"] if lost == "reply" else [b"before", b"after"])
