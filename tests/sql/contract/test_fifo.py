@@ -344,7 +344,8 @@ def test_postgresql_supports_fifo_with_leases_and_row_locks(variant: str) -> Non
 @for_variants("lease", "row lock")
 async def test_a_head_locked_by_another_transaction_is_not_overtaken(fifo: FifoTable) -> None:
     fifo.add(b"a", b"b")
-    with (connect if fifo.mysql else psycopg.connect)(fifo.url, autocommit=False) as other:
+    open_connection = connect if fifo.mysql else psycopg.connect
+    with open_connection(fifo.url, autocommit=False) as other:
         other.cursor().execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
         async with linked(fifo.queue()) as link:
             await nothing(link)
