@@ -35,14 +35,11 @@ can relay it to another transport) or record it in an `Outbox`.
 """
 
 from links.sql.broker import SqlBroker
-from links.sql.forward import forward
 from links.sql.inserting import insert, insert_statement
-from links.sql.outbox import OUTBOX_ID, Outbox
-from links.sql.outbox_publisher import OutboxPublisher
-from links.sql.outbox_table import OutboxTable
-from links.sql.publisher import SqlPublisher
+from links.sql.outbox import OUTBOX_ID, Outbox, OutboxPublisher
+from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
-from links.sql.table import Table
+from links.sql.table import OutboxTable, Table
 from links.sql.transaction import transaction
 from settlement.sql import AdvisoryLock, Lease, RowLock
 

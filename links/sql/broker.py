@@ -2,28 +2,57 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 from trio.testing import MockClock
 
 from links.abc import Broker
 from links.errors import LinkRefused
-from links.sql.database import Database
-from links.sql.dialect import SqlLife, dialect_of
+from links.extras import missing_extra
+from links.sql.engine.database import Connections, Database
+from links.sql.engine.dialect import Dialect
+from links.sql.engine.tables import Purge
 from links.sql.publisher import SqlPublisher
-from links.sql.purge import purge
 from links.sql.queue import SqlQueue
-from links.sql.table import Table, check_table
+from links.sql.table import Table, check_table, dialect_module
 from settlement.aliases import ShadowableAlias
 from settlement.outcomes import Duration, as_seconds, seconds
-from settlement.sql import ClaimForm
-
-__all__ = ["SqlBroker"]
+from settlement.sql import ClaimStrategy
 
 R = TypeVar("R")
+_SCHEMES: Final = {
+    "sqlite": None,
+    "postgresql": "postgres",
+    "postgres": "postgres",
+    "mysql": "mysql",
+    "mariadb": "mysql",
+}
+"""The extra that provides each scheme's driver."""
+
+
+def _dialect_for(url: str) -> Dialect:
+    """Raises `ValueError`, which shows only the URL's scheme, since the rest may contain a password."""
+    scheme, separator, _ = url.partition("://") if isinstance(url, str) else ("", "", "")
+    if not separator or scheme not in _SCHEMES:
+        valid = separator and re.fullmatch(r"[A-Za-z][A-Za-z0-9+.-]*", scheme)
+        given = f"a URL with the scheme {scheme!r}" if valid else "a value without a scheme"
+        raise ValueError(
+            "url must be 'sqlite:///relative/path.db', 'sqlite:////absolute/path.db' or "
+            "'postgresql://user:password@host/database' or 'mysql://user:password@host/database' (or mariadb://…), "
+            f"not {given}"
+        )
+    try:
+        dialect: Dialect = dialect_module("postgresql" if scheme == "postgres" else scheme, "dialect").DIALECT(url)
+    except ModuleNotFoundError as error:
+        if (extra := _SCHEMES[scheme]) is None:  # Python was built without sqlite3
+            raise
+        raise missing_extra(extra, f"a {scheme}:// URL", error) from error
+    return dialect
 
 
 class SqlBroker(Broker):
@@ -54,7 +83,8 @@ class SqlBroker(Broker):
     def __init__(
         self, url: str, *, poll_interval: Duration = 1.0, listen_notify: bool = False, direct_url: str | None = None
     ) -> None:
-        dialect = dialect_of(url, direct_url, listen_notify=listen_notify)
+        dialect = _dialect_for(url)
+        dialect.configure(direct_url, listen_notify=listen_notify)
         super().__init__(dialect.name)
         self._database = Database(self, dialect)
         self.poll_interval = seconds("poll_interval", poll_interval, zero=False)
@@ -70,14 +100,14 @@ class SqlBroker(Broker):
 
     # Released names; see docs/compatibility.md.
     @property
-    def life(self) -> SqlLife:
+    def life(self) -> Connections:
         """An alias of `connection`."""
-        return self._database.life
+        return self._database.connections
 
-    connection = ShadowableAlias[SqlLife]("life")
+    connection = ShadowableAlias[Connections]("life")
     """The broker's current connections, for use by the transport. Available only after it has connected."""
 
-    async def run(  # noqa: ASYNC128 -- the life calls started
+    async def run(  # noqa: ASYNC128 -- `Connections.run` calls started
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Connect, call `task_status.started()`, and keep the connections open until cancelled.
@@ -109,7 +139,7 @@ class SqlBroker(Broker):
         table: Table[R],
         *,
         group: str | None = None,
-        claim: ClaimForm | None = None,
+        claim: ClaimStrategy | None = None,
         limit: int | None = None,
         poll_interval: Duration | None = None,
         custom: Mapping[str, str] = MappingProxyType({}),
@@ -247,7 +277,15 @@ class SqlBroker(Broker):
         Cancellation:
             Batches that were already committed stay deleted.
         """
-        return await purge(self._database, table, older_than, group=group, dead_since=dead_since)
+        check_table(table)
+        purge = Purge(self._database.dialect.catalog, table, seconds("older_than", older_than), group, dead_since)
+        total, after = 0, None
+        while True:  # each batch starts beyond the ids of the previous one
+            doing = f"purge of table {table.name!r} failed after deleting {total} row(s)"
+            deleted, after = await self._database.call(partial(purge.batch, after), doing, idempotent=False)
+            total += deleted
+            if after is None:
+                return total
 
     def wake(self, table: str, group: str | None) -> None:
         """Make this broker's consumers of a table poll immediately, for example after you commit an `insert`.

@@ -5,31 +5,19 @@ The columns to write are derived from the `Table` definition alone. Only `insert
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Collection, Mapping
 from datetime import datetime
-from importlib import import_module
-from typing import Any, Literal, Protocol, TypeAlias, overload
+from typing import Any, Final, Protocol, TypeAlias, overload
 
-import attrs
-
-from links.errors import PublishNotAccepted
-from links.sql.headers import dump
-from links.sql.letters import When, moment
-from links.sql.table import Table, check_table
+from links.sql.engine.codec import dump_headers
+from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for, due_time
+from links.sql.table import Table, check_table, dialect_module
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 from settlement.outcomes import Duration
 
-__all__ = ["Binding", "Message", "Style", "Written", "insert", "insert_statement"]
-
 Message: TypeAlias = bytes | str | Mapping[str, Any]
-"""The payload column's value; in row mode the columns, each with a value that the driver takes."""
-
-Style: TypeAlias = Literal["pyformat", "named", "text"]
-"""How a statement names a parameter: `%(name)s` or `:name`, as DB-API calls them, or `:name` in SQLAlchemy's `text`."""
-
-_FOLDERS = {"psycopg": "postgres", "pymysql": "mysql", "sqlite3": "sqlite"}
-"""By the package that a connection comes from."""
-_DIALECTS = {"mariadb": "mysql", "mysql": "mysql", "postgresql": "postgres", "sqlite": "sqlite"}
+"""The payload or, in row mode, the values of the columns."""
+_DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sqlite"}
 
 
 class Blocking(Protocol):
@@ -38,7 +26,7 @@ class Blocking(Protocol):
     def __enter__(self) -> Any: ...
 
     def cursor(self) -> Any:
-        """As DB-API has it."""
+        """Return a cursor."""
         ...
 
 
@@ -48,74 +36,45 @@ class Awaited(Protocol):
     async def __aenter__(self) -> Any: ...
 
     def cursor(self) -> Any:
-        """Of psycopg."""
+        """Return a cursor."""
         ...
 
 
-@attrs.frozen(eq=False)
-class Written:
-    """What is written: pure values, before any dialect.
-
-    Attributes:
-        table: Where to.
-        columns: Each with its value, but for a time that the database or its dialect computes.
-        due: When it is due; None: at once, and the column is left out.
-        once: Do nothing where a row has the id?
-    """
-
-    table: Table[Any]
-    columns: Mapping[str, Any]
-    due: When | None
-    once: bool
-
-
-def written(
+def application_row(
     table: Table[Any],
     body: Message,
     headers: Mapping[str, bytes],
     *,
     key: str | None,
     group: str | None,
-    delay: Duration | None,
-    due: datetime | None,
-    id: Any,  # noqa: A002 -- the role's name
-    once: bool,
-) -> Written:
-    """Raises `ValueError` for what contradicts itself, `PublishNotAccepted` for what the table has no column for."""
+    when: When | None = None,
+    row_id: Any = None,
+    once: bool = False,
+) -> ApplicationRow:
+    """Build a row. Raises `ValueError` for invalid arguments, and `PublishNotAccepted` if a column is missing."""
     check_table(table)
     table.check_group(group)
-    when = moment(delay, due)
-    row = _message(table, body)
+    columns = _message(table, body)
     message = OutgoingMessage(b"", headers, key)  # omits the read-only headers of a delivery
     check_message(message)
-    roles = {
+    encoded = dump_headers(message.headers) if message.headers else None
+    for role, value in {
         "group": group,
-        "headers": dump(message.headers) if message.headers else None,
+        "headers": encoded,
         "partition_key": key,
         "retry_after": when,
-        "id": id,
-    }
-    for role, value in roles.items():
+        "id": row_id,
+    }.items():
         if value is None:
             continue
-        column: str | None = getattr(table, role)
-        if column is None:
-            raise PublishNotAccepted(
-                f"table {table.name!r} has no {role} column, which this message needs; add one and name it in the "
-                "table definition"
-            )
-        if column in table.generated and role != "id":
-            raise PublishNotAccepted(
-                f"table {table.name!r} cannot store the message's {role}: column {column!r} is listed in "
-                "generated=(…), so inserts omit it"
-            )
-        if column in row:
+        column = table.id if role == "id" else column_for(table, role)
+        if column in columns:
             raise ValueError(f"column {column!r} of {table.name!r} is given twice, as {role} and in the message")
         if role != "retry_after":
-            row[column] = value
-    if once and row.get(table.id) is None:
+            columns[column] = value
+    if once and columns.get(table.id) is None:
         raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
-    return Written(table, row, when, once)
+    return ApplicationRow(table, columns, when, once)
 
 
 def _message(table: Table[Any], body: object) -> dict[str, Any]:
@@ -131,7 +90,7 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
             f"body must be a mapping of columns, not {type(body).__name__}: {table.name!r} has no payload column "
             "(row mode)"
         )
-    given: Mapping[Any, Any] = body  # pyright: ignore[reportUnknownVariableType] -- looked at below
+    given: Mapping[Any, Any] = body  # pyright: ignore[reportUnknownVariableType] -- checked below
     for column in given:
         if not isinstance(column, str) or not column or "\0" in column:
             raise ValueError(f"a column name must be a non-empty string, not {column!r}")
@@ -142,28 +101,19 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
     return dict(given)
 
 
-class Binding:
-    """The parameters of one statement of this style, and how they and its identifiers are written in it."""
+def driver_of(connection: object, accepted: Collection[str], described: str, alternative: str) -> str:
+    """Return the package that a connection comes from. Raises `TypeError` unless it is one of `accepted`."""
+    for base in type(connection).__mro__:
+        if (driver := base.__module__.partition(".")[0]) in accepted:
+            return driver
+    kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
+    raise TypeError(f"connection must be a {described} connection, not {kind}; for other drivers, use {alternative}(…)")
 
-    def __init__(self, style: Style) -> None:
-        self._style = style
-        self.values: dict[str, Any] = {}
 
-    def value(self, value: Any) -> str:
-        """Bind it; gives its place in the statement."""
-        name = f"v{len(self.values)}"
-        self.values[name] = value
-        return f"%({name})s" if self._style == "pyformat" else f":{name}"
-
-    def name(self, quoted: str) -> str:
-        """A quoted identifier, so that the driver sees no parameter in it."""
-        match self._style:
-            case "pyformat":
-                return quoted.replace("%", "%%")
-            case "text":
-                return quoted.replace(":", "\\:")
-            case _:
-                return quoted
+def check_style(style: Style) -> None:
+    """Raise `ValueError` for an unknown placeholder style."""
+    if style not in ("pyformat", "named", "text"):
+        raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
 
 
 @overload
@@ -256,16 +206,9 @@ def insert(
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
-    what = written(table, body, headers, key=key, group=group, delay=delay, due=due, id=id, once=once)
-    drivers = (each.__module__.partition(".")[0] for each in type(connection).__mro__)
-    folder = next((_FOLDERS[driver] for driver in drivers if driver in _FOLDERS), None)
-    if folder is None:
-        kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
-        raise TypeError(
-            f"connection must be a psycopg, PyMySQL or sqlite3 connection, not {kind}; for other drivers, use "
-            "insert_statement(…)"
-        )
-    inserted: bool | Awaitable[bool] = import_module(f"links.sql.{folder}.inserting").insert(connection, what)
+    row = application_row(table, body, headers, key=key, group=group, when=due_time(delay, due), row_id=id, once=once)
+    driver = driver_of(connection, _DIALECTS, "psycopg, PyMySQL or sqlite3", "insert_statement")
+    inserted: bool | Awaitable[bool] = dialect_module(_DIALECTS[driver], "inserting").INSERTER.insert(connection, row)
     return inserted
 
 
@@ -315,11 +258,7 @@ def insert_statement(
         ValueError: The dialect or style is unknown, or other arguments are invalid or conflict.
         PublishNotAccepted: The table has no column for a given value.
     """
-    if dialect not in _DIALECTS:
-        raise ValueError(f"dialect must be one of {', '.join(sorted(_DIALECTS))}, not {dialect!r}")
-    if style not in ("pyformat", "named", "text"):
-        raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
-    what = written(table, body, headers, key=key, group=group, delay=delay, due=due, id=id, once=once)
-    module = import_module(f"links.sql.{_DIALECTS[dialect]}.inserting")
-    text: tuple[str, dict[str, Any]] = module.statement(what, style)
-    return text
+    inserter: Inserter = dialect_module(dialect, "inserting").INSERTER
+    check_style(style)
+    row = application_row(table, body, headers, key=key, group=group, when=due_time(delay, due), row_id=id, once=once)
+    return inserter.statement(row, style)

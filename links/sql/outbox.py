@@ -9,38 +9,35 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, TypeVar, overload
 
 import trio
 
 from links.abc import Publisher, log
-from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed
-from links.errors import PublishNotAccepted as NotAccepted
+from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.broker import SqlBroker
-from links.sql.inserting import Awaited, Blocking, Style, Written, written
-from links.sql.outbox_publisher import OutboxPublisher
-from links.sql.outbox_table import OutboxTable
-from links.sql.receipts import RecordContent
-from links.sql.records import Record, Turn
-from links.sql.rows import name_of
+from links.sql.engine.codec import name_of
+from links.sql.engine.dialect import OutboxMutex
+from links.sql.engine.outbox_store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header
+from links.sql.engine.publish import ApplicationRow, Insert, NewMessage, Style
+from links.sql.inserting import Awaited, Blocking, application_row, check_style, driver_of
+from links.sql.publisher import check_inserted
+from links.sql.table import OutboxTable, script, split_name
 from links.sql.tracking import Tracking, check_name
+from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.outcomes import Duration, Outcome, seconds
 
-__all__ = ["OUTBOX_ID", "Outbox"]
-
-
 T = TypeVar("T")
-
 OUTBOX_ID: Final = "x-ruststream-outbox-id"
 """The default name of the header that carries a record's id in decimal. RustStream services use the same name."""
-
 _PAGE: Final = 100
-"""Records that are in memory at once, when they are sent again."""
+"""How many records are read at a time."""
 _NO_RECORD: Final = b"-"
 """The fingerprint of a record that was deleted before its message was sent. It matches nothing."""
 _PAUSE: Final = 0.1
-"""Seconds between two looks whether another instance is done."""
+"""Seconds between attempts to take the outbox mutex."""
 
 
 class Outbox:
@@ -78,10 +75,11 @@ class Outbox:
             raise ValueError(f"header must be a non-empty string, not {header!r}")
         self.table, self.broker, self.header = table, broker, header
         self.min_age = seconds("min_age", min_age)
-        self._records = broker.database.dialect.records(table)
-        self._ask = broker.database.ask
+        self._dialect = broker.database.dialect
+        self._store = OutboxStore(self._dialect.catalog, table)
+        self._call = broker.database.call
         self._publishers: dict[str, OutboxPublisher] = {}
-        self._tracking = Tracking(broker.database, self._records, table, header, self._publishers)
+        self._tracking = Tracking(broker.database, self._store, table, header, self._publishers)
 
     def __repr__(self) -> str:
         return f"<Outbox {self.table.table!r} on {self.broker.name}>"
@@ -92,9 +90,9 @@ class Outbox:
         Returns:
             A commented script. It uses IF NOT EXISTS, so it leaves an existing table unchanged.
         """
-        return self._records.ddl()
+        return script(self._dialect.catalog.ddl.outbox(split_name(self.table.table), self.table.roles))
 
-    # --- who sends ---------------------------------------------------------------------------------------------------
+    # --- registering
 
     def register(self, name: str, to: Publisher) -> OutboxPublisher:
         """Set the publisher that sends and republishes the records with a given name.
@@ -127,7 +125,7 @@ class Outbox:
             )
         return self._publishers[name]
 
-    # --- recording ---------------------------------------------------------------------------------------------------
+    # --- recording
 
     @overload
     def record(
@@ -188,15 +186,10 @@ class Outbox:
         Cancellation:
             With an async connection, the same as for any other statement on it.
         """
-        what = self._written(name, body, headers, key)
-        drivers = (each.__module__.partition(".")[0] for each in type(connection).__mro__)
-        if self._records.driver not in drivers:
-            kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
-            raise TypeError(
-                f"connection must be a {self._records.driver} connection, not {kind}; for other drivers, use "
-                "record_statement(…)"
-            )
-        return self._records.record(connection, what)
+        row, inserter = self._row(name, body, headers, key), self._dialect.inserter
+        driver_of(connection, [inserter.driver], inserter.driver, "record_statement")
+        record_id: int | Awaitable[int] = inserter.insert(connection, row)
+        return record_id
 
     def record_statement(
         self,
@@ -226,27 +219,27 @@ class Outbox:
             ValueError: `name` is not registered, `style` is unknown, or the message is invalid.
             PublishNotAccepted: The table has no column for the headers or key.
         """
-        if style not in ("pyformat", "named", "text"):
-            raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
-        return self._records.record_statement(self._written(name, body, headers, key), style)
+        check_style(style)
+        return self._dialect.inserter.statement(self._row(name, body, headers, key), style)
 
-    def _written(self, name: str, body: bytes | str, headers: Mapping[str, bytes], key: str | None) -> Written:
+    def _row(self, name: str, body: bytes | str, headers: Mapping[str, bytes], key: str | None) -> ApplicationRow:
         self._publisher(name)
-        table = self.table.queue_table
-        return written(table, body, headers, key=key, group=name, delay=None, due=None, id=None, once=False)
+        return application_row(self.table.queue_table, body, headers, key=key, group=name)._replace(returning=True)
 
-    async def _add(self, name: str, letter: OutgoingMessage) -> int:
+    async def _add(self, name: str, message: OutgoingMessage) -> int:
         try:
-            check_message(letter)
-        except ValueError as mistake:
-            raise NotAccepted(f"{name!r}: {mistake}") from None
-        where = f"writing an outbox record for {name!r} in table {self.table.table!r}"
+            check_message(message)
+        except ValueError as error:
+            raise PublishNotAccepted(f"{name!r}: {error}") from None
+        database, new = self.broker.database, NewMessage(message, message.deliver_after)
+        job = await database.execute(Insert(database.writer(self.table.queue_table), name, [new], returning=True))
         try:
-            return await self._ask(self._records.add(name, letter), where, again=False)
-        except (OperationFailed, LinkRefused) as error:
-            raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
+            check_inserted(job, f"writing an outbox record for {name!r} in table {self.table.table!r}")
+        except PublishNotAccepted as error:
+            raise PublishNotAccepted(f"{error}; nothing was sent") from error.__cause__
+        return int(job.operation.id)
 
-    # --- sending -----------------------------------------------------------------------------------------------------
+    # --- sending
 
     async def send(self, key: int) -> bool:
         """Send a record's message. Call this after the transaction that wrote the record has committed.
@@ -271,14 +264,14 @@ class Outbox:
         if isinstance(key, bool) or not isinstance(key, int):
             raise ValueError(f"key must be the integer id of an outbox record, not {key!r}")
         where = f"outbox record {key} in table {self.table.table!r}"
-        found = await self._ask(self._records.one(key), where)
+        found = await self._call(partial(self._store.read, key), where)
         if found is None or found.processed:
             return False
         await self._send_stored(self._publisher(name_of(found.name)), found)
         return True
 
     async def _send_stored(self, publisher: OutboxPublisher, record: Record) -> None:
-        """Cancellation: sent or not."""
+        """Cancellation: the message may or may not have been sent."""
         content = self._content(record)
         message = OutgoingMessage(content.body, content.headers, None if record.key is None else name_of(record.key))
         await publisher.send_record(record.id, message, content.fingerprint)
@@ -288,16 +281,18 @@ class Outbox:
         try:
             return RecordContent(record, self.header)
         except Exception as error:
-            raise NotAccepted(
+            raise PublishNotAccepted(
                 f"outbox record {record.id} in table {self.table.table!r} cannot be read: {error}"
             ) from error
 
     async def _fingerprint(self, key: int) -> bytes:
         """Read a record back, since the database may have reformatted it. Cancellation: no effect."""
         try:
-            found = await self._ask(self._records.one(key), f"outbox record {key} in table {self.table.table!r}")
+            found = await self._call(
+                partial(self._store.read, key), f"outbox record {key} in table {self.table.table!r}"
+            )
         except (OperationFailed, LinkRefused) as error:
-            raise NotAccepted(f"{error}; nothing was sent") from error.__cause__
+            raise PublishNotAccepted(f"{error}; nothing was sent") from error.__cause__
         return _NO_RECORD if found is None else self._content(found).fingerprint
 
     async def republish(self, names: str | Collection[str] | None = None, *, min_age: Duration | None = None) -> int:
@@ -331,18 +326,18 @@ class Outbox:
         chosen = sorted({self._publisher(name).name for name in given})
         age = self.min_age if min_age is None else seconds("min_age", min_age)
         where = f"republishing from outbox table {self.table.table!r}"
-        until = await self._ask(self._records.look(age), where)
+        until = await self._call(partial(self._store.validate, age), where)
         if not chosen:
             return 0
         count, refused, first, after = 0, 0, None, None
-        async with self._turn(where) as turn:
+        async with self._locked(where) as mutex:
             while True:
-                if not await turn.holds():
+                if not await mutex.is_held():
                     raise LinkBroken(
                         f"{where}: stopped after {count} record(s) because the outbox lock was lost; the next "
                         "republish sends the rest"
                     )
-                page = await self._ask(self._records.page(chosen, until, after, _PAGE), where)
+                page = await self._call(partial(self._store.page, chosen, until, after, _PAGE), where)
                 sent, errors = await self._send_page(page, where)
                 count, refused = count + sent, refused + len(errors)
                 first = first or next(iter(errors), None)
@@ -350,23 +345,23 @@ class Outbox:
                     break
                 after = page[-1].id
         if first is not None:
-            raise NotAccepted(
+            raise PublishNotAccepted(
                 f"{where}: {count} sent, {refused} not accepted and kept for the next republish; first error: {first}"
             ) from first
         return count
 
     async def _send_page(self, page: Collection[Record], where: str) -> tuple[int, list[Exception]]:
-        """How many were sent, and why others were not. Cancellation: those that were sent are as old as before."""
+        """Return the number sent, and the rejections. Cancellation: the records keep their age."""
         sent: list[int] = []
         refused: list[Exception] = []
         failure: Exception | None = None
         for record in page:
             publisher = self._publishers.get(name_of(record.name))
-            if publisher is None:  # a name that the column takes for another one, such as by NOCASE
+            if publisher is None:  # the column's collation matched a different name
                 continue
             try:
                 await self._send_stored(publisher, record)
-            except NotAccepted as error:
+            except PublishNotAccepted as error:
                 log.warning(
                     "%s: record %d was not accepted and is kept for the next republish: %s", where, record.id, error
                 )
@@ -378,7 +373,7 @@ class Outbox:
                 sent.append(record.id)
         if sent:
             try:
-                await self._ask(self._records.sent(sent), where)
+                await self._call(partial(self._store.mark_sent, sent), where)
             except LinkError:
                 if failure is None:
                     raise
@@ -387,19 +382,19 @@ class Outbox:
         return len(sent), refused
 
     @asynccontextmanager
-    async def _turn(self, where: str) -> AsyncGenerator[Turn, None]:
-        """It is our turn for the block. Cancellation: it is nobody's."""
-        turn = self._records.turn()
+    async def _locked(self, where: str) -> AsyncGenerator[OutboxMutex, None]:
+        """Hold the outbox mutex for the block. Cancellation: it is released."""
+        mutex = self._dialect.outbox_mutex(self.table.table)
         try:
-            while not await turn.tried():  # noqa: ASYNC110 -- another process has no event
+            while not await mutex.try_acquire():  # noqa: ASYNC110 -- another process has no event
                 await trio.sleep(_PAUSE)
-            yield turn
+            yield mutex
         except ConnectionBroken as error:
             raise LinkBroken(f"{where}: {error}") from error
         finally:
-            turn.leave()
+            mutex.release()
 
-    # --- consuming ---------------------------------------------------------------------------------------------------
+    # --- consuming
 
     def tracked(
         self,
@@ -492,9 +487,79 @@ class Outbox:
             end = trio.current_time() + pause
             while trio.current_time() < end:
                 with trio.move_on_at(end):
-                    await self._tracking.news.wait()
+                    await self._tracking.observed.wait()
                 await self.mark_observed()
             try:
                 await self.republish()
             except (LinkError, ValueError) as error:
                 log.warning("outbox republishing failed and will be retried in %g s: %s", pause, error)
+
+
+class OutboxPublisher(Publisher):
+    """A publisher that records each message in an outbox and then sends it. Get one from `Outbox.register`."""
+
+    def __init__(
+        self,
+        name: str,
+        to: Publisher,
+        record: Callable[[str, OutgoingMessage], Awaitable[int]],
+        header: str,
+        fingerprint: Callable[[int], Awaitable[bytes]] | None = None,
+    ) -> None:
+        self.broker, self.name = to.broker, name
+        self.to = to
+        """The registered publisher that sends the messages."""
+        self._record, self._fingerprint, self._header = record, fingerprint, header
+
+    def __repr__(self) -> str:
+        return f"<OutboxPublisher for {self.name!r} to {self.to.name!r} on {self.broker.name}>"
+
+    async def send(self, message: OutgoingMessage) -> None:
+        """Record a message in a separate transaction, then send it.
+
+        If recording fails, nothing is sent. If sending fails, even because the destination rejected the message, the
+        record is kept for `Outbox.republish` and the exception has a note that gives its id.
+
+        Args:
+            message: The message to publish. Delays are not supported.
+
+        Raises:
+            PublishNotAccepted: The outbox table cannot store the message, or the destination rejected it.
+            LinkBroken: A connection was lost. If that happened while recording, the record may or may not exist.
+            NotConnected: A broker is not open.
+
+        Cancellation:
+            The record may or may not have been written. If it was, `Outbox.republish` sends it.
+        """
+        key = await self._record(self.name, message)
+        try:
+            await self.send_record(key, message)
+        except Exception as error:
+            error.add_note(
+                f"outbox record {key} was saved; Outbox.republish will send it, so do not publish the message again"
+            )
+            raise
+
+    @keyword_aliases(message="letter")
+    async def send_record(self, key: int, message: OutgoingMessage, fingerprint: bytes | None = None) -> None:
+        """Send a durable message for an existing record. Most programs call `Outbox.send` instead.
+
+        Args:
+            key: The record's id.
+            message: The record's message.
+            fingerprint: The digest with which consumers match the message to its record. By default the record is read
+                to compute it.
+
+        Raises:
+            PublishNotAccepted: The record could not be read, or the destination rejected the message.
+            LinkBroken: The connection was lost. The message may or may not have been sent.
+            NotConnected: A broker is not open.
+
+        Cancellation:
+            The message may or may not have been sent. The record is kept.
+        """
+        headers = {name: value for name, value in message.headers.items() if name != RECEIPTS}
+        headers[self._header] = str(key).encode()
+        if self._fingerprint is not None:
+            headers[fingerprint_header(self._header)] = fingerprint or await self._fingerprint(key)
+        await self.to.send(OutgoingMessage(message.body, headers, message.key, None, message.original, durable=True))

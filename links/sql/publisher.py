@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from functools import wraps
+from typing import Any, TypeVar, cast
 
 from links.abc import Publisher
-from links.errors import ConnectionBroken, LinkBroken, OperationFailed, PublishNotAccepted
-from links.sql.compatibility import accepts_broker
-from links.sql.database import Database
-from links.sql.jobs import Insert
-from links.sql.letters import dated
-from links.sql.patience import PATIENCE
+from links.errors import LinkBroken, PublishNotAccepted
+from links.sql.engine.database import Database
+from links.sql.engine.executor import Job
+from links.sql.engine.publish import Insert, NewMessage, due_time
 from links.sql.table import Table
 from settlement.aliases import keyword_aliases
-from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
-from settlement.outcomes import Duration
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
+from settlement.outcomes import Ack, Duration, Outcome
 
-__all__ = ["SqlPublisher"]
+F = TypeVar("F", bound=Callable[..., None])
+
+
+def accepts_broker(constructor: F) -> F:
+    """Let a constructor whose first parameter is `database` take a `SqlBroker` there, or as `broker=`."""
+
+    @wraps(constructor)
+    def wrapper(self: object, *arguments: Any, **keywords: Any) -> None:
+        if "broker" in keywords:
+            arguments = (keywords.pop("broker"), *arguments)
+        database = [getattr(first, "_database", first) for first in arguments[:1]]
+        constructor(self, *database, *arguments[1:], **keywords)
+
+    return cast("F", wrapper)
 
 
 class SqlPublisher(Publisher):
@@ -64,7 +76,11 @@ class SqlPublisher(Publisher):
         Cancellation:
             An insert that has already started may still commit.
         """
-        await self.send(dated(body, headers, key, delay, due))
+        when = due_time(delay, due)
+        if isinstance(when, datetime):
+            await self._insert([NewMessage(OutgoingMessage(body, headers, key), when)])
+        else:
+            await self.send(OutgoingMessage(body, headers, key, when))
 
     async def send(self, message: OutgoingMessage) -> None:
         """Insert an `OutgoingMessage`, wait for the commit, and wake this broker's consumer of the queue.
@@ -82,7 +98,7 @@ class SqlPublisher(Publisher):
         Cancellation:
             An insert that has already started may still commit.
         """
-        await self._insert([(None, message)])
+        await self._insert([NewMessage(message, message.deliver_after)])
 
     async def publish_once(
         self,
@@ -119,7 +135,9 @@ class SqlPublisher(Publisher):
         Cancellation:
             An insert that has already started may still commit. Call again with the same id.
         """
-        return await self._insert([(id, dated(body, headers, key, delay, due))], once=True) > 0
+        return await self._insert(
+            [NewMessage(OutgoingMessage(body, headers, key), due_time(delay, due), id)], once=True
+        )
 
     @keyword_aliases(messages="letters")
     async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
@@ -136,42 +154,73 @@ class SqlPublisher(Publisher):
         Cancellation:
             Either all rows are inserted or none.
         """
-        if messages:
-            await self._insert(
-                [(None, each if isinstance(each, OutgoingMessage) else OutgoingMessage(each)) for each in messages]
-            )
+        outgoing = (each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages)
+        if rows := [NewMessage(message, message.deliver_after) for message in outgoing]:
+            await self._insert(rows)
 
-    async def _insert(self, messages: Sequence[tuple[Any, OutgoingMessage]], *, once: bool = False) -> int:
-        for number, (_, message) in enumerate(messages, 1):
+    async def _insert(self, messages: Sequence[NewMessage], *, once: bool = False) -> bool:
+        for number, new in enumerate(messages, 1):
             try:
-                check_message(message)
-            except ValueError as mistake:
+                check_message(new.message)
+            except ValueError as error:
                 which = f", message {number} of {len(messages)}" if len(messages) > 1 else ""
-                raise PublishNotAccepted(f"{self.name!r}{which}: {mistake}") from None
-        while True:
-            await self.broker.until_up()
-            job = Insert(self.table, self.group, messages, PATIENCE, once=once)
-            job.then = lambda job=job: self._inserted(job)
-            await self.database.life.publishing.carry_out(job)
-            match job.error:
-                case None:
-                    return job.inserted
-                case ConnectionBroken() if job.sent == 0:
-                    continue  # it has not begun: the next life may carry it out
-                case ConnectionBroken() as error:
-                    raise LinkBroken(
-                        f"{self.name!r}: {error}; the insert may or may not have been committed, so publishing again "
-                        "can create a duplicate"
-                    ) from error
-                case PublishNotAccepted() as error if not job.which:
-                    raise error
-                case OperationFailed() as error:
-                    raise PublishNotAccepted(f"{self.name!r}: {error}") from None
-                case error:
-                    raise PublishNotAccepted(f"{self.name!r}{job.which}: {error}") from error
+                raise PublishNotAccepted(f"{self.name!r}{which}: {error}") from None
+        insert = Insert(self.database.writer(self.table), self.group, messages, once=once)
+        check_inserted(await self.database.execute(insert, self._on_inserted), repr(self.name))
+        return insert.inserted
 
-    def _inserted(self, job: Insert) -> None:
-        if job.error is None and job.inserted:
+    def _on_inserted(self, job: Job[Insert]) -> None:
+        if job.error is None and job.operation.inserted:
             self.database.published(self.table.name, self.group)
-        elif isinstance(job.error, ConnectionBroken) and job.sent:  # it may be there
+        elif job.uncertain:
             self.database.wake(self.table.name, self.group)
+
+
+def check_inserted(job: Job[Insert], subject: str) -> None:
+    """Raise `LinkBroken` if an insert's result is unknown, and `PublishNotAccepted` if it wrote nothing."""
+    if job.error is None:
+        return
+    if job.uncertain:
+        raise LinkBroken(
+            f"{subject}: {job.error}; the insert may or may not have been committed, so publishing again can create a "
+            "duplicate"
+        ) from job.error.__cause__
+    raise PublishNotAccepted(f"{subject}{job.operation.culprit}: {job.error}") from job.error.__cause__
+
+
+def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome]]:
+    """Return a handler that publishes each delivery with its body, headers and key unchanged.
+
+    For example, to relay a queue table to AMQP::
+
+        relay = forward(amqp.publisher("orders"))
+        Subscription(broker.queue(ORDERS), relay, policy=Policy(on_error=RetryAfter(5.0)))
+
+    The handler returns `Ack` once the destination has confirmed the message. If publishing raises an error, such as
+    `PublishNotAccepted` or `LinkBroken`, the subscription's policy decides the outcome. While the destination is
+    reconnecting, the handler waits and the row stays claimed. AMQP messages are durable unless that broker was created
+    with `durable=False`. In row mode, the body is the row as a JSON object.
+
+    Delivery is at least once: a crash, cancellation or lost connection between the confirmation and the settlement
+    causes a duplicate. With `concurrency=1`, messages keep their order unless they are retried.
+
+    Args:
+        publisher: The destination.
+
+    Returns:
+        A handler for a `Subscription`.
+
+    Raises:
+        TypeError: `publisher` is not a `Publisher`.
+
+    Cancellation:
+        If the handler is cancelled, the row stays in the queue. The message may already have been published.
+    """
+    if not isinstance(publisher, Publisher):
+        raise TypeError(f"publisher must be a Publisher, as returned by broker.publisher(…), not {publisher!r}")
+
+    async def forwarded(delivery: Delivery[Any]) -> Outcome:
+        await publisher.send(OutgoingMessage(delivery.body, delivery.headers, delivery.key, durable=True))
+        return Ack()
+
+    return forwarded

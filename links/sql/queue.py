@@ -3,39 +3,101 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncGenerator, Hashable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import trio
 
-from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background, log, log_fields
+from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from links.sql.compatibility import accepts_broker
-from links.sql.custom import check_custom
-from links.sql.database import Database
-from links.sql.foreign_keys import moves_dead_letters, review
-from links.sql.jobs import Form, LeaseForm, Look
-from links.sql.lease_link import LeaseLink
-from links.sql.patience import PATIENCE
-from links.sql.pin import PinForm
-from links.sql.pinned_link import PinnedLink
-from links.sql.publisher import SqlPublisher
-from links.sql.rows import RowReader
+from links.sql.engine.codec import RowReader
+from links.sql.engine.custom import check_custom
+from links.sql.engine.database import Connections, Database, LinkContext
+from links.sql.engine.dialect import Dialect, Store
+from links.sql.engine.executor import Call, Job
+from links.sql.engine.handler_tx import TransactionPool
+from links.sql.engine.lease import LeaseStore
+from links.sql.engine.lease_link import LeaseLink
+from links.sql.engine.lock_holder import DedicatedHolder, LockHolder, SharedHolder
+from links.sql.engine.lock_link import LockLink
+from links.sql.engine.locks import AdvisoryStore
+from links.sql.engine.polling import PollSchedule
+from links.sql.engine.session import Session, caused_by
+from links.sql.engine.statements import QueueSpec
+from links.sql.engine.timing import TIMING
+from links.sql.engine.validate import Validator, moves_dead_letters, review_foreign_keys
+from links.sql.publisher import SqlPublisher, accepts_broker
 from links.sql.table import Table, check_table
-from links.sql.wakes import Wakes
 from settlement import sql
 from settlement.delivery import Delivery
 from settlement.outcomes import Duration, as_seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
 
-__all__ = ["SqlQueue"]
-
-
 R = TypeVar("R")
+
+
+def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: Table[Any]) -> sql.ClaimStrategy:
+    """Apply the default, and raise `ValueError` if the strategy does not fit the table or the database."""
+    leases = table.locked_until is not None
+    if claim is None and not leases and not dialect.isolation_levels:
+        raise ValueError(
+            f"table {table.name!r} has no locked_until column, and {dialect.title} has no row locks; add the column to "
+            "use Lease(seconds), or pass claim=AdvisoryLock(key)"
+        )
+    match claim:
+        case None:
+            return sql.Lease(30.0) if leases else sql.RowLock()
+        case sql.AdvisoryLock() if table.fifo:
+            raise ValueError(
+                f"claim must be Lease(seconds) or RowLock() for the FIFO table {table.name!r}, not {claim!r}; to use "
+                "advisory locks, remove fifo=True and put the group in the key, such as "
+                f"AdvisoryLock('queue-{{{table.group}}}')"
+            )
+        case sql.Lease() if not leases:
+            raise ValueError(
+                f"Lease(…) needs a locked_until column, but table {table.name!r} has none; add one and name it with "
+                "Table(…, locked_until=…)"
+            )
+        case sql.RowLock() if not dialect.isolation_levels:
+            raise ValueError(
+                f"claim must be Lease(seconds) or AdvisoryLock(key), not {claim!r}: {dialect.title} has no row locks"
+            )
+        case sql.RowLock(isolation) if isolation not in dialect.isolation_levels:
+            raise ValueError(
+                f"RowLock(isolation) must be 'read committed' or stricter: {dialect.title} does not implement "
+                f"{isolation!r}"
+            )
+        case sql.RowLock(isolation) if table.fifo and isolation != "read committed":
+            raise ValueError(
+                f"RowLock(isolation) must be 'read committed' for {table.name!r}, which is FIFO: a claim must see "
+                "changes committed after its transaction began"
+            )
+        case sql.RowLock() | sql.AdvisoryLock() if leases:
+            raise ValueError(
+                f"claim must be Lease(seconds), not {claim!r}, for a table with a locked_until column: other "
+                f"consumers may hold leases on {table.name!r}; if none do, remove locked_until from Table(…)"
+            )
+        case _ if not isinstance(claim, sql.ClaimStrategy):
+            raise ValueError(f"claim must be Lease(seconds), RowLock() or AdvisoryLock(key), not {claim!r}")
+        case _:
+            return claim
+
+
+def _check_supported(dialect: Dialect, custom: Collection[str]) -> None:
+    if "lock" in custom and not dialect.custom_locks:
+        raise ValueError(
+            f"custom['lock'] and custom['unlock'] are not supported on {dialect.title}; remove them to use the "
+            "built-in locks"
+        )
+    if "claim" in custom and "fetch" not in custom and dialect.custom_claim_needs_fetch:
+        raise ValueError(
+            f"custom['claim'] needs custom['fetch'] as well on {dialect.title}, because the claim returns only ids; "
+            "for example: SELECT … WHERE id = :id"
+        )
 
 
 class SqlQueue(Source[R]):
@@ -51,36 +113,36 @@ class SqlQueue(Source[R]):
         table: Table[R],
         group: str | None,
         *,
-        claim: sql.ClaimForm | None,
+        claim: sql.ClaimStrategy | None,
         limit: int | None,
         poll_interval: Duration,
         custom: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         check_table(table)
         table.check_group(group)
-        self._form = form = database.dialect.form(claim, table)
+        strategy = _choose_strategy(database.dialect, claim, table)
         self.broker, self._database = database.broker, database
         self.table, self.group = table, group
         self.name = group if group is not None else table.name
         self.decodes = table.row is not None
-        self.lease = form.duration if isinstance(form, sql.Lease) else None
+        self.lease = strategy.duration if isinstance(strategy, sql.Lease) else None
         self.settles = SettlementMode.TOGETHER if self.lease is not None else SettlementMode.ALONE
         self._limit = None if limit is None else positive("limit", limit)
         if table.fifo and limit is not None:
             self._refuse_more("limit", limit)
-        own = check_custom(custom, form, table)
-        database.dialect.check_custom(own)
+        custom = check_custom(custom, strategy, table)
+        _check_supported(database.dialect, custom)
         self._poll_interval = as_seconds(poll_interval)
-        self._wakes: Wakes | None = None
+        self._schedule: PollSchedule | None = None
         self._stores = False
-        """Do its rows hold the letters of another transport, whatever their bytes?"""
+        """Whether the rows are another transport's delayed messages."""
         self._facts = sql.Facts(
             queue=self.name,
-            claim=form,
+            claim=strategy,
             has_attempt=table.attempt is not None,
             has_retry_after=table.retry_after is not None,
             has_group=table.group is not None,
-            custom=own,
+            custom=custom,
         )
 
     def __repr__(self) -> str:
@@ -111,7 +173,7 @@ class SqlQueue(Source[R]):
                 "processed one row at a time; use several groups to process rows concurrently"
             )
 
-    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[sql.Verb]:
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[sql.SettlementAction]:
         """Translate an outcome into a settlement plan for this queue. Does no I/O.
 
         Args:
@@ -137,9 +199,9 @@ class SqlQueue(Source[R]):
         sql.check(self._facts, policy)
         to = policy.dead_letter
         if isinstance(to, SqlPublisher):
-            itself = self._is_fed_by(to) and self._database.dialect.is_named_as(to.database.dialect)
+            itself = self._is_fed_by(to) and self._database.dialect.location == to.database.dialect.location
         elif isinstance(to, str) and self.table.group is None:
-            itself = self._spelled(to) == self._spelled(self.name)
+            itself = self._canonical(to) == self._canonical(self.name)
         else:
             itself = to == self.name
         if itself:
@@ -150,7 +212,7 @@ class SqlQueue(Source[R]):
     @property
     def place(self) -> Hashable:
         """The source's identity, which is equal for queues with the same broker, table and group."""
-        return self._database, self._spelled(self.table.name), self.group
+        return self._database, self._canonical(self.table.name), self.group
 
     def storage(self) -> tuple[Source[Any], Publisher]:
         """Prepare this queue to store another transport's delayed messages, for `Stored(queue)`.
@@ -181,54 +243,62 @@ class SqlQueue(Source[R]):
         if table.fifo:
             raise ValueError(f"{where}: fifo must be False: a delayed message would block all later ones")
         store = copy.copy(self)
-        store._stores = True  # noqa: SLF001 -- ours
+        store._stores = True  # noqa: SLF001 -- the same class
         return store, SqlPublisher(self._database, table, self.group)
 
-    def _check_stored(self, subscription: str, form: Form) -> None:
-        """Raise `LinkRefused` where a column of texts shall hold messages."""
-        column = self.table.payload
-        if self._stores and column is not None and form.schema[column].textual:
-            raise LinkRefused(
-                f"subscription {subscription!r}, table {self.table.name!r}: column {column!r} (payload) has a text "
-                "type, but stored messages are binary; declare it BLOB (SQLite), bytea (PostgreSQL) or LONGBLOB "
-                "(MySQL)"
-            )
-
-    def _check_foreign_keys(self, subscription: str, form: Form, policy: Policy) -> None:
-        """Raise `LinkRefused` if a dead letter would damage rows that refer to it; log lesser problems."""
-        here = f"subscription {subscription!r}, table {self.table.name!r}"
-        found = review(form.foreign_keys, self.table, policy, self._facts.custom)
-        if found.refusal is not None:
-            raise LinkRefused(f"{here}: {found.refusal}")
-        for line in found.warnings:
-            log.warning("%s: %s", here, line, extra=log_fields(subscription))
-
-    def _spelled(self, table: str) -> str:
-        return self._database.dialect.spelled(table)
+    def _canonical(self, table: str) -> str:
+        return self._database.dialect.canonical(table)
 
     def _is_fed_by(self, publisher: SqlPublisher) -> bool:
-        """Would its rows be this queue's, if it were in the same file?"""
-        same = self._spelled(publisher.table.name) == self._spelled(self.table.name)
+        """Return whether a publisher would write to this queue if it used the same database."""
+        same = self._canonical(publisher.table.name) == self._canonical(self.table.name)
         return same and (self.table.group is None or publisher.group == self.group)
 
-    async def _refuse_itself(self, subscription: str, policy: Policy) -> None:
-        """Raise `LinkRefused` where the dead letter is this queue, in the same file by another name of it.
-
-        Cancellation: a thread that asks the disk is left alone.
-        """
-        to = policy.dead_letter
-        if not isinstance(to, SqlPublisher) or not self._is_fed_by(to):
+    async def _refuse_loop(self, spec: QueueSpec, policy: Policy) -> None:
+        """Raise `LinkRefused` if dead letters would return to this queue. Cancellation: the thread is abandoned."""
+        to, dialect = policy.dead_letter, self._database.dialect
+        if (
+            not isinstance(to, SqlPublisher)
+            or not self._is_fed_by(to)
+            or type(to.database.dialect) is not type(dialect)
+        ):
             return
-        limiter = trio.CapacityLimiter(1)  # a thread that hangs shall not take one of everybody's
-        look = partial(self._database.dialect.is_one_with, to.database.dialect)
-        itself = False  # as where nobody can be asked
-        with trio.move_on_after(PATIENCE):
-            itself = await trio.to_thread.run_sync(look, abandon_on_cancel=True, limiter=limiter)
-        if itself:
+        limiter = trio.CapacityLimiter(1)  # a hanging thread must not use up the shared limiter
+        with trio.move_on_after(TIMING.locked_database):
+            check = partial(dialect.is_same_database, to.database.dialect)
+            if await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=limiter):
+                raise LinkRefused(
+                    f"{spec}: the dead-letter destination {to.name!r} on {to.broker.name} is this same queue, reached "
+                    "through a different URL; use a separate table"
+                )
+
+    async def _validate(self, store: Store, connections: Connections, policy: Policy, claims: int) -> None:
+        """Inspect the tables. `claims` is how many claims can be held at once."""
+        queue, spec = store.queue, store.queue.spec
+
+        async def inspect(session: Session) -> None:
+            if not isinstance(store, LeaseStore):
+                await Validator(session, queue.catalog, str(spec)).connections(claims, connections.count)
+            await queue.refresh(session)
+            if isinstance(store, AdvisoryStore):
+                await store.open()
+
+        job = Job(Call(inspect))
+        await connections.queues.execute(job)
+        if isinstance(job.error, LinkRefused) or (isinstance(job.error, ConnectionBroken) and connections.queues.error):
+            raise job.error
+        if job.error is not None:
+            raise caused_by(LinkBroken(f"subscription {spec.subscription!r}: {job.error}"), job.error)
+        if self._stores and queue.statements.schema[self.table.payload].textual:
             raise LinkRefused(
-                f"subscription {subscription!r}, table {self.table.name!r}: the dead-letter destination {to.name!r} "
-                f"on {to.broker.name} is this same queue, reached through a different URL; use a separate table"
+                f"{spec}: column {self.table.payload!r} (payload) has a text type, but stored messages are binary; "
+                "declare it BLOB (SQLite), bytea (PostgreSQL) or LONGBLOB (MySQL)"
             )
+        review = review_foreign_keys(queue.foreign_keys, self.table, policy, spec.custom)
+        if review.refusal is not None:
+            raise LinkRefused(f"{spec}: {review.refusal}")
+        for line in review.warnings:
+            queue.warn("%s: %s", spec, line)
 
     @asynccontextmanager
     async def attach(
@@ -264,77 +334,28 @@ class SqlQueue(Source[R]):
         Cancellation:
             Claimed rows are released in a shielded scope, within `close_timeout`.
         """
-        close_timeout = as_seconds(close_timeout)
-        await self._refuse_itself(subscription, policy)
-        await self.broker.until_up()  # behind what takes a while: else this life may be over, or never have begun
-        life = self._database.life
-        wakes = self._wakes = Wakes(self._poll_interval, self._wakes, handover=self._stores)
-        with life.link(), self._database.attached(self.table, self.group, subscription, wakes):
-            custom = self._facts.custom
-            moves = moves_dead_letters(self.table, policy, custom)
-            look = Look(
-                self.table,
-                self.group,
-                self._form,
-                subscription=subscription,
-                dead_letter=policy.dead_letter_name if moves else None,
-                custom=custom,
-                places=limit // min(size, limit),
-                patience=PATIENCE,
-            )
-            await life.queues.carry_out(look)
-            error = look.error
-            over = life.queues.error is not None
-            if isinstance(error, LinkRefused) or (over and isinstance(error, ConnectionBroken)):
-                raise error
-            if error is not None:  # a connection of its own broke, or others were in the way: another attempt may do
-                raise LinkBroken(f"subscription {subscription!r}: {error}") from error
-            form = look.form
-            assert form is not None, "the table has not been inspected"  # noqa: S101 -- an invariant of ours
-            self._check_stored(subscription, form)
-            self._check_foreign_keys(subscription, form, policy)
-            for line in form.warnings:
-                log.warning("%s", line, extra=log_fields(subscription))
-            async with self._linked(form, wakes, subscription, close_timeout, lost, (limit, size), policy) as link:
-                yield link
-
-    @asynccontextmanager
-    async def _linked(  # noqa: PLR0917 -- what `attach` has
-        self,
-        form: Form,
-        wakes: Wakes,
-        subscription: str,
-        close_timeout: float,
-        lost: Lost,
-        room: tuple[int, int],
-        policy: Policy,
-    ) -> AsyncGenerator[Link[R], None]:
-        life, tell = self._database.life, self._database.wake
-        names: dict[str, Any] = {"reader": RowReader(self.table, self.name, policy), "subscription": subscription}
-        if self.lease is not None:
-            leased = cast("LeaseForm", form)
-            link: LeaseLink[R] = LeaseLink(
-                leased, life.queues, life.until_over, wakes, tell, close_timeout=close_timeout, limit=room[0], **names
-            )
-            try:
-                yield link
-            finally:
-                await link.say_goodbye()  # noqa: ASYNC102 -- it shields itself, with a deadline
-            return
-        pinned: PinnedLink[R] = PinnedLink(
-            cast("PinForm", form),
-            life.until_over,
-            wakes,
-            tell,
-            lost,
-            writer=life.queues,
-            close_timeout=close_timeout,
-            limit=room[0],
-            size=room[1],
-            **names,
-        )
-        async with in_background(pinned.run):
-            try:
-                yield pinned
-            finally:
-                await pinned.say_goodbye()  # noqa: ASYNC102 -- it shields itself, with a deadline
+        database, dialect, facts = self._database, self._database.dialect, self._facts
+        dead_letter = policy.dead_letter_name if moves_dead_letters(self.table, policy, facts.custom) else None
+        spec = QueueSpec(self.table, self.group, facts.claim, subscription, dead_letter, facts.custom)
+        await self._refuse_loop(spec, policy)
+        await self.broker.until_up()  # last, because the connections may be replaced during any wait
+        connections, store, pool = database.connections, dialect.store(spec), TransactionPool(dialect, limit)
+        schedule = self._schedule = PollSchedule(self._poll_interval, self._schedule, handover=self._stores)
+        reader = RowReader(self.table, self.name, policy)
+        context = LinkContext(spec, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit)
+        async with AsyncExitStack() as stack:
+            stack.enter_context(database.attached(spec, schedule))
+            if isinstance(store, AdvisoryStore):
+                stack.callback(store.close)
+            await self._validate(store, connections, policy, limit // min(size, limit))
+            link: LeaseLink[R] | LockLink[R]
+            if isinstance(store, LeaseStore):
+                link = LeaseLink(context, store, pool)
+            else:
+                new_holder: Callable[[], LockHolder] = partial(DedicatedHolder, dialect, store)
+                if dialect.single_writer and isinstance(store, AdvisoryStore):
+                    new_holder = partial(SharedHolder, connections.queues, store, pool)
+                link = LockLink(context, new_holder, lost, size)
+                await stack.enter_async_context(in_background(link.run))
+            stack.push_async_callback(link.aclose)
+            yield link

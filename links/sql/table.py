@@ -1,22 +1,19 @@
-"""The definition of a queue table."""
+"""The definitions of queue tables and outbox tables."""
 
 from __future__ import annotations
 
+import dataclasses
+import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Generic, TypeVar, overload
+from importlib import import_module
+from typing import Any, Final, Generic, TypeVar, overload
 
 import attrs
 
-from links.sql.mysql.ddl import ddl as mysql_ddl
-from links.sql.postgres.ddl import ddl as postgres_ddl
-from links.sql.row_class import fields_of
-from links.sql.sqlite.ddl import ddl as sqlite_ddl
-
-__all__ = ["Table", "check_roles", "check_table", "split"]
+from settlement.aliases import AttributeAlias
 
 R = TypeVar("R")
 M = TypeVar("M")
-
 _ROLES = (
     "id",
     "payload",
@@ -29,39 +26,77 @@ _ROLES = (
     "locked_until",
     "headers",
 )
+_OUTBOX_ROLES = ("id", "name", "payload", "sent_at", "headers", "partition_key", "processed_at")
+_PACKAGES: Final = {"mariadb": "mysql", "mysql": "mysql", "postgresql": "postgres", "sqlite": "sqlite"}
 
 
-_DDL: Mapping[str, Callable[..., str]] = {
-    "mariadb": mysql_ddl,
-    "mysql": mysql_ddl,
-    "postgresql": postgres_ddl,
-    "sqlite": sqlite_ddl,
-}
+def dialect_module(dialect: str, module: str) -> Any:
+    """Import a module of a dialect on demand, since its driver may not be installed. Raises `ValueError`."""
+    if dialect not in _PACKAGES:
+        raise ValueError(f"dialect must be one of {', '.join(_PACKAGES)}, not {dialect!r}")
+    return import_module(f"links.sql.{_PACKAGES[dialect]}.{module}")
 
 
-def split(name: str) -> tuple[str, ...]:
-    """The parts of `"table"` or `"schema.table"`. Raises `ValueError` for any other shape."""
+def script(statements: Iterable[str]) -> str:
+    """Join DDL statements into one script."""
+    return "\n\n".join(statements) + "\n"
+
+
+def split_name(name: str) -> tuple[str, ...]:
+    """Split `"table"` or `"schema.table"`. Raises `ValueError` for any other shape."""
     parts = tuple(name.split(".")) if isinstance(name, str) else ()
     if len(parts) not in (1, 2) or not all(parts) or "\0" in name:
         raise ValueError(f"a table name must have the form 'table' or 'schema.table', not {name!r}")
     return parts
 
 
-def check_roles(table: str, roles: Mapping[str, object], required: Collection[str]) -> dict[str, str]:
-    """The role of each column. Raises `ValueError` for one that is no name, or plays two roles; None is none."""
-    played: dict[str, str] = {}
+def _check_roles(table: str, roles: Mapping[str, object], required: Collection[str]) -> dict[str, str]:
+    """Return the role of each column. Raises `ValueError` for an invalid name, or a column with two roles."""
+    roles_by_column: dict[str, str] = {}
     for role, column in roles.items():
         if column is None and role not in required:
             continue
         if not isinstance(column, str) or not column or "\0" in column:
             raise ValueError(f"{role} must be a non-empty column name, not {column!r}")
-        if column in played:
+        if column in roles_by_column:
             raise ValueError(
-                f"column {column!r} of {table!r} is used for both {played[column]} and {role}; each role needs a "
-                "separate column"
+                f"column {column!r} of {table!r} is used for both {roles_by_column[column]} and {role}; each role "
+                "needs a separate column"
             )
-        played[column] = role
-    return played
+        roles_by_column[column] = role
+    return roles_by_column
+
+
+def fields_of(row: type[Any]) -> Mapping[str, tuple[str, bool]]:
+    """Map each field of a row class to its constructor argument, and whether that is required.
+
+    Raises `ValueError` if the class is not supported.
+    """
+    if inspect.isabstract(row):
+        raise ValueError(f"row must be a concrete class, but {row!r} is abstract")
+    if isinstance(row, type) and attrs.has(row):
+        return {
+            each.name: (each.alias or each.name, each.default is attrs.NOTHING)
+            for each in attrs.fields(row)
+            if each.init
+        }
+    if isinstance(row, type) and dataclasses.is_dataclass(row):
+        return {  # the signature also covers InitVar and a custom __init__
+            name: (name, each.default is each.empty)
+            for name, each in inspect.signature(row).parameters.items()
+            if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+        }
+    if isinstance(row, type) and hasattr(row, "__struct_fields__"):
+        if row.__struct_config__.array_like:
+            raise ValueError(
+                f"row must not be an array_like Struct such as {row!r}, because columns are matched to fields by name"
+            )
+        structs = import_module("msgspec.structs")
+        return {each.name: (each.encode_name, each.required) for each in structs.fields(row)}
+    raise ValueError(
+        f"row must be an attrs class, a dataclass or a msgspec.Struct, not {row!r}; use Subscription(decode=…) for "
+        "other types"
+    )
 
 
 @attrs.frozen(init=False)
@@ -214,10 +249,10 @@ class Table(Generic[R]):
         )
 
     def __attrs_post_init__(self) -> None:
-        split(self.name)
-        played = check_roles(self.name, {role: getattr(self, role) for role in _ROLES}, required=("id",))
-        if strangers := sorted(self.generated - played.keys()):
-            raise ValueError(f"generated may only list columns that have a role in {self.name!r}, not {strangers}")
+        split_name(self.name)
+        roles_by_column = _check_roles(self.name, {role: getattr(self, role) for role in _ROLES}, required=("id",))
+        if unknown := sorted(self.generated - roles_by_column.keys()):
+            raise ValueError(f"generated may only list columns that have a role in {self.name!r}, not {unknown}")
         if self.row is not None:
             fields_of(self.row)
         if self.row is not None and self.payload is not None:
@@ -249,9 +284,9 @@ class Table(Generic[R]):
         Raises:
             ValueError: The dialect is unknown.
         """
-        if dialect not in _DDL:
-            raise ValueError(f"dialect must be one of {', '.join(sorted(_DDL))}, not {dialect!r}")
-        return _DDL[dialect](split(self.name), self.roles, fifo=self.fifo)
+        return script(
+            dialect_module(dialect, "statements").DDL.queue(split_name(self.name), self.roles, fifo=self.fifo)
+        )
 
     def renamed(self, name: str) -> Table[R]:
         """Define another table with the same columns, such as a dead-letter table.
@@ -294,3 +329,62 @@ def check_table(table: object) -> None:
             f"table must be a links.sql.Table, not {type(table).__name__}; describe the table and its columns, "
             "for example Table('jobs', id='id', payload='body', locked_until='locked_until')"
         )
+
+
+@attrs.frozen
+class OutboxTable:
+    """The definition of an outbox table: its name, and the name of the column for each role.
+
+    The library never creates or alters the table. `Outbox.ddl` returns SQL that creates it.
+
+    Raises:
+        ValueError: A name is empty or malformed, or one column has two roles.
+
+    Attributes:
+        table: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
+        id: The primary key, an integer generated by the database. It is sent in a message header.
+        name: The column for the name that was passed to `Outbox.register`.
+        payload: The column for the message body.
+        sent_at: When the record was written or last republished, which determines its age. Declare it NOT NULL with the
+            current time as its default, using a type that is valid for `Table.retry_after`.
+        headers: An optional column for the headers as a JSON object. It also stores which consumers have completed the
+            record. Without it, messages with headers are rejected and duplicates are recognized only within a process.
+        partition_key: An optional column for the message's key. Without it, messages with a key are rejected.
+        processed_at: An optional column for the time when a consumer processed the message. Without it, processed
+            records are deleted, so duplicates cannot be recognized.
+    """
+
+    table: str
+    id: str = attrs.field(kw_only=True)
+    name: str = attrs.field(kw_only=True)
+    payload: str = attrs.field(kw_only=True)
+    sent_at: str = attrs.field(kw_only=True)
+    headers: str | None = attrs.field(default=None, kw_only=True)
+    partition_key: str | None = attrs.field(default=None, kw_only=True)
+    processed_at: str | None = attrs.field(default=None, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        split_name(self.table)
+        _check_roles(self.table, {role: getattr(self, role) for role in _OUTBOX_ROLES}, _OUTBOX_ROLES[:4])
+
+    @property
+    def roles(self) -> Mapping[str, str]:
+        """A mapping from each configured role to its column name."""
+        return {role: column for role in _OUTBOX_ROLES if (column := getattr(self, role)) is not None}
+
+    @property
+    def queue_table(self) -> Table[bytes]:
+        """This table as a `Table` with one group per record name, which the outbox uses to insert records."""
+        return Table(
+            self.table,
+            id=self.id,
+            payload=self.payload,
+            group=self.name,
+            headers=self.headers,
+            partition_key=self.partition_key,
+            processed_at=self.processed_at,
+            generated=[self.id],
+        )
+
+    # Released names; see docs/compatibility.md.
+    letters = AttributeAlias("queue_table")

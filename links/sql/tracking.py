@@ -16,21 +16,16 @@ import trio
 
 from links.abc import log, log_fields
 from links.errors import LinkError, NotConnected, OperationFailed
-from links.sql.database import Database
-from links.sql.outbox_table import OutboxTable
-from links.sql.receipts import RecordContent, fingerprint_header, receipt_for
-from links.sql.records import Records
-from links.sql.rows import name_of
-from links.sql.transaction import after_transaction
+from links.sql.engine.codec import name_of
+from links.sql.engine.database import Database
+from links.sql.engine.handler_tx import after_transaction, handle_of
+from links.sql.engine.outbox_store import OutboxStore, RecordContent, fingerprint_header, receipt_for
+from links.sql.table import OutboxTable
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus
 from settlement.outcomes import Ack, Drop, Outcome, Retry
 
-__all__ = ["Tracking", "check_name"]
-
-
 T = TypeVar("T")
-
 _REMEMBERED: Final = 10_000
 """The size limit of each collection that `Tracking` keeps in memory."""
 _RECEIPT_TRIES: Final = 16
@@ -59,8 +54,7 @@ def _qualified_name(handler: Callable[..., object]) -> str:
 
 def _default_receipt(delivery: Delivery[Any], handler_name: str) -> bytes:
     """Identify a consumer by source and handler, and by its link where each link may receive every message."""
-    handle = delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the transport's own handle
-    return receipt_for(delivery.source, handler_name, getattr(handle, "subscriber", ""))
+    return receipt_for(delivery.source, handler_name, getattr(handle_of(delivery), "subscriber", ""))
 
 
 class _Reference(NamedTuple):
@@ -74,9 +68,9 @@ class Tracking:
     """Tracks the deliveries of one outbox. `registered`: the record names that the outbox sends."""
 
     def __init__(
-        self, database: Database, records: Records, table: OutboxTable, header: str, registered: Container[str]
+        self, database: Database, store: OutboxStore, table: OutboxTable, header: str, registered: Container[str]
     ) -> None:
-        self._ask, self._records, self._table = database.ask, records, table
+        self._call, self._store, self._table = database.call, store, table
         self._header, self._registered = header, registered
         self._names: set[str] = set()
         """The record names given to `tracked`, registered or not."""
@@ -90,13 +84,13 @@ class Tracking:
         """Deliveries in flight whose records are marked. Filled only if there is an observer, which empties it."""
         self._pending: dict[OutgoingMessage, _Reference] = {}
         """Messages that the observer saw end, and whose records are not marked yet."""
-        self.news = trio.Event()
+        self.observed = trio.Event()
         """Set when `_pending` grows."""
 
     def tracked(
         self, handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], name: str | None, consumer: str | None
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
-        """As `Outbox.tracked`."""
+        """See `Outbox.tracked`."""
         if not _is_async(handler):
             raise TypeError(f"handler must be an async function (async def), not {handler!r}")
         if consumer is not None:
@@ -176,7 +170,7 @@ class Tracking:
 
     async def _find(self, reference: _Reference, message: Delivery[Any] | OutgoingMessage) -> RecordContent | None:
         """Read the message's record; None if this outbox has none. Raises `LinkError`. Cancellation: no effect."""
-        record = await self._ask(self._records.one(reference.id), self._where(reference))
+        record = await self._call(partial(self._store.read, reference.id), self._where(reference))
         # The name column may ignore case. The statements that mark apply its real collation.
         if record is None or name_of(record.name).casefold() != reference.name.casefold():
             return None
@@ -220,7 +214,7 @@ class Tracking:
                         return True
                 except OperationFailed as error:  # such as a column that is too short, or may not be updated
                     refusal = error
-            await self._ask(self._records.mark(*reference), self._where(reference))
+            await self._call(partial(self._store.mark_processed, *reference), self._where(reference))
         except LinkError as error:
             log.warning(
                 "%s: not marked as processed, so it may be republished: %s",
@@ -252,8 +246,10 @@ class Tracking:
             receipts = content.receipts_after(receipt)
             if receipts == content.receipts:
                 break
-            call = self._records.mark_with_headers(*reference, content.record.headers, content.headers_with(receipts))
-            if await self._ask(call, self._where(reference)):
+            call = partial(
+                self._store.mark_processed, *reference, headers=(content.record.headers, content.headers_with(receipts))
+            )
+            if await self._call(call, self._where(reference)):
                 return True
             current = await self._find(reference, message)
             if current is None:
@@ -276,7 +272,7 @@ class Tracking:
             self._marked.add((delivery.source, delivery.id, reference))
 
     def observe(self, event: object) -> None:
-        """As `Outbox.observe`. The end of deliveries is recognized by the event's `entry` and `deliveries`."""
+        """See `Outbox.observe`. The end of deliveries is recognized by the event's `entry` and `deliveries`."""
         entry, deliveries = getattr(event, "entry", None), getattr(event, "deliveries", ())
         self._observing = True
         if not isinstance(entry, Ended):
@@ -301,12 +297,12 @@ class Tracking:
             return
         body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed
         self._pending[OutgoingMessage(body, dict(delivery.headers))] = reference
-        self.news.set()
+        self.observed.set()
 
     async def mark_observed(self) -> None:
-        """As `Outbox.mark_observed`."""
-        if self.news.is_set():  # otherwise a task may be waiting for this event
-            self.news = trio.Event()
+        """See `Outbox.mark_observed`."""
+        if self.observed.is_set():  # otherwise a task may be waiting for this event
+            self.observed = trio.Event()
         for message, reference in list(self._pending.items()):
             await self._mark(reference, message)
             self._pending.pop(message, None)

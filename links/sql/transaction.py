@@ -2,42 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any
 
-import trio
-
-from links.abc import Settlement, Verdict, log, log_fields
-from links.sql.patience import Patience
+from links.sql.engine.handler_tx import ClaimHandle, handle_of
 from settlement.delivery import Delivery
-from settlement.ledger import FinalStatus
-
-__all__ = ["Callbacks", "Lends", "after_transaction", "run_callbacks", "transaction"]
-
-
-Callbacks: TypeAlias = list[tuple[Callable[[FinalStatus], Awaitable[None]], str]]
-"""The callbacks given to `after_transaction`, each with its warning."""
-
-
-@runtime_checkable
-class Lends(Protocol):
-    """The handle of a delivery that has a transaction."""
-
-    callbacks: Callbacks | None
-    """None until the handler begins its transaction."""
-
-    async def lend(self, delivery: Delivery[Any]) -> Any:
-        """The connection, for its handler. Raises `TransactionUsageError`; `ValueError`, `OperationFailed` where
-        there is none.
-
-        Cancellation: nothing is lent.
-        """
-        ...
-
-    def take_back(self) -> None:
-        """It is lent no more; a plain call, and nothing where it was not."""
-        ...
 
 
 @asynccontextmanager
@@ -80,73 +50,14 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
     Cancellation:
         If the handler is cancelled, its writes are rolled back and the delivery stays unsettled.
     """
-    handle = _handle(delivery)
-    if not isinstance(handle, Lends):
+    handle = handle_of(delivery)
+    if not isinstance(handle, ClaimHandle):
         raise ValueError(
             f"delivery {delivery.id} of {delivery.source!r} has no transaction: it did not come from a SQL queue table"
         )
-    connection = await handle.lend(delivery)
+    connection = await handle.owner.enter_block(delivery, handle)
     handle.callbacks = handle.callbacks or []
     try:
         yield connection
     finally:
-        handle.take_back()
-
-
-def after_transaction(
-    delivery: Delivery[Any], callback: Callable[[FinalStatus], Awaitable[None]], warning: str
-) -> bool:
-    """Arrange for `callback` to get the delivery's final status once its settlement is known to have committed.
-
-    The callback must not raise; `warning` is logged if it times out. Returns False, and arranges nothing, if the
-    handler has begun no transaction.
-    """
-    handle = _handle(delivery)
-    if not isinstance(handle, Lends) or handle.callbacks is None:
-        return False
-    handle.callbacks.append((callback, warning))
-    return True
-
-
-async def run_callbacks(
-    settlements: Sequence[Settlement], verdicts: Sequence[Verdict], deadline: Patience, subscription: str
-) -> None:
-    """Run the `after_transaction` callbacks of the committed settlements, in the time that the settlement has left.
-
-    Cancellation: shielded within `deadline`, like the settlement, so that the caller can still report its verdicts.
-    """
-    for settlement, verdict in zip(settlements, verdicts, strict=True):
-        callbacks: Callbacks | None = _handle(settlement.received.delivery).callbacks
-        while callbacks and verdict is None:
-            callback, warning = callbacks.pop()
-            if not await _run_shielded(callback, settlement.plan.line, deadline):
-                log.warning(
-                    "%s: the database did not respond within %.1f s",
-                    warning,
-                    deadline.waited,
-                    extra=log_fields(subscription, settlement.received.delivery),
-                )
-
-
-async def _run_shielded(
-    callback: Callable[[FinalStatus], Awaitable[None]], status: FinalStatus, deadline: Patience
-) -> bool:
-    """Tell whether the callback finished before the deadline. Cancellation: as `Patience.until`."""
-    done, scope = trio.Event(), trio.CancelScope(shield=True)
-
-    async def run() -> None:
-        with scope:
-            await callback(status)
-            done.set()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(run)
-        try:
-            await deadline.until(done)
-        finally:
-            scope.cancel()
-    return done.is_set()
-
-
-def _handle(delivery: Delivery[Any]) -> Any:
-    return delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the transport's own handle
+        handle.owner.exit_block(handle)

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from links.sql.sqlite.schema import SqliteSession
 
 __all__ = ["COUNTED", "FAULTS", "LEASED", "NO_TRIGGERS", "Faults", "faulty_connections"]

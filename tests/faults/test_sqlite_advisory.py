@@ -27,8 +27,8 @@ from typing import Any
 import attrs
 import pytest
 import trio
-
 from links.sql.sqlite.keys import _FILES, _File  # pyright: ignore[reportPrivateUsage] -- to inspect held locks
+
 from settlement import Delivery, Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock

@@ -13,8 +13,9 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from links.sql import SqlBroker, Table
-from links.sql.postgres import ddl
-from links.sql.postgres.waiting import readable
+from links.sql.engine.statements import claim_index
+from links.sql.postgres.statements import DDL
+from links.sql.postgres.trio_connection import readable
 
 __all__ = ["PostgresTables", "reusing_connections"]
 
@@ -87,7 +88,7 @@ class PostgresTables:
             ]
         )
         self.run(f"CREATE TABLE jobs ({columns})")
-        self.run(ddl.index(["jobs"], self.table().roles, ["retry_after", "id"]))
+        self.run(DDL.create_index(["jobs"], claim_index(self.table().roles, ["retry_after", "id"])))
         self.run(f"CREATE TABLE dead ({columns})")
         return self
 

@@ -6,7 +6,6 @@ import sqlite3
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
 from datetime import UTC, datetime
-from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ import trio
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from links.abc import Link, Lost, Received, Verdict
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
-from links.sql.passed_over import PassedOver
+from links.sql.engine.timing import TIMING
 from settlement import Delivery, Outcome, Policy
 from settlement.ledger import Ledger
 from settlement.sql import ClaimStrategy, Finish, Verb
@@ -291,13 +290,13 @@ def shorten_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry refused settlements and unclaimable rows after 0.1 s instead of 1 s, and at least once a second."""
     monkeypatch.setattr("actors.settlement_retrier.FIRST", 0.1)
     monkeypatch.setattr("actors.settlement_retrier.MOST", 1.0)
-    monkeypatch.setattr(PassedOver, "__init__", partialmethod(PassedOver.__init__, first=0.1, longest=1.0))
+    monkeypatch.setattr(TIMING, "skip_first", 0.1)
+    monkeypatch.setattr(TIMING, "skip_longest", 1.0)
 
 
 def set_schema_check_interval(monkeypatch: pytest.MonkeyPatch, interval: float) -> None:
     """Set how long a server's table definitions are cached. SQLite notices every change at once."""
-    for dialect in ("postgres", "mysql"):
-        monkeypatch.setattr(f"links.sql.{dialect}.looked.AGAIN", interval)
+    monkeypatch.setattr(TIMING, "schema_cache", interval)
 
 
 @asynccontextmanager

@@ -17,9 +17,9 @@ import trio
 
 from links.abc import Link, Received, Settlement
 from links.sql import SqlBroker, SqlQueue, Table
-from links.sql.jobs import Job
-from links.sql.sqlite import ddl
-from links.sql.sqlite.connection import SqliteConnection
+from links.sql.engine.statements import claim_index
+from links.sql.sqlite.session import SqliteSession
+from links.sql.sqlite.statements import DDL
 from settlement import Policy
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
@@ -86,7 +86,7 @@ class Database:
             connection.execute("PRAGMA synchronous = OFF")
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute(f"CREATE TABLE jobs ({columns})")
-            connection.execute(ddl.index(["jobs"], self.table().roles, ["retry_after", "id"]))
+            connection.execute(DDL.create_index(["jobs"], claim_index(self.table().roles, ["retry_after", "id"])))
             connection.execute(f"CREATE TABLE dead ({columns})")
         return self
 
@@ -250,16 +250,16 @@ class Gate:
         self._through = 0
         """How many of the calls that have entered may proceed."""
         self.entered = 0
-        original = SqliteConnection.transact
+        original = SqliteSession.run_combined
 
-        def transact(connection: SqliteConnection, jobs: Sequence[Job]) -> None:
+        async def run_combined(session: SqliteSession, operation: Any) -> bool:
             with self._changed:
                 self.entered += 1
                 number = self.entered
                 assert self._changed.wait_for(lambda: not self._shut or number <= self._through, 10)
-            original(connection, jobs)
+            return await original(session, operation)
 
-        monkeypatch.setattr(SqliteConnection, "transact", transact)
+        monkeypatch.setattr(SqliteSession, "run_combined", run_combined)
 
     def holds(self) -> bool:
         """Return whether a thread is waiting at the gate."""

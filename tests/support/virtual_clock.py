@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from links.sql.sqlite import times
+from links.sql.sqlite import statements
 
 
 class VirtualClock(trio.abc.Clock):
@@ -24,11 +24,11 @@ class VirtualClock(trio.abc.Clock):
         self._now = 1.0  # a job that was sent at 0 counts as not sent
         self._threads = 0
         self._start_thread, self._run_sync = trio.lowlevel.start_thread_soon, trio.to_thread.run_sync
-        microseconds = itertools.count(times.now())
-        monkeypatch.setattr(times, "now", lambda: next(microseconds) + round(self._now * 1e6))
+        microseconds = itertools.count(statements.now())
+        monkeypatch.setattr(statements, "now", lambda: next(microseconds) + round(self._now * 1e6))
         monkeypatch.setattr(trio.lowlevel, "start_thread_soon", self._counted_start)
         monkeypatch.setattr(trio.to_thread, "run_sync", self._counted_run)
-        monkeypatch.setattr("links.sql.sqlite.connection._BUSY_TIMEOUT", 0)
+        monkeypatch.setattr("links.sql.sqlite.session._BUSY_TIMEOUT", 0)
 
     def start_clock(self) -> None:
         pass

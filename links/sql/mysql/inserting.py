@@ -1,9 +1,12 @@
-"""`links.sql.insert` on MySQL and MariaDB: one statement, right in every time zone and SQL mode of a session."""
+"""INSERT statements for MySQL and MariaDB.
 
-# ruff: noqa: S608 -- identifiers are quoted, values are bound
+A duplicate id is detected by its error. INSERT IGNORE would hide other errors too, and ON DUPLICATE KEY UPDATE would
+match any unique key.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -11,121 +14,111 @@ import pymysql
 from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
-from links.sql.inserting import Binding, Style, Written
-from links.sql.mysql.codes import TAKEN, code_of
-from links.sql.mysql.ddl import plain
-from links.sql.mysql.statements import in_utc, micros
-from links.sql.table import split
+from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When
+from links.sql.engine.session import Failure, Result
+from links.sql.mysql.session import MysqlSession, classify
+from links.sql.mysql.statements import DDL, FIRST_TIMESTAMP, MysqlSchema, MysqlTime
+from links.sql.table import Table, split_name
 
-__all__ = ["check_strict", "insert", "statement"]
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
 
-
-_CUTS: Final = (
+_TRUNCATES: Final = (
     "INSTR(@@sql_mode, 'TIME_TRUNCATE_FRACTIONAL') > 0 "
     "OR (INSTR(VERSION(), 'MariaDB') > 0 AND INSTR(@@sql_mode, 'TIME_ROUND_FRACTIONAL') = 0)"
 )
-"""Does this session cut the decimals of a time off?"""
+"""Whether the session truncates fractional seconds instead of rounding them."""
 _ZONE: Final = "@@session.time_zone"
-_FIRST: Final = "TIMESTAMP'1970-01-01 00:00:01'"
-"""Of a TIMESTAMP, in UTC."""
 
 
-def statement(what: Written, style: Style) -> tuple[str, dict[str, Any]]:
-    """The INSERT and its parameters. Pure.
-
-    A DATETIME holds UTC, a TIMESTAMP an instant in the session's own zone: so the statement looks which one it is.
-    """
-    table, bind = what.table, Binding(style)
-    name = ".".join(bind.name(plain(part)) for part in split(table.name))
-    columns = {bind.name(plain(column)): bind.value(value) for column, value in what.columns.items()}
-    if what.due is not None and table.retry_after:
-        columns[bind.name(plain(table.retry_after))] = _due(what, bind)
-    return f"INSERT INTO {name} ({', '.join(columns)}) VALUES ({', '.join(columns.values())})", bind.values
-
-
-def _due(what: Written, bind: Binding) -> str:
-    if isinstance(what.due, datetime):
-        try:
-            instant = in_utc(what.due)
-        except OverflowError:
-            raise PublishNotAccepted(
-                f"table {what.table.name!r}: the due time {what.due} is out of range: in UTC it is after the year 9999"
-            ) from None
-        moment = f"CAST({bind.value(instant.isoformat(' ', 'microseconds'))} AS DATETIME(6))"
+def _due(table: Table[Any], due: When, bind: Binding) -> str:
+    """Return an expression for a due time that is right for any column type, time zone and SQL mode."""
+    codec = MysqlTime(f"table {table.name!r}")
+    if isinstance(due, datetime):
+        utc = f"CAST({bind.value(codec.instant(due).isoformat(' ', 'microseconds'))} AS DATETIME(6))"
     else:
-        moment = f"UTC_TIMESTAMP(6) + INTERVAL {bind.value(micros(what.due or 0.0))} MICROSECOND"
-    *schema, table = split(what.table.name)
-    where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(table)}"
-    kind = f"FROM information_schema.COLUMNS WHERE {where} AND COLUMN_NAME = {bind.value(what.table.retry_after)}"
-    # a column with fewer decimals rounds to the nearest, or cuts; and a row is never due early
-    up = f"(SELECT GREATEST(CAST(POW(10, 6 - DATETIME_PRECISION) / IF({_CUTS}, 1, 2) AS SIGNED) - 1, 0) {kind})"
-    due = f"{moment} + INTERVAL {up} MICROSECOND"
-    # no time at all is an error; a NULL would be due at once
+        utc = codec.from_now(bind.value(codec.offset(due)))
+    *schema, name = split_name(table.name)
+    where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(name)}"
+    column = f"FROM information_schema.COLUMNS WHERE {where} AND COLUMN_NAME = {bind.value(table.retry_after)}"
+    rounding = f"GREATEST(CAST(POW(10, 6 - DATETIME_PRECISION) / IF({_TRUNCATES}, 1, 2) AS SIGNED) - 1, 0)"
+    utc = f"{utc} + INTERVAL (SELECT {rounding} {column}) MICROSECOND"  # so that the row is never due early
+    # Any other type must fail: NULL would make the row due at once.
     return (
-        f"COALESCE(CASE (SELECT LOWER(DATA_TYPE) {kind}) WHEN 'datetime' THEN {due} "
-        f"WHEN 'timestamp' THEN {_here(due)} END, 'no time')"
+        f"COALESCE(CASE (SELECT LOWER(DATA_TYPE) {column}) WHEN 'datetime' THEN {utc} "
+        f"WHEN 'timestamp' THEN {_in_session_zone(utc)} END, 'no time')"
     )
 
 
-def _here(moment: str) -> str:
-    """A time in UTC as a TIMESTAMP takes it: in the session's own zone; before its first second it is that.
-
-    It is reckoned in UTC, for a day of the zone may have 23 hours. The hour that a clock passes twice means the first
-    to a server, or the last: what would be read as earlier is told later by as much.
-    """
-    due = f"GREATEST({moment}, {_FIRST})"
+def _in_session_zone(utc: str) -> str:
+    """Convert a time for a TIMESTAMP column. If daylight saving time would make it earlier, move it later."""
+    due = f"GREATEST({utc}, TIMESTAMP'{FIRST_TIMESTAMP}')"
     read_as = f"CONVERT_TZ(CONVERT_TZ({due}, '+00:00', {_ZONE}), {_ZONE}, '+00:00')"
     early = f"GREATEST(TIMESTAMPDIFF(MICROSECOND, {read_as}, {due}), 0)"
     return f"CONVERT_TZ({due} + INTERVAL {early} MICROSECOND, '+00:00', {_ZONE})"
 
 
-def insert(connection: pymysql.Connection[Any], what: Written) -> bool:
-    """Insert by this connection, whatever cursors it makes."""
-    with connection.cursor(Cursor) as cursor:
-        check_strict(cursor, what.table.name)
-        if what.columns.get(what.table.id) == 0:
-            _check_zero(cursor, what.table.name)
-        try:
-            cursor.execute(*statement(what, "pyformat"))
-        except pymysql.MySQLError as error:
-            if not what.once or code_of(error) not in TAKEN or not _is_there(cursor, what):
-                raise
-            return False
-    return True
-
-
-def check_strict(cursor: Any, table: str) -> None:
-    """Raise `PublishNotAccepted` where a value that does not fit would be cut without a word."""
-    if not _has_mode(cursor, "STRICT_"):
+def _check_modes(cursor: Cursor, row: ApplicationRow) -> None:
+    """The server does the comparing, since the application decides how strings are decoded."""
+    has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %s) > 0", row.table
+    if not cursor.execute(has_mode, ("STRICT_",)):
         raise PublishNotAccepted(
-            f"table {table!r}: this session's sql_mode is not strict, so a value that does not fit would be silently "
-            "truncated; add STRICT_TRANS_TABLES to sql_mode"
+            f"table {table.name!r}: this session's sql_mode is not strict, so a value that does not fit would be "
+            "silently truncated; add STRICT_TRANS_TABLES to sql_mode"
         )
-
-
-def _check_zero(cursor: Any, table: str) -> None:
-    """Raise `PublishNotAccepted` where an id of 0 would become the next number, another one each time."""
-    if not _has_mode(cursor, "NO_AUTO_VALUE_ON_ZERO"):
+    if row.columns.get(table.id) == 0 and not cursor.execute(has_mode, ("NO_AUTO_VALUE_ON_ZERO",)):
         raise PublishNotAccepted(
-            f"table {table!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
+            f"table {table.name!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
             "NO_AUTO_VALUE_ON_ZERO to sql_mode, or use another id"
         )
 
 
-def _has_mode(cursor: Any, mode: str) -> bool:
-    """Is the session's sql_mode so? The server compares: what a text is read as is the user's choice."""
-    cursor.execute("SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %s) > 0", (mode,))
-    return cursor.fetchone() is not None
+class MysqlInserter(Inserter):
+    """The inserts of MySQL and MariaDB."""
+
+    driver = "pymysql"
+
+    def max_bytes(self, session: MysqlSession) -> int:
+        """Bytes are sent in hexadecimal, and text may be escaped."""
+        return session.max_packet // 4
+
+    async def insert_rows(
+        self,
+        session: MysqlSession,
+        schema: MysqlSchema,
+        rows: Sequence[NewRow],
+        *,
+        once: str | None,
+        returning: str | None,
+    ) -> Result:
+        bind = Binding("pyformat", DDL.quote)
+
+        def expression(name: str, value: Any) -> str:
+            return schema[name].time.from_now(bind.value(value.offset)) if type(value) is FromNow else bind.value(value)
+
+        values = ", ".join(f"({', '.join(map(expression, row, row.values()))})" for row in rows)
+        return await session.execute(schema.insert(rows[0], f"VALUES {values}"), bind.values)
+
+    def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
+        table, bind = row.table, Binding(style, DDL.quote)
+        columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
+        if row.due is not None and table.retry_after:
+            columns[bind.name(table.retry_after)] = _due(table, row.due, bind)
+        name = bind.name(*split_name(table.name))
+        return f"INSERT INTO {name} ({', '.join(columns)}) VALUES ({', '.join(columns.values())})", bind.values
+
+    def insert(self, connection: pymysql.Connection[Any], row: ApplicationRow) -> Any:
+        with connection.cursor(Cursor) as cursor:
+            _check_modes(cursor, row)
+            try:
+                cursor.execute(*self.statement(row, "pyformat"))
+            except pymysql.MySQLError as error:
+                bind = Binding("pyformat", DDL.quote)
+                # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
+                duplicate = row.once and Failure.DUPLICATE in classify(error)
+                if duplicate and cursor.execute(f"{bind.exists(row)} LOCK IN SHARE MODE", bind.values):
+                    return False
+                raise
+            return cursor.lastrowid if row.returning else True
 
 
-def _is_there(cursor: Any, what: Written) -> bool:
-    """Has a row this id by now? It is read with a lock, which the failed INSERT has taken already.
-
-    A plain read looks at the time when a REPEATABLE READ transaction began to read, and passes over a later row.
-    """
-    bind = Binding("pyformat")
-    name = ".".join(bind.name(plain(part)) for part in split(what.table.name))
-    key = bind.value(what.columns[what.table.id])
-    it = f"{bind.name(plain(what.table.id))} = {key}"
-    cursor.execute(f"SELECT 1 FROM {name} WHERE {it} LOCK IN SHARE MODE", bind.values)
-    return cursor.fetchone() is not None
+INSERTER: Final = MysqlInserter()

@@ -1,62 +1,113 @@
-"""One connection to MySQL or MariaDB, as a thread has it: messages of several statements, and what they gave.
+"""A MySQL or MariaDB session.
 
-Everything here blocks, and one thread at a time uses it, but for `interrupt`, `was_ended` and what is plain to read.
-
-What a session must be for our statements to mean what they say is set when it opens: READ COMMITTED, so that each
-statement looks at what others have committed before it; times in UTC; strict, so that a value that does not fit is an
-error and never cut; no wait of more than a second for a row that others have locked. What the server or the user had
-set instead is kept for the handlers that a connection is lent to (`theirs`).
+It uses READ COMMITTED, UTC and strict mode, and waits at most a second for a row lock. While a handler has the
+connection, the server's own settings apply.
 """
 
 from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import re
 import select
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
+from importlib.metadata import version
 from typing import Any, Final, cast
 
-import attrs
 import pymysql
+import trio
 from pymysql.constants import CLIENT
 from pymysql.converters import conversions, escape_item, escape_string
 
-from links.errors import ConnectionBroken, LinkRefused
-from links.extras import install_command
-from links.sql.mysql.codes import TOO_LARGE, first_line, is_refusal
-from links.sql.mysql.pymysql_internals import mark_as_unix_socket
-from links.sql.mysql.tls import peek_greeting
-from links.sql.mysql.url import MysqlUrl
-from links.sql.urls import HIDDEN_DETAILS
+from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
+from links.extras import install_command, unsupported_version
+from links.sql.engine.dialect import HIDDEN_DETAILS
+from links.sql.engine.session import (
+    EXPLICIT_TRANSACTION,
+    HANDLER_SAVEPOINT,
+    NO_PARAMETERS,
+    Disconnected,
+    Failure,
+    Parameters,
+    Result,
+    Session,
+    SessionError,
+    Statement,
+    StatementFailed,
+)
+from links.sql.engine.timing import TIMING
+from links.sql.mysql.statements import DDL
+from links.sql.mysql.url import MysqlUrl, peek_greeting
 
-__all__ = ["Answer", "MysqlSession", "Raw", "Server", "text_of"]
-
-CONNECT: Final = 5.0
-"""Seconds for a connection."""
-ANSWER: Final = 30.0
-"""Seconds after which a server that says nothing is taken for lost."""
+_CONNECT_TIMEOUT: Final = 5.0
 _OLDEST: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6, 0)}
-"""SKIP LOCKED."""
-
-_OURS: Final = (
+"""The first versions with SKIP LOCKED."""
+_SERVER: Final = (
+    "SELECT VERSION(), @@max_allowed_packet, CONNECTION_ID(), DATABASE(), @@time_zone, @@sql_mode, "
+    "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, IF(@@log_bin, @@binlog_format, '')"
+)
+_SETTINGS: Final = (
     "time_zone = '+00:00', innodb_lock_wait_timeout = 1, lock_wait_timeout = 10, wait_timeout = 31536000, "
     "foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = @@GLOBAL.unique_checks, "  # DEFAULT: 0 on MySQL
     "sql_select_limit = DEFAULT, sql_mode = '{mode}'"
 )
-_STRICT: Final = ("STRICT_ALL_TABLES", "NO_ENGINE_SUBSTITUTION", "NO_AUTO_VALUE_ON_ZERO")
-_ROUNDS: Final = {"MySQL": (), "MariaDB": ("TIME_ROUND_FRACTIONAL",)}
-"""So that a time is rounded to the decimals of its column, and not cut, which MariaDB does."""
-_LAX: Final = frozenset(
+_REQUIRED_MODES: Final = ("STRICT_ALL_TABLES", "NO_ENGINE_SUBSTITUTION", "NO_AUTO_VALUE_ON_ZERO")
+_ROUNDING_MODES: Final = {"MySQL": (), "MariaDB": ("TIME_ROUND_FRACTIONAL",)}
+"""By default, MariaDB truncates fractional seconds."""
+_EXCLUDED_MODES: Final = frozenset(
     {
         "TIME_TRUNCATE_FRACTIONAL", "PAD_CHAR_TO_FULL_LENGTH", "NO_BACKSLASH_ESCAPES", "EMPTY_STRING_IS_NULL",
         "NO_ZERO_DATE", "NO_ZERO_IN_DATE", "TRADITIONAL",
     }
 )  # fmt: skip
-"""Modes that would make our statements mean something else, or refuse to move a row that is there: of zero dates.
-TRADITIONAL is short for some of them."""
+"""These would change the statements' meaning, or reject the move of a row that has a zero date."""
+_TRANSACTION_CONTROL: Final = re.compile(
+    r"(?:\s|/\*.*?\*/|--\s[^\n]*\n|\#[^\n]*\n)*"
+    r"(?:COMMIT\b|ROLLBACK\b(?!\s+(?:WORK\s+)?TO\b)|BEGIN\b|START\s+TRANSACTION\b|SET\s+.*\bautocommit\b|XA\b)",
+    re.IGNORECASE | re.DOTALL,
+)
+"""Implicit commits, such as by DDL, are detected at settlement."""
+
+# https://dev.mysql.com/doc/mysql-errors/en/server-error-reference.html, https://mariadb.com/kb/en/mariadb-error-codes/
+NO_SUCH_TABLE: Final = frozenset({1049, 1059, 1103, 1146})
+_NO_SUCH_SAVEPOINT: Final = 1305
+_DEADLOCK: Final = {1213, 1614, 3101}
+_CONFLICT: Final = {1020, 1205, 3572, *_DEADLOCK}
+_READ_ONLY: Final = {1290, 1792, 1836, 3100}
+_LOST: Final = {1053, 1152, 1158, 1159, 1160, 1161, 1184, 1927, 2006, 2013, 2014, 2027, 2055, 4031}
+_LIMITS: Final = {1021, 1040, 1041, 1114, 1129, 1203, 1226, 1317, 1426, 1637, 1878, 1969, 3024, 3032, 3098}
+_CODES: Final = {
+    Failure.CONFLICT: _CONFLICT,
+    Failure.TX_ABORTED: _DEADLOCK,
+    Failure.SCHEMA_CHANGED: {1051, 1054, 1072, 1091, 1109, 1146, 1176, 1265, 1356, 1364, 1412, 1615, 3105},
+    Failure.DUPLICATE: {1022, 1062, 1586},
+    Failure.TRANSIENT: _LIMITS | _CONFLICT | _READ_ONLY | _LOST,
+    Failure.DENIED: {1044, 1045, 1142, 1143, 1227, 1370, 1410},
+    Failure.READ_ONLY: _READ_ONLY,
+}
+_REFUSALS = frozenset(
+    {1044, 1045, 1049, 1130, 1133, 1251, 1275, 1524, 1698, 1820, 1862, 2026, 2058, 2059, 2061, 3118, 3159, 4151}
+)
+"""The connection errors that are permanent."""
+
+
+def code_of(error: BaseException | None) -> int:
+    """Return the number of a driver error, or 0."""
+    code = error.args[0] if isinstance(error, pymysql.MySQLError) and error.args else 0
+    return code if isinstance(code, int) else 0
+
+
+def _describe(error: BaseException) -> str:
+    return str(error.args[-1] if isinstance(error, pymysql.MySQLError) and error.args else error).partition("\n")[0]
+
+
+def classify(error: BaseException) -> Failure:
+    """Classify the error of a statement."""
+    failure = Failure(sum(flag.value for flag, codes in _CODES.items() if code_of(error) in codes))
+    return failure if failure & (Failure.TRANSIENT | Failure.DENIED) else failure | Failure.BAD_ROW
 
 
 def _tolerant(convert: Any) -> Any:
@@ -73,73 +124,51 @@ _ENCODERS: Final[Mapping[Any, Any]] = {kind: each for kind, each in conversions.
 _CONVERSIONS: Final[Mapping[Any, Any]] = {
     kind: _tolerant(each) if isinstance(kind, int) and callable(each) else each for kind, each in conversions.items()
 }
-"""How values are read: what Python's type cannot hold is a text, and no reason to fail for all rows."""
+"""A value that Python cannot represent is read as text, so that it fails no other rows."""
 
 
-class Raw(str):
-    """A part of a statement, that stands in it as it is."""
-
-    __slots__ = ()
-
-
-def text_of(value: Any) -> str:
-    """How this stands in a statement. Raises `ValueError` for what has no form: a text with a lone surrogate."""
+def literal(value: Any) -> str:
+    """Format a value as SQL. Raises `ValueError` if that is impossible."""
     match value:
         case None:
             return "NULL"
-        case Raw():
-            return value
-        case bool():
-            return str(int(value))
         case int():
             return str(int(value))
         case str():
-            value.encode()
+            value.encode()  # rejects lone surrogates
             return f"'{escape_string(value)}'"
         case bytes() | bytearray():
             return f"X'{value.hex()}'"
         case list() | tuple():
-            return f"({', '.join(map(text_of, cast('Sequence[Any]', value)))})" if value else "(NULL)"
+            return f"({', '.join(map(literal, cast('Sequence[Any]', value)))})" if value else "(NULL)"
         case float() | Decimal() | dt.date() | dt.time() | dt.timedelta():
             return str(escape_item(value, "utf8mb4", _ENCODERS))
         case _:
             raise ValueError(f"cannot convert a value of type {type(value).__name__} to SQL")
 
 
-@attrs.frozen
-class Answer:
-    """What one statement gave.
+def _inline(sql: str, parameters: Parameters) -> str:
+    return sql % {name: literal(value) for name, value in parameters.items()}
 
-    Attributes:
-        rows: Its rows; none of one that gives none.
-        touched: How many rows it found, where it changed some: those too that it left as they were.
-        columns: The names of what it gives, in their order.
+
+_SUPPORTED: Final = ">=1.1,<=1.2.4"
+"""The PyMySQL releases known to work. Any other release that passes the check is accepted too."""
+
+
+def check_unix_socket_support() -> None:
+    """Raise `ImportError` if `mark_as_unix_socket` would have no effect on the installed PyMySQL."""
+    if not hasattr(pymysql.Connection, "_secure"):
+        problem = "unix_socket needs Connection._secure"
+        raise unsupported_version("pymysql[rsa]", version("pymysql"), problem, _SUPPORTED)
+
+
+def mark_as_unix_socket(connection: Any) -> None:
+    """Make PyMySQL log in as it does on a Unix socket that it opened itself.
+
+    On a Unix socket, caching_sha2_password expects the password itself, and denies access to a client that asks for
+    the server's RSA key instead.
     """
-
-    rows: Sequence[tuple[Any, ...]]
-    touched: int
-    columns: Sequence[str]
-
-
-@attrs.frozen
-class Server:
-    """What a server said of itself.
-
-    Attributes:
-        kind: "MySQL" or "MariaDB".
-        version: Such as (10, 11, 19).
-        packet: Bytes of one message, at most.
-        number: The connection's, for KILL.
-        database: Its name.
-        theirs: Our settings as they were before, for `SET SESSION`.
-    """
-
-    kind: str
-    version: tuple[int, ...]
-    packet: int
-    number: int
-    database: str
-    theirs: str
+    connection._secure = True  # noqa: SLF001 -- see check_unix_socket_support
 
 
 def _connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionBroken:
@@ -152,7 +181,7 @@ def _connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionB
             "issued for the URL's host"
         )
     elif isinstance(error, pymysql.MySQLError | OSError):
-        kind, reason = LinkRefused if is_refusal(error) else ConnectionBroken, first_line(error)
+        kind, reason = LinkRefused if code_of(error) in _REFUSALS else ConnectionBroken, _describe(error)
     elif isinstance(error, RuntimeError) and "cryptography" in str(error):
         reason = (
             "logging in to this server without TLS needs the cryptography package. Connect with TLS, or install it "
@@ -163,30 +192,28 @@ def _connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionB
     return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else reason}")
 
 
-class MysqlSession:
-    """One connection to the database at `url`; not open yet."""
+class MysqlSession(Session):
+    """One connection."""
+
+    begin = "START TRANSACTION"
+    driver_error = pymysql.InterfaceError
+    database: str
+    connection_id: int | None = None
+    max_packet = 2**20
 
     def __init__(self, url: MysqlUrl) -> None:
-        self._url, self.name = url, url.name
+        self._url = url
         self._connection: pymysql.Connection[Any] | None = None
-        self._watched: socket.socket | None = None
-        self.closed = False
-        """It is of no more use."""
-        self.server: Server
-        self.ours = ""
-        """Our settings, for `SET SESSION`; to set autocommit commits what is open."""
-        self.back: list[str] = []
-        """What is said behind a handler that had the session, in its transaction: our database, and our settings."""
-        self.done = 0
-        """How many statements of the last message were carried out."""
+        self._socket: socket.socket | None = None
+        """A duplicate of the driver's socket, for watching and interrupting it."""
+        self._closed = self._in_transaction = self._deadlocked = False
+        self._our_settings: Sequence[str] = ()
+        self._handler_settings = ""
 
-    # --- open, close -------------------------------------------------------------------------------------------------
-
-    def open(self) -> None:
-        """Connect. Raises `LinkRefused` where the server says no, is too old, or cannot do; `ConnectionBroken` else."""
+    async def open(self) -> None:
         try:
             self._connect()
-            self._begin()
+            self._configure()
         except (LinkRefused, ConnectionBroken):
             self.close()
             raise
@@ -200,14 +227,14 @@ class MysqlSession:
     def _connect(self) -> None:
         url = self._url
         if url.unix_socket is not None:
-            self._watched = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            link.settimeout(CONNECT)
+            self._socket = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            link.settimeout(_CONNECT_TIMEOUT)
             link.connect(url.unix_socket)
         else:
-            self._watched = link = socket.create_connection((url.host, url.port), CONNECT)
+            self._socket = link = socket.create_connection((url.host, url.port), _CONNECT_TIMEOUT)
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        context = url.tls.context_for(peek_greeting(link, ANSWER, lambda: self.closed), self.name)
+        context = url.tls.context_for(peek_greeting(link, TIMING.statement, lambda: self.closed), url.name)
         self._connection = connection = pymysql.Connection(
             host=url.host,
             port=url.port,
@@ -220,58 +247,66 @@ class MysqlSession:
             charset="utf8mb4",
             conv={**_CONVERSIONS},
             client_flag=CLIENT.FOUND_ROWS | CLIENT.MULTI_STATEMENTS,
-            read_timeout=ANSWER,
-            write_timeout=ANSWER,
+            read_timeout=TIMING.statement,
+            write_timeout=TIMING.statement,
             program_name="trio-settlement",
         )
         if url.unix_socket is not None:
             mark_as_unix_socket(connection)
         connection.connect(link.dup())  # TLS takes over the socket that it is given
         if self.closed:
-            raise ConnectionBroken(f"{self.name} was closed")
+            raise ConnectionBroken(f"{url.name} was closed")
 
-    def _begin(self) -> None:
-        ((version, packet, number, database, zone, mode, wait, meta, idle, binlog),) = self.say(
-            "SELECT VERSION(), @@max_allowed_packet, CONNECTION_ID(), DATABASE(), @@time_zone, @@sql_mode, "
-            "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, "
-            "IF(@@log_bin, @@binlog_format, '')"
-        )[0].rows
-        kind = "MariaDB" if "MariaDB" in version else "MySQL"
-        numbers = tuple(int(part) for part in version.removeprefix("5.5.5-").partition("-")[0].split(".")[:3])
-        if numbers < _OLDEST[kind]:
-            oldest = ".".join(map(str, _OLDEST[kind]))
+    def _configure(self) -> None:
+        (server,) = self._send([_SERVER])
+        ((release, packet, number, database, zone, mode, row_wait, table_wait, idle, binlog),) = server.rows
+        product = "MariaDB" if "MariaDB" in release else "MySQL"
+        if tuple(map(int, release.removeprefix("5.5.5-").partition("-")[0].split(".")[:3])) < _OLDEST[product]:
             raise LinkRefused(
-                f"{self.name}: the server is {kind} {version}, but {oldest} or later is required for SKIP LOCKED; "
-                "upgrade the server"
+                f"{self._url.name}: the server is {product} {release}, but {'.'.join(map(str, _OLDEST[product]))} or "
+                "later is required for SKIP LOCKED; upgrade the server"
             )
         if binlog == "STATEMENT":
             raise LinkRefused(
-                f"{self.name}: binlog_format is STATEMENT, which does not allow writes at READ COMMITTED; set it to "
-                "ROW or MIXED on the server"
+                f"{self._url.name}: binlog_format is STATEMENT, which does not allow writes at READ COMMITTED; set it "
+                "to ROW or MIXED on the server"
             )
-        theirs = f"time_zone = {text_of(zone)}, innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {meta}, "
-        theirs += f"wait_timeout = {idle}, sql_mode = {text_of(mode)}"
-        self.server = Server(kind, numbers, packet, number, database, theirs)
-        strict = (*_STRICT, *_ROUNDS[kind])
-        modes = [each for each in mode.split(",") if each and each not in _LAX and each not in strict]
-        settings = _OURS.format(mode=",".join([*modes, *strict]))
-        self.ours = f"{settings}, autocommit = 1"
-        self.back = [f"USE `{database.replace('`', '``')}`", f"SET SESSION {settings}"]
-        self.say(f"SET SESSION {self.ours}", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        self.max_packet, self.database, self.connection_id = packet, database, number
+        # Without autocommit, what a handler writes after an implicit commit or rollback is not committed at once.
+        self._handler_settings = (
+            f"SET SESSION time_zone = {literal(zone)}, innodb_lock_wait_timeout = {row_wait}, lock_wait_timeout = "
+            f"{table_wait}, wait_timeout = {idle}, sql_mode = {literal(mode)}, autocommit = 0"
+        )
+        modes = dict.fromkeys(
+            each
+            for each in (*mode.split(","), *_REQUIRED_MODES, *_ROUNDING_MODES[product])
+            if each and each not in _EXCLUDED_MODES
+        )
+        self._our_settings = (f"USE {DDL.quote(database)}", f"SET SESSION {_SETTINGS.format(mode=','.join(modes))}")
+        self._send([*self._restore_settings(), "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"])
+
+    @property
+    def closed(self) -> bool:
+        return self._closed
 
     def interrupt(self) -> None:
-        """End the call that is under way, from another thread: the connection is of no more use."""
-        self.closed = True
-        how = socket.SHUT_RDWR if hasattr(self, "server") else socket.SHUT_RD  # ssl wraps none that is not connected
-        if self._watched is not None:
+        self._closed = True
+        # During the handshake, ssl cannot wrap a socket that is no longer connected.
+        how = socket.SHUT_RD if self.connection_id is None else socket.SHUT_RDWR
+        if (watched := self._socket) is not None:
             with contextlib.suppress(OSError):
-                self._watched.shutdown(how)
+                watched.shutdown(how)
+
+    async def stop_on_server(self) -> None:
+        """The server notices a closed socket only when the statement ends."""
+        with contextlib.closing(MysqlSession(self._url)) as other, contextlib.suppress(SessionError, LinkError):
+            await other.open()
+            await other.batch(f"KILL {self.connection_id}")
 
     def close(self) -> None:
-        """Close it; the server rolls back what was not committed, and releases its locks. May be called twice."""
-        self.closed = True
+        self._closed = True
         connection, self._connection = self._connection, None
-        watched, self._watched = self._watched, None
+        watched, self._socket = self._socket, None
         if watched is not None:
             with contextlib.suppress(OSError):
                 watched.shutdown(socket.SHUT_RDWR)
@@ -280,75 +315,136 @@ class MysqlSession:
             with contextlib.suppress(pymysql.MySQLError, OSError):
                 connection.close()
 
-    @property
-    def socket(self) -> socket.socket:
-        """What is readable when the server has ended the connection. Raises `ConnectionBroken` where there is none."""
-        if self._watched is None:
-            raise ConnectionBroken(f"{self.name}: there is no connection")
-        return self._watched
-
-    def was_ended(self) -> bool:
-        """Has somebody ended it, while nothing was asked? A plain call, which asks nobody."""
-        if self.closed or self._watched is None:
+    def is_lost(self) -> bool:
+        """An idle connection becomes readable only when the server closes it."""
+        if self._closed or (watched := self._socket) is None:
             return True
         if not hasattr(select, "poll"):  # Windows
-            return bool(select.select([self._watched], [], [], 0)[0])
-        asked = select.poll()  # select() takes no descriptor above 1023
-        asked.register(self._watched, select.POLLIN)
-        return bool(asked.poll(0))
+            return bool(select.select([watched], [], [], 0)[0])
+        poll = select.poll()  # select() accepts no descriptor above 1023
+        poll.register(watched, select.POLLIN)
+        return bool(poll.poll(0))
 
-    # --- say ---------------------------------------------------------------------------------------------------------
+    async def until_lost(self) -> str:
+        with contextlib.suppress(trio.ClosedResourceError, OSError):
+            if not self._closed and (watched := self._socket) is not None:
+                await trio.lowlevel.wait_readable(watched)
+                return "the server closed the connection"
+        await trio.lowlevel.checkpoint()
+        return "the connection was closed"
 
-    def say(self, *texts: str) -> list[Answer]:
-        """Carry out these by one message, each behind the other; where one fails, nothing behind it.
+    # --- statements
 
-        `done` says how many were carried out. Raises `pymysql.MySQLError`; where the connection is of no more use it is
-        `closed`, and nobody knows what the server did.
-        """
-        self.done = 0
-        connection = self._connection
-        if connection is None or self.closed:
-            raise pymysql.InterfaceError(0, "the connection was closed")
-        message = "; ".join(texts)
-        if len(message) * 4 > self.packet and len(message.encode()) >= self.packet:
+    async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS) -> Result:
+        return (await self.batch((sql, parameters)))[0]
+
+    async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
+        """A CALL has several results. Use the first that has columns, and the total row count."""
+        results = await self.batch((sql, parameters))
+        first = next((result for result in results if result.columns), results[0])
+        return first._replace(rowcount=sum(result.rowcount for result in results))
+
+    async def batch(self, *statements: Statement) -> list[Result]:
+        self.completed = 0
+        try:
+            try:
+                return self._send([each if isinstance(each, str) else _inline(*each) for each in statements])
+            finally:  # PyMySQL's own status is not updated by every reply
+                for statement in statements[: self.completed]:
+                    if statement in (self.begin, "COMMIT", "ROLLBACK"):
+                        self._in_transaction = statement == self.begin
+        except (pymysql.MySQLError, ValueError, OverflowError) as error:
+            if self._closed or code_of(error) in _LOST:
+                self.close()
+                raise Disconnected(_describe(error)) from error
+            failure = classify(error)
+            self._in_transaction &= Failure.TX_ABORTED not in failure
+            raise StatementFailed(_describe(error), failure) from error
+
+    def _send(self, statements: Sequence[str]) -> list[Result]:
+        """Make one round trip. Raises the driver's errors."""
+        query = "; ".join(statements).encode()
+        if len(query) >= self.max_packet:
             raise pymysql.DataError(
-                TOO_LARGE,
-                f"a query of {len(message)} characters exceeds max_allowed_packet and was not sent; raise that "
-                "server setting or send less data",
+                1153,
+                f"a query of {len(query)} bytes exceeds max_allowed_packet and was not sent; raise that server setting "
+                "or send less data",
             )
+        connection, results = self._open_connection(), list[Result]()
         try:
             with connection.cursor() as cursor:
-                cursor.execute(message)
-                answers = [self._answer(cursor)]
-                while cursor.nextset():
-                    answers.append(self._answer(cursor))
-                return answers
-        except (pymysql.MySQLError, OSError, AttributeError, ValueError, AssertionError) as error:
-            if not isinstance(error, pymysql.MySQLError):  # it lost its socket amid a call, or reads nonsense
-                self.close()
-                raise pymysql.OperationalError(2013, f"connection lost: {error}") from error
-            if not connection.open:
-                self.close()
-            raise
-
-    def execute(self, statement: str, parameters: Sequence[Any] | Mapping[str, Any]) -> list[tuple[Any, ...]]:
-        """A statement of the user's own, as PyMySQL takes it; its rows. Raises as `say`, and `ValueError`."""
-        connection = self._connection
-        if connection is None or self.closed:
-            raise pymysql.InterfaceError(0, "the connection was closed")
-        try:
-            with connection.cursor() as cursor:
-                cursor.execute(statement, parameters or None)
-                return list(cursor.fetchall())
+                cursor.execute(query)
+                while not results or cursor.nextset():
+                    columns = [column[0] for column in cursor.description] if cursor.description else ()
+                    results.append(Result(cursor.fetchall(), cursor.rowcount, columns, cursor.lastrowid))
+                    self.completed += 1
+        except (OSError, AttributeError, ValueError, AssertionError) as error:  # it lost its socket, or read garbage
+            self.close()
+            raise pymysql.OperationalError(2013, f"connection lost: {error}") from error
         finally:
             if not connection.open:
                 self.close()
+        return results
 
-    def _answer(self, cursor: Any) -> Answer:
-        self.done += 1
-        return Answer(cursor.fetchall(), cursor.rowcount, [column[0] for column in cursor.description or ()])
+    def _open_connection(self) -> pymysql.Connection[Any]:
+        if self._connection is None or self._closed:
+            raise pymysql.InterfaceError(0, "the connection was closed")
+        return self._connection
+
+    # --- transactions
 
     @property
-    def packet(self) -> int:
-        """Bytes of one message, at most."""
-        return self.server.packet if hasattr(self, "server") else 2**20
+    def in_transaction(self) -> bool:
+        return self._in_transaction and not self._closed
+
+    def _boundaries(self, count: int) -> tuple[Sequence[str], Sequence[str]]:
+        """A single statement commits by itself, even if others follow in the same round trip."""
+        return ((), ()) if count == 1 and not self.in_transaction else super()._boundaries(count)
+
+    def _restore_settings(self) -> Sequence[str]:
+        # Enabling autocommit commits, so it must wait until the transaction has ended.
+        return (*self._our_settings, "SET SESSION autocommit = 1")
+
+    async def rollback(self, *after: Statement) -> None:
+        self._in_transaction |= self.modified  # without autocommit, any statement begins one
+        await super().rollback(*after)
+
+    async def enter_handler(self) -> None:
+        self.modified, self._deadlocked = True, False
+        await self.batch(*([] if self.in_transaction else [self.begin]), self._handler_settings, HANDLER_SAVEPOINT)
+        self.in_handler = True
+
+    async def leave_handler(self, *after: str, keep: bool) -> bool:
+        self.in_handler = False
+        if self._deadlocked:
+            message = "a deadlock rolled back the handler's writes; the message will be redelivered"
+            raise StatementFailed(message, Failure.CONFLICT | Failure.TX_ABORTED)
+        undo = [] if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
+        try:
+            await self.batch(*undo, f"RELEASE {HANDLER_SAVEPOINT}", *self._our_settings, *after)
+        except StatementFailed as error:
+            if code_of(error.__cause__) == _NO_SUCH_SAVEPOINT:
+                return False
+            raise
+        return True
+
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+        if _TRANSACTION_CONTROL.match(sql):
+            raise TransactionUsageError(EXPLICIT_TRANSACTION)
+        if self._deadlocked:
+            raise pymysql.OperationalError(
+                1213,
+                "a deadlock rolled back the handler transaction; no further statements can run in it. Let this error "
+                "propagate or return Retry()",
+            )
+        connection = self._open_connection()
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute(sql, parameters or None)
+                return list(cursor.fetchall())
+        except pymysql.MySQLError as error:
+            self._deadlocked = code_of(error) in _DEADLOCK
+            raise
+        finally:
+            if not connection.open:
+                self.close()

@@ -1,110 +1,133 @@
-"""`links.sql.insert` on PostgreSQL: one statement, which refuses a message of the wrong type before it runs."""
+"""INSERT statements for PostgreSQL."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Generator
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 import psycopg
 from psycopg.pq import PipelineStatus
+from psycopg.rows import tuple_row
 
-from links.errors import PublishNotAccepted
-from links.sql.inserting import Binding, Style, Written
-from links.sql.postgres.ddl import plain
-from links.sql.postgres.statements import later
-from links.sql.table import split
+from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, insert_suppressed
+from links.sql.engine.runner import run_blocking
+from links.sql.engine.session import Parameters, Result
+from links.sql.postgres.session import PostgresSession
+from links.sql.postgres.statements import DDL, PostgresColumn, PostgresSchema, PostgresTime
+from links.sql.table import split_name
 
-__all__ = ["insert", "statement"]
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
 
-
-def statement(what: Written, style: Style) -> tuple[str, dict[str, Any]]:
-    """The INSERT and its parameters. Pure.
-
-    A bytea would go into a text as its digits, and a text into a bytea by its backslashes: so the column's own type is
-    named beside the value, by the table's row type, for which nobody needs a right; types that do not match are an
-    error of the parser.
-    """
-    table, bind = what.table, Binding(style)
-    name = ".".join(bind.name(plain(part)) for part in split(table.name))
-    columns: dict[str, str] = {}
-    guard = ""
-    for column, value in what.columns.items():
-        quoted, place = bind.name(plain(column)), bind.value(value)
-        typed = f"(CAST(NULL AS {name})).{quoted}"
-        if isinstance(value, bytes | bytearray | memoryview):
-            place = f"COALESCE({place}, {typed})"
-        elif column == table.payload:  # a text or JSON can be cast so, a bytea cannot
-            guard = f"WITH a_text AS (SELECT CAST({typed} AS json)) "
-        columns[quoted] = place
-    if what.due is not None and table.retry_after:
-        due = bind.value(what.due)
-        if not isinstance(what.due, datetime):
-            due = later(f"CAST({due} AS double precision)")
-        columns[bind.name(plain(table.retry_after))] = due
-    if not columns:
-        return f"INSERT INTO {name} DEFAULT VALUES", {}
-    end = f" ON CONFLICT ({bind.name(plain(table.id))}) DO NOTHING" if what.once else ""
-    text = f"{guard}INSERT INTO {name} ({', '.join(columns)}) OVERRIDING SYSTEM VALUE "
-    return f"{text}VALUES ({', '.join(columns.values())}){end}", bind.values
+_ARRAYS: Final[Mapping[type, str]] = {
+    FromNow: "s::float8[]",
+    bool: "s::bool[]",
+    bytes: "b::bytea[]",
+    datetime: "s::timestamptz[]",
+    float: "s::float8[]",
+    str: "s::text[]",
+    type(None): "s::text[]",
+}
+"""The placeholder's format and cast for an array of each type. For integers, psycopg chooses by their size."""
 
 
-def _there(what: Written) -> tuple[bytes, dict[str, Any]]:
-    """Is there a row of this id?"""
-    bind = Binding("pyformat")
-    name = ".".join(bind.name(plain(part)) for part in split(what.table.name))
-    key = bind.value(what.columns[what.table.id])
-    text = f"SELECT FROM {name} WHERE {bind.name(plain(what.table.id))} = {key}"
-    return text.encode(), bind.values
+def _expression(column: PostgresColumn, value: Any, placeholder: str) -> str:
+    if isinstance(value, FromNow):
+        return column.time.from_now(placeholder)
+    # With the cast, a column whose type has changed causes an error instead of a silent conversion.
+    return "NULL" if value is None else f"{placeholder}::{column.cast}" if isinstance(value, str) else placeholder
 
 
-def _ignored(what: Written) -> PublishNotAccepted:
-    return PublishNotAccepted(f"table {what.table.name!r}: no row was written: a trigger suppressed the INSERT")
+class PostgresInserter(Inserter):
+    """PostgreSQL's inserts."""
 
+    driver = "psycopg"
 
-def insert(connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], what: Written) -> bool | Awaitable[bool]:
-    """Insert by this connection, whatever cursors it makes; awaited where it is asynchronous."""
-    if connection.pgconn.pipeline_status != PipelineStatus.OFF:
-        raise ValueError(
-            "connection must not be in pipeline mode, because the INSERT's result is needed immediately; use "
-            "insert_statement(…)"
-        )
-    return (
-        _insert_async(connection, what)
-        if isinstance(connection, psycopg.AsyncConnection)
-        else _blocking(connection, what)
-    )
+    async def insert_rows(
+        self,
+        session: PostgresSession,
+        schema: PostgresSchema,
+        rows: Sequence[NewRow],
+        *,
+        once: str | None,
+        returning: str | None,
+    ) -> Result:
+        """Bind several rows as one array per column."""
+        parameters: dict[str, Any] = {}
+        expressions, arrays, single = list[str](), list[str](), len(rows) == 1
+        for index, (name, first) in enumerate(rows[0].items()):
+            values = [row[name].offset if isinstance(first, FromNow) else row[name] for row in rows]
+            parameters[f"v{index}"] = values[0] if single else values
+            expressions.append(_expression(schema[name], first, f"%(v{index})s" if single else f"g.v{index}"))
+            arrays.append(f"%(v{index}){_ARRAYS.get(first.__class__, 's')}")
+        source = f"VALUES ({', '.join(expressions)})"
+        if not single:
+            given = f"unnest({', '.join(arrays)}) WITH ORDINALITY AS g({', '.join(parameters)}, n)"
+            source = f"SELECT {', '.join(expressions)} FROM {given} ORDER BY g.n"
+        if once:
+            source += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
+        return await session.execute(schema.insert(rows[0], source, returning=returning), parameters)
 
+    def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
+        """Make a value of the wrong type a parse error.
 
-@contextmanager
-def _explaining_mismatch(what: Written) -> Generator[None, None, None]:
-    """Add advice to the error that `statement` provokes for a str body and a binary column."""
-    try:
-        yield
-    except psycopg.errors.CannotCoerce as error:
-        if isinstance(what.columns.get(what.table.payload or ""), str):
-            error.add_note(f"Nothing was inserted. If column {what.table.payload!r} is bytea, pass body.encode().")
-        raise
+        PostgreSQL would store bytes in a text column as hex digits, and interpret the backslashes of text for a bytea.
+        The column's type is taken from the table's row type, which needs no privilege.
+        """
+        table, bind = row.table, Binding(style, DDL.quote)
+        name, columns, guard = bind.name(*split_name(table.name)), dict[str, str](), ""
+        for column, value in row.columns.items():
+            placeholder, typed = bind.value(value), f"(CAST(NULL AS {name})).{bind.name(column)}"
+            if isinstance(value, bytes | bytearray | memoryview):
+                placeholder = f"COALESCE({placeholder}, {typed})"
+            elif column == table.payload:  # text and JSON allow this cast, and bytea does not
+                guard = f"WITH a_text AS (SELECT CAST({typed} AS json)) "
+            columns[bind.name(column)] = placeholder
+        if isinstance(row.due, datetime):
+            columns[bind.name(table.retry_after or "")] = bind.value(row.due)
+        elif row.due is not None:
+            delay = f"CAST({bind.value(PostgresTime().offset(row.due))} AS double precision)"
+            columns[bind.name(table.retry_after or "")] = PostgresTime().from_now(delay)
+        source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
+        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
+        returning = f" RETURNING {bind.name(table.id)}" if row.returning else ""
+        return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
+    def insert(self, connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], row: ApplicationRow) -> Any:
+        if connection.pgconn.pipeline_status != PipelineStatus.OFF:
+            raise ValueError(
+                "connection must not be in pipeline mode, because the INSERT's result is needed immediately; use "
+                f"{'record' if row.returning else 'insert'}_statement(…)"
+            )
+        inserting = self._insert(connection, row)
+        return inserting if isinstance(connection, psycopg.AsyncConnection) else run_blocking(inserting)
 
-def _blocking(connection: psycopg.Connection[Any], what: Written) -> bool:
-    text, values = statement(what, "pyformat")
-    with _explaining_mismatch(what), psycopg.Cursor(connection) as cursor:
-        if cursor.execute(text.encode(), values).rowcount:
-            return True
-        if what.once and cursor.execute(*_there(what)).fetchone() is not None:
+    async def _insert(self, connection: Any, row: ApplicationRow) -> Any:
+        try:
+            result = await _execute(connection, *self.statement(row, "pyformat"))
+        except psycopg.errors.CannotCoerce as error:
+            if isinstance(row.columns.get(row.table.payload or ""), str):
+                error.add_note(f"Nothing was inserted. If column {row.table.payload!r} is bytea, pass body.encode().")
+            raise
+        if result.rowcount:
+            return int(result.value) if row.returning else True
+        bind = Binding("pyformat", DDL.quote)
+        if row.once and (await _execute(connection, bind.exists(row), bind.values)).rows:
             return False
-    raise _ignored(what)
+        raise insert_suppressed(row.table.name)
 
 
-async def _insert_async(connection: psycopg.AsyncConnection[Any], what: Written) -> bool:
-    text, values = statement(what, "pyformat")
-    async with psycopg.AsyncCursor(connection) as cursor:
-        with _explaining_mismatch(what):
-            await cursor.execute(text.encode(), values)
-        if cursor.rowcount:
-            return True
-        if what.once and await (await cursor.execute(*_there(what))).fetchone() is not None:
-            return False
-    raise _ignored(what)
+async def _execute(
+    connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], sql: str, values: Parameters
+) -> Result:
+    """Run a statement on the application's connection. With a blocking one, this does not suspend."""
+    if isinstance(connection, psycopg.AsyncConnection):
+        async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
+            await cursor.execute(sql.encode(), values)
+            return Result(await cursor.fetchall() if cursor.description else (), cursor.rowcount)
+    with psycopg.Cursor(connection, row_factory=tuple_row) as blocking:
+        blocking.execute(sql.encode(), values)
+        return Result(blocking.fetchall() if blocking.description else (), blocking.rowcount)
+
+
+INSERTER: Final = PostgresInserter()

@@ -1,107 +1,383 @@
-"""What a session must be for our statements to mean what they say; and whether it is ours alone.
+"""A PostgreSQL session.
 
-A pooler in transaction mode (pgbouncer's pool_mode = transaction, and others) gives each transaction another session
-of the server, and each session to others in between: nothing that is set, prepared, locked or listened to there stays
-ours. Behind one we set nothing and prepare nothing, and look that the settings are what they must be.
+A pooler in transaction mode gives each transaction a different server session. Behind one, nothing is set or prepared;
+the settings are only checked.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+import contextlib
+import math
+import re
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final, cast
 
-from links.errors import LinkRefused
-from links.sql.postgres.trio_connection import TrioConnection
+import psycopg
+import trio
+from psycopg import AsyncClientCursor, DataError, NotSupportedError
+from psycopg.abc import Loader
+from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.types.datetime import (
+    DateLoader,
+    IntervalLoader,
+    TimeLoader,
+    TimestampLoader,
+    TimestamptzLoader,
+    TimetzLoader,
+)
+from psycopg.types.json import JsonbLoader, JsonLoader
 
-__all__ = ["as_before", "begin", "check_room", "is_pooled"]
+from links.errors import ConnectionBroken, LinkRefused
+from links.sql.engine.dialect import HIDDEN_DETAILS
+from links.sql.engine.session import (
+    HANDLER_SAVEPOINT,
+    NO_PARAMETERS,
+    Disconnected,
+    Failure,
+    Parameters,
+    Result,
+    Session,
+    SessionError,
+    Statement,
+    StatementFailed,
+)
+from links.sql.engine.timing import TIMING
+from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
+from links.sql.postgres.trio_connection import TrioConnection, flush, next_result
+from links.sql.postgres.url import PostgresUrl
 
-_SETTINGS: Final = {
-    "DateStyle": "ISO",
-    "extra_float_digits": "3",
-    "default_transaction_isolation": "read committed",
+_OLDEST: Final = 120000
+"""PostgreSQL 12 added MATERIALIZED."""
+_SETTINGS: Final = {"DateStyle": "ISO", "extra_float_digits": "3", "default_transaction_isolation": "read committed"}
+"""Times and floats must be read exactly, and each statement must see what was committed before it."""
+_APPLY_SETTINGS: Final = "SELECT " + ", ".join(
+    f"set_config('{name}', '{value}', false)" for name, value in _SETTINGS.items()
+)
+_RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
+_PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
+_ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
+"""Includes what binding a value can raise."""
+
+# https://www.postgresql.org/docs/current/errcodes-appendix.html
+_TRANSIENT: Final = ("08", "25", "28", "40", "53", "55006", "55P03", "57", "58", "XX")
+_SQLSTATES: Final = {
+    Failure.CONFLICT: ("40001", "40P01"),
+    Failure.TX_ABORTED: ("40001",),
+    Failure.SCHEMA_CHANGED: ("0A000", "26000", "3F000", "42703", "42704", "42804", "42846", "42883", "42P01", "42P10"),
+    Failure.DUPLICATE: ("23505",),
+    Failure.TRANSIENT: _TRANSIENT,
+    Failure.DENIED: ("42501",),
+    Failure.READ_ONLY: ("25006",),
 }
-"""What a database or a role may set otherwise: times and floats are read as they are, the order of day and month in a
-text stays; and each statement looks at what others have committed before it, not before its transaction."""
+_RAISED_FOR_A_ROW: Final = ("ExecWithCheckOptions", "exec_stmt_raise")
+"""The server functions that report a row security policy and a trigger's RAISE, which can have any SQLSTATE."""
+_REFUSALS = (
+    "password authentication failed",
+    "authentication failed",
+    "no password supplied",
+    "no pg_hba.conf entry",
+    "does not exist",
+    "is not permitted to log in",
+    "permission denied for database",
+    "server does not support SSL",
+    "certificate",
+    "SSL error",
+    "unsupported frontend protocol",
+    "received invalid response",
+    "expected authentication request",
+)
+"""Connection errors have no SQLSTATE. These are permanent, and all others transient."""
 
 
-_SET: Final = [f"set_config('{name}', '{value}', false)" for name, value in _SETTINGS.items()]
+def classify(error: Exception) -> Failure:
+    """Classify the error of a statement."""
+    if not isinstance(error, psycopg.Error) or error.sqlstate is None:  # raised by the driver
+        unsendable = isinstance(error, psycopg.DataError | psycopg.ProgrammingError | ValueError | OverflowError)
+        return Failure.BAD_ROW if unsendable else Failure.TRANSIENT
+    failure = Failure(sum(flag.value for flag, prefixes in _SQLSTATES.items() if error.sqlstate.startswith(prefixes)))
+    if error.diag.source_function in _RAISED_FOR_A_ROW or not error.sqlstate.startswith(
+        (*_TRANSIENT, "26", "55", "42501")
+    ):
+        failure |= Failure.BAD_ROW
+    return failure
 
 
-def as_before(connection: TrioConnection) -> list[str]:
-    """Statements for a transaction that a handler had: whatever it has set for the session is as it was."""
-    said = ["RESET SESSION AUTHORIZATION", "RESET ROLE", "RESET ALL"]
-    return said if connection.pooled else [*said, f"SELECT {', '.join(_SET)}"]
+def _tolerant(loader: Any) -> type[Loader]:
+    """Read values that Python cannot represent, such as infinite dates, as text, so that they fail no other rows."""
+
+    class Tolerant(loader):  # type: ignore[misc]
+        def load(self, data: Any) -> Any:
+            try:
+                return loader.load(self, data)
+            except (DataError, NotSupportedError, ValueError, OverflowError, RecursionError):
+                return bytes(data).decode()
+
+    return Tolerant
 
 
-async def is_pooled(connection: TrioConnection) -> bool:
-    """Is there a pooler in front of the server, so that others may get the session between two transactions?
+_LOADERS = {
+    "date": _tolerant(DateLoader),
+    "json": _tolerant(JsonLoader),
+    "jsonb": _tolerant(JsonbLoader),
+    "time": _tolerant(TimeLoader),
+    "timestamp": _tolerant(TimestampLoader),
+    "timestamptz": _tolerant(TimestamptzLoader),
+    "timetz": _tolerant(TimetzLoader),
+    "interval": _tolerant(IntervalLoader),
+}
 
-    A pooler says another number of the server's process than that process does. One in session mode is a pooler, too:
-    it cannot be told from the others. Raises `psycopg.Error`. Cancellation: nothing was done.
-    """
-    (process,) = await _row(connection, "SELECT pg_backend_pid()")
-    return bool(process != connection.info.backend_pid)
+
+def array(values: Sequence[Any]) -> Sequence[Any] | str:
+    """Prepare a list for a placeholder with an array cast. Integers are formatted here, much faster than by psycopg."""
+    if all(type(value) is int for value in values):
+        return "{" + ",".join(map(str, values)) + "}"
+    return [*values]
 
 
-async def begin(connection: TrioConnection, where: str) -> None:
-    """Set what must be set; behind a pooler look that it is. `where`: the database, for errors.
+def _literal(value: Any) -> str | None:
+    """Format a simple value as SQL, or return None if psycopg must escape it."""
+    if type(value) is list:
+        value = array(cast("Sequence[Any]", value))
+    if value is None:
+        return "NULL"
+    if type(value) is int or (type(value) is float and math.isfinite(value)):
+        return repr(value) if value >= 0 else f"({value!r})"
+    if type(value) is str and value.isascii() and value.isprintable() and "'" not in value and "\\" not in value:
+        return f"'{value}'"
+    return None
 
-    Raises `LinkRefused` where it is not, or the server takes no writes; and `psycopg.Error`. Cancellation: there is a
-    connection of no use.
-    """
-    connection.pooled = pooled = await is_pooled(connection)
-    said = [f"current_setting('{name}')" for name in _SETTINGS] if pooled else _SET
-    read_only, *found = await _row(connection, f"SELECT current_setting('transaction_read_only'), {', '.join(said)}")
-    if read_only != "off":
-        raise LinkRefused(
-            f"{where}: the server is read-only (a standby, or default_transaction_read_only is on); connect to the "
-            "primary, for example with target_session_attrs=read-write in the URL"
-        )
-    if not pooled:
-        return
-    connection.prepare_threshold = None  # another session has it under the same name, or another statement
-    for (name, value), given in zip(_SETTINGS.items(), found, strict=True):
-        if not _serves(given, value):
+
+class PostgresSession(Session):
+    """One connection. `exclusive` refuses a pooler."""
+
+    blocking = False
+    errors_abort_transaction = savepoints_release_locks = True
+    begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
+    connection: TrioConnection
+    pooled = False
+    """Whether there is a pooler. One in session mode cannot be told from the others."""
+
+    def __init__(self, url: PostgresUrl, *, exclusive: bool = False) -> None:
+        self.url, self._exclusive = url, exclusive
+        self._opened = False
+        self._prepared: dict[str, str] = {}
+        """Maps statements to their EXECUTE."""
+        self._prepared_count = 0
+
+    async def open(self) -> None:
+        self.connection, self._opened = await self._connect(), True
+        for name, loader in _LOADERS.items():
+            self.connection.adapters.register_loader(name, loader)
+        try:
+            with trio.fail_after(TIMING.statement):
+                await self._configure(self.url.name)
+        except (SessionError, trio.TooSlowError) as error:
+            raise ConnectionBroken(f"{self.url.name}: {str(error) or 'timed out'}") from error.__cause__
+
+    async def _connect(self) -> TrioConnection:
+        try:
+            return await TrioConnection.open(self.url.conninfo)
+        except psycopg.OperationalError as error:
+            kind = LinkRefused if any(text in str(error) for text in _REFUSALS) else ConnectionBroken
+            reason = HIDDEN_DETAILS if self.url.ambiguous else " ".join(str(error).split())
+        raise kind(f"{self.url.name}: {reason}")  # outside the except block, so that the driver's error is not chained
+
+    async def _configure(self, name: str) -> None:
+        if self.connection.info.server_version < _OLDEST:
+            raise LinkRefused(f"{name}: PostgreSQL 12 or later is required; upgrade the server")
+        settings = ", ".join(f"current_setting('{each}')" for each in ("transaction_read_only", *_SETTINGS))
+        ((backend, read_only, *values),) = (await self.batch(f"SELECT pg_backend_pid(), {settings}"))[0].rows
+        if read_only != "off":
             raise LinkRefused(
-                f"{where}: {name} is {given!r}, and the connection pooler does not preserve session settings; run "
-                f"ALTER ROLE … SET {name} = '{value}' and make the pooler reconnect, or connect to the server "
-                "directly"
+                f"{name}: the server is read-only (a standby, or default_transaction_read_only is on); connect to the "
+                "primary, for example with target_session_attrs=read-write in the URL"
+            )
+        self.pooled = backend != self.connection.info.backend_pid  # a pooler invents its own process ids
+        if not self.pooled:
+            await self.batch(_APPLY_SETTINGS)
+            return
+        self.connection.prepare_threshold = None
+        for (setting, wanted), value in zip(_SETTINGS.items(), values, strict=True):
+            # Any positive number of extra digits gives exact floats.
+            if not (int(value) > 0 if wanted.isdecimal() else value.partition(",")[0].lower() == wanted.lower()):
+                raise LinkRefused(
+                    f"{name}: {setting} is {value!r}, and the connection pooler does not preserve session settings; "
+                    f"run ALTER ROLE … SET {setting} = '{wanted}' and make the pooler reconnect, or connect to the "
+                    "server directly"
+                )
+        if self._exclusive:
+            raise LinkRefused(
+                f"{name}: advisory locks need a dedicated session, but the URL points to a connection pooler; pass the "
+                "server's URL as SqlBroker(…, direct_url=…), or for a queue use Lease(seconds) or RowLock()"
             )
 
+    def close(self) -> None:
+        if self._opened:
+            self.connection.finish()
 
-_ROOM: Final = """SELECT least(
-    current_setting('max_connections')::int - CASE WHEN r.rolsuper THEN 0 ELSE
-        current_setting('superuser_reserved_connections')::int
-        + coalesce(nullif(current_setting('reserved_connections', true), '')::int, 0) END,
-    CASE WHEN r.rolsuper OR r.rolconnlimit < 0 THEN NULL ELSE r.rolconnlimit END,
-    CASE WHEN r.rolsuper OR d.datconnlimit < 0 THEN NULL ELSE d.datconnlimit END)
-    FROM pg_catalog.pg_roles r, pg_catalog.pg_database d
-    WHERE r.rolname = current_user AND d.datname = current_database()"""
-"""https://www.postgresql.org/docs/current/runtime-config-connection.html; a limit of -1 is none."""
+    @property
+    def closed(self) -> bool:
+        return self.connection.closed
 
+    def is_lost(self) -> bool:
+        return self.connection.was_ended()
 
-async def check_room(connection: TrioConnection, places: int, where: str) -> None:
-    """Raise `LinkRefused` where the server never lets this user have a connection for each place; and `psycopg.Error`.
+    async def until_lost(self) -> str:
+        return await self.connection.until_ended()
 
-    One more is for what is looked at. A pooler's own limits are not known. Cancellation: nothing was done.
-    """
-    if connection.pooled:
-        return
-    (room,) = await _row(connection, _ROOM)
-    if places + 1 > room:
-        raise LinkRefused(
-            f"{where}: needs {places} connections for concurrent claims and 1 for inspection, but the server allows "
-            f"this user {room} (max_connections minus reserved connections, or the CONNECTION LIMIT of the role or "
-            "database); lower the concurrency, raise that limit, or use Lease(seconds), which shares one connection"
+    async def sleep(self, duration: float) -> None:
+        await trio.sleep(duration)
+
+    def _translate(self, error: Exception) -> SessionError:
+        message = str(error).partition("\n")[0]
+        return Disconnected(message) if self.closed else StatementFailed(message, classify(error))
+
+    # --- statements
+
+    async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS, *, describe: bool = False) -> Result:
+        try:
+            prepare = False if sql.startswith("EXPLAIN") else None
+            return await self._result(
+                await self.connection.execute(sql.encode(), parameters, prepare=prepare), describe
+            )
+        except _ERRORS as error:
+            raise self._translate(error) from error
+
+    async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
+        return await self.execute(sql, parameters, describe=True)
+
+    @staticmethod
+    async def _result(cursor: psycopg.AsyncCursor[Any], describe: bool = False) -> Result:
+        if cursor.pgresult is None or cursor.pgresult.status != ExecStatus.TUPLES_OK:
+            return Result((), cursor.rowcount)
+        columns = [column.name for column in cursor.description or ()] if describe else ()
+        return Result(await cursor.fetchall(), cursor.rowcount, columns)
+
+    async def pipeline(self, *statements: tuple[str, Parameters]) -> list[Result]:
+        """Run prepared statements in one round trip and one transaction. Cancellation: the connection is closed."""
+        if len(statements) == 1:
+            return [await self.execute(*statements[0])]
+        try:
+            async with self.connection.pipeline():
+                cursors = [await self.connection.execute(sql.encode(), parameters) for sql, parameters in statements]
+            return [await self._result(cursor) for cursor in cursors]
+        except _ERRORS as error:
+            if getattr(error, "pgresult", None) is None:  # a client error: what was already sent may have committed
+                self.close()
+            raise self._translate(error) from error
+
+    async def batch(self, *statements: Statement) -> list[Result]:
+        """Read each result as it arrives, so that a COMMIT is known even if the next statement waits."""
+        self.completed, results = 0, list[Any]()
+        try:
+            query = "; ".join([each if isinstance(each, str) else self._inline(*each) for each in statements]).encode()
+            async with self.connection.lock:
+                await self.connection.wait(self._simple_query(query, results))
+            return [Result(rows_of(self.connection, result), result.command_tuples or 0) for result in results]
+        except _ERRORS as error:
+            raise self._translate(error) from error
+
+    def _inline(self, sql: str, parameters: Parameters) -> str:
+        literals = {name: _literal(value) for name, value in parameters.items()}
+        if None in literals.values():
+            return AsyncClientCursor(self.connection).mogrify(sql.encode(), parameters)
+        return sql % literals
+
+    def _simple_query(self, query: bytes, results: list[Any]) -> Generator[Wait, Ready, None]:
+        pgconn = self.connection.pgconn
+        pgconn.send_query(query)
+        yield from flush(pgconn)
+        failure: psycopg.Error | None = None
+        while (result := (yield from next_result(pgconn))) is not None:
+            if result.status == ExecStatus.FATAL_ERROR:
+                failure = error_of(result)
+            else:
+                results.append(result)
+                self.completed += 1
+        if failure is not None:
+            raise failure
+
+    async def prepare(self, sql: str) -> None:
+        """Prepare a claim for `batch`. Planning it reads the dead tuples at the ends of an index, which can be slow."""
+        if sql in self._prepared or self.pooled:
+            return
+        self._prepared_count += 1
+        name, names = f"claim_{self._prepared_count}", [*dict.fromkeys(filter(None, _PLACEHOLDER.findall(sql)))]
+        await self.batch(f"PREPARE {name} AS " + sql % {each: f"${number}" for number, each in enumerate(names, 1)})
+        self._prepared[sql] = f"EXECUTE {name}({', '.join(f'%({each})s' for each in names)})"
+
+    def prepared(self, sql: str) -> str:
+        """Return the EXECUTE for a statement if it is prepared, and otherwise the statement."""
+        return self._prepared.get(sql, sql)
+
+    def forget_prepared(self) -> None:
+        self._prepared.clear()
+        self.connection.unprepare()
+
+    # --- transactions
+
+    @property
+    def in_transaction(self) -> bool:
+        return self.connection.pgconn.transaction_status not in (TransactionStatus.IDLE, TransactionStatus.UNKNOWN)
+
+    @property
+    def transaction_failed(self) -> bool:
+        return self.connection.pgconn.transaction_status == TransactionStatus.INERROR
+
+    @property
+    def statement_running(self) -> bool:
+        return self.connection.pgconn.transaction_status == TransactionStatus.ACTIVE
+
+    @asynccontextmanager
+    async def _atomic(self, *, discard: bool) -> AsyncGenerator[None, None]:
+        try:
+            async with self.connection.transaction(force_rollback=discard):
+                yield
+        except psycopg.Error as error:
+            raise self._translate(error) from error
+
+    def _restore_settings(self) -> Sequence[str]:
+        # In a transaction of their own, or they would become part of a claim that follows and may be rolled back.
+        return ["BEGIN", *_RESET_USER, "RESET ALL", *([] if self.pooled else [_APPLY_SETTINGS]), "END"]
+
+    async def reset(self) -> None:
+        await self.batch("DISCARD ALL")
+        if not self.pooled:
+            await self.batch(_APPLY_SETTINGS)
+
+    async def enter_handler(self) -> None:
+        self.connection.prepare_threshold = None  # the handler may deallocate what psycopg has prepared
+        await self.batch(*([] if self.in_transaction else [self.begin]), HANDLER_SAVEPOINT)
+        self.in_handler = self.modified = True
+
+    async def leave_handler(self, *after: str, keep: bool) -> bool:
+        self.in_handler = False
+        if not self.in_transaction:
+            return False
+        if keep and self.transaction_failed:
+            raise StatementFailed(
+                "a statement failed in the handler transaction, so the handler's writes were rolled back; wrap "
+                "statements that may fail in connection.transaction()"
+            )
+        # Other settings stay until after COMMIT, where deferred triggers may read them.
+        undo = (
+            [*_RESET_USER, "RESET search_path", "RESET statement_timeout"]
+            if keep
+            else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
         )
+        try:
+            await self.batch(*undo, f"RELEASE {HANDLER_SAVEPOINT}", *after)
+        except StatementFailed as error:
+            if isinstance(error.__cause__, psycopg.errors.InvalidSavepointSpecification):
+                return False
+            raise
+        return True
 
 
-def _serves(given: str, wanted: str) -> bool:
-    if wanted.isdecimal():  # digits: 1 and more are all that a float has
-        return int(given) > 0
-    return given.partition(",")[0].lower() == wanted.lower()
-
-
-async def _row(connection: TrioConnection, statement: str) -> tuple[Any, ...]:
-    found = await (await connection.execute(statement.encode(), prepare=False)).fetchone()
-    assert found is not None, "a SELECT without FROM"  # noqa: S101 -- an invariant of PostgreSQL
-    return found
+@asynccontextmanager
+async def temporary_session(url: PostgresUrl, *, exclusive: bool = False) -> AsyncGenerator[PostgresSession, None]:
+    """Open a session for the block. Raises `LinkRefused` or `ConnectionBroken`."""
+    with contextlib.closing(PostgresSession(url, exclusive=exclusive)) as session:
+        await session.open()
+        yield session

@@ -1,340 +1,352 @@
-"""The SQL texts of each form on PostgreSQL. Pure: a description in, texts out.
+"""PostgreSQL's SQL.
 
-Of the lease form each is one statement, so a transaction of its own. Those that carry tokens take arrays, one entry for
-each delivery, and give the number of each that they touched, from 1, and whether that has become of the row what was
-written: a trigger may leave it as it was. They wait for nobody: a row that another transaction has locked is skipped,
-and is held by its token as before.
+Rows are locked FOR NO KEY UPDATE where possible, so that a handler can insert rows that refer to them.
 
-The clock is the server's, as it is when the statement runs: `(SELECT clock_timestamp())` is read once, so that an index
-serves the comparison; `now()` would be that of BEGIN. A token is the expiry as a text in UTC, to the microsecond,
-whatever the session's time zone and date style.
-
-First in, first out (`Table.fifo`): a claim is two statements in one transaction, `guard` and then the claim, with a
-snapshot that was taken behind it. One from before could miss what another claimer has just committed, and the group
-would have two rows in work. Where the guard was not to be had the claim finds nothing.
+A FIFO claim is two statements in one transaction, `guard` and the claim, so that the claim's snapshot is taken after
+the guard. An earlier snapshot could miss a lease that another consumer has just committed.
 """
-
-# ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from types import MappingProxyType
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, ClassVar, Final
 
-from links.sql.postgres.schema import PostgresSchema, quote, quote_table
-from links.sql.table import Table
+import attrs
 
-__all__ = ["LeaseStatements", "Rows", "insert", "later", "limited"]
+from links.sql.engine.custom import CUSTOM_PARAMETERS, to_pyformat
+from links.sql.engine.schema import Column, TableSchema, TimeCodec
+from links.sql.engine.session import Parameters
+from links.sql.engine.statements import Ddl, QueueSpec, Statements, all_of
 
-_NONE: Mapping[str, str] = MappingProxyType({})
-_NOW = "(SELECT clock_timestamp())"
-_EXPIRY = "clock_timestamp() + make_interval(secs => %(lease)s)"
-_LOCKED = "1s"
-"""For so long a statement of the user's own may wait for a lock: the queue's other work waits with it."""
-_GUARD = "trio_settlement.guard"
-"""A setting of the transaction: has it got the guard of its group?"""
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
 
-
-def later(seconds: str) -> str:
-    """So many seconds from now; a timestamptz ends in the year 294276, so more than 3,000 years are cut to that."""
-    return f"clock_timestamp() + make_interval(secs => LEAST({seconds}, 1e11))"
-
-
-def _token(column: str) -> str:
-    # not 'UTC', which from PostgreSQL 18 on is what the session's own time zone calls so, such as of 'UTC+12'
-    return f"""to_char({column} AT TIME ZONE INTERVAL '0', 'YYYY-MM-DD"T"HH24:MI:SS.US"+00"')"""
+JSON_TYPES: Final = frozenset({"json", "jsonb"})
+_ROUND_TRIP_TYPES: Final = frozenset({"bpchar", "bytea", "int2", "int4", "int8", "text", "uuid", "varchar"})
+"""Ids of other types are read as text, because Python's types cannot hold all of their values."""
+_GUARD_SETTING: Final = "trio_settlement.guard"
+_CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {
+    "now": "clock_timestamp()",
+    "until": "%(until)s::timestamptz",
+    "key": "%(key)s::text",
+}
 
 
-class Rows:
-    """What the texts of every form are made of: which rows a claim may have, in which order, and what it reads.
+class PostgresTime(TimeCodec):
+    """A timestamptz column."""
+
+    # `now()` would be the time of BEGIN. As a subquery, the clock is read once, so an index can serve the comparison.
+    now = "(SELECT clock_timestamp())"
+
+    def __init__(self, *, precise: bool = True) -> None:
+        self.precise = precise
+
+    def from_now(self, placeholder: str) -> str:
+        return f"clock_timestamp() + make_interval(secs => {placeholder})"
+
+    def offset(self, duration: float) -> float:
+        """Limit the duration to about 1,000 years back and 3,000 years ahead."""
+        return max(min(float(duration), 1e11), -3e10)
+
+    def instant(self, due: datetime) -> datetime:
+        return due
+
+    def exact(self, expression: str) -> str:
+        # Not 'UTC': from PostgreSQL 18, a session's time zone such as 'UTC+12' redefines that abbreviation.
+        return f"""to_char(({expression}) AT TIME ZONE INTERVAL '0', 'YYYY-MM-DD"T"HH24:MI:SS.US"+00"')"""
+
+
+@attrs.frozen(kw_only=True)
+class PostgresColumn(Column):
+    """A column.
 
     Attributes:
-        table: Which one.
-        schema: Its columns.
-        name: Its name, quoted.
-        id: The id's column, quoted.
-        ids: The type of an array of ids.
-        events: The names of its texts, to be tried when the table is looked at.
-        delays: What may be bound as `seconds`.
-        guard: Have this transaction hold the group `group` of the table, unless another one does; gives whether. Empty
-            where the table is not FIFO.
+        base_type: The name of its type or, for a domain, of the underlying type.
+        cast: Its quoted and schema-qualified type.
+        category: The type's category, such as A for arrays.
     """
 
-    events: tuple[str, ...] = ()
-    delays: Any = None
-    chosen: str
-    """Of each row of `ids` that this claim holds, in their order: its place there, whether it may be claimed, and what
-    a lease's claim gives. Binds `group`, and `until` of a lease."""
-    look: str
-    """The ids of up to `room` due rows but for `over`, in the queue's order; binds `group`."""
-
-    def __init__(self, table: Table[Any], schema: PostgresSchema) -> None:
-        self.table, self.schema = table, schema
-        self.name, self.id = quote_table(table.name), quote(table.id)
-        self.kind = schema[table.id].array
-        self.ids = f"{self.kind}[]"
-        self.given = f"unnest(%(ids)s::{self.ids}) WITH ORDINALITY AS g(id, n)"
-        self.guard = self._guard() if table.fifo else ""
-        self.guarded = f" AND current_setting('{_GUARD}', true) = 'true'" if table.fifo else ""
-        self.look = f"SELECT {schema.key(table.id, 'j')} {self.due()}"
+    base_type: str
+    cast: str
+    category: str
 
     @property
-    def order(self) -> tuple[str, ...]:
-        """The columns that order the queue: priority and retry_after where they cannot be NULL, then the id."""
-        ordering = (self.table.priority, self.table.retry_after)
-        return (*(column for column in ordering if column and not self.schema[column].nullable), self.table.id)
-
-    def _guard(self) -> str:
-        """An advisory lock until the transaction's end; one row, so it is asked for once. The table by its number."""
-        name = self.name.replace("'", "''")
-        key = f"hashtextextended('{name}'::regclass::oid::text || ':' || %(group)s::text, 0)"
-        return f"SELECT set_config('{_GUARD}', pg_try_advisory_xact_lock({key})::text, true) = 'true'"
-
-    def unfinished(self, alias: str) -> str:
-        """The rows of the group that are not finished, as a condition."""
-        table = self.table
-        done = f" AND {alias}.{quote(table.processed_at)} IS NULL" if table.processed_at else ""
-        return f"{alias}.{quote(table.group or '')} = %(group)s{done}"
-
-    def ordered(self, alias: str) -> str:
-        """ORDER BY what orders the queue."""
-        return "ORDER BY " + ", ".join(f"{alias}.{quote(column)}" for column in self.order)
+    def as_id(self) -> str:
+        return self.ref if self.base_type in _ROUND_TRIP_TYPES else f"{self.ref}::text"
 
     @property
-    def claimable(self) -> str:
-        """What is true of a row that a claim may have."""
-        if not self.table.locked_until:
-            return self.waiting
-        lock = f"j.{quote(self.table.locked_until)}"
-        return f"{self.waiting} AND ({lock} IS NULL OR {lock} <= {_NOW})"
+    def as_content(self) -> str:
+        return f"{self.ref}::text" if self.base_type in JSON_TYPES else self.ref
 
-    @property
-    def waiting(self) -> str:
-        """What is true of a row that is due and not finished, whoever holds it."""
-        table = self.table
-        due: list[str] = []
-        if table.group:
-            due.append(f"j.{quote(table.group)} = %(group)s")
-        if table.retry_after:
-            column = f"j.{quote(table.retry_after)}"
-            visible = f"{column} <= {_NOW}"
-            due.append(f"({column} IS NULL OR {visible})" if self.schema[table.retry_after].nullable else visible)
-        if table.processed_at:
-            due.append(f"j.{quote(table.processed_at)} IS NULL")
-        return " AND ".join(due) or "true"
+    def bound(self, name: str) -> str:
+        return f"%({name})s::{self.cast}"
 
-    def due(self, more: str = "", end: str = "") -> str:
-        """FROM to LIMIT: the rows that a claim may have; where the table is FIFO the head of the group, or nothing."""
-        which, order = self.claimable, f"{self.ordered('j')} "
-        if self.table.fifo:  # by its id: skipping a head that somebody has locked would give the row behind it
-            head = f"SELECT h.{self.id} FROM {self.name} h WHERE {self.unfinished('h')} {self.ordered('h')} LIMIT 1"
-            which, order = f"j.{self.id} = ({head}) AND {which}", ""  # it is one row
-        over = f"NOT (j.{self.id} = ANY (%(over)s::{self.ids}))"
-        return f"FROM {self.name} j WHERE {which} AND {over}{more} {order}LIMIT %(room)s{end}"
+    def equals(self, name: str) -> str:
+        # The extension's schema may not be in the search path.
+        operator = f"OPERATOR({self.cast.rpartition('.')[0]}.=)" if self.base_type == "citext" else "="
+        return f"{self.sql} {operator} {self.bound(name)}"
 
-    @property
-    def selected(self) -> list[str]:
-        """Id, payload, headers, key; in row mode every column too."""
-        table, schema = self.table, self.schema
-        roles = (table.payload, table.headers, table.partition_key)
-        fixed = [schema.read(column, "j") if column else "NULL" for column in roles]
-        row = [] if table.payload else [f"j.{quote(column)}" for column in schema.names]
-        return [schema.key(table.id, "j"), *fixed, *row]
+    def among(self, name: str) -> str:
+        return f"{self.sql} = ANY ({self.bound(name)}[])"
 
-    def move(self, to: str, columns: Sequence[str]) -> str:
-        """Move a row to the table `to`: these columns by name, with an empty lease.
-
-        Gives how many have left and arrived, and the id there; where one has not arrived, it is to be rolled back.
-        """
-        raise NotImplementedError
-
-    def _moved(self, gone: str, to: str, columns: Sequence[str]) -> str:
-        values = ["NULL" if column == self.table.locked_until else f"gone.{quote(column)}" for column in columns]
-        return (
-            f"{gone}, moved AS (INSERT INTO {quote_table(to)} ({', '.join(map(quote, columns))}) "
-            f"OVERRIDING SYSTEM VALUE SELECT {', '.join(values)} FROM gone RETURNING {self.id} AS id) "
-            "SELECT (SELECT count(*) FROM gone), (SELECT count(*) FROM moved), (SELECT id::text FROM moved)"
-        )
+    def unchanged(self, name: str) -> str:
+        return f"{self.sql}::text IS NOT DISTINCT FROM %({name})s"
 
 
-class LeaseStatements(Rows):
-    """Every text of the lease form for one table; one whose column the table has not is empty.
+@attrs.frozen(kw_only=True)
+class PostgresSchema(TableSchema[PostgresColumn]):
+    """A table.
 
-    Tokens are bound as `ids`, `tokens`, `attempts`.
+    Attributes:
+        oid: Its id in `pg_class`.
+        after_update_triggers: Whether a trigger can change a row after RETURNING has reported it.
+        row_security: Whether policies can hide rows from a write.
+        children: Whether other tables inherit from it. Partitions do not count.
+        unlogged: Whether a server crash empties it.
     """
 
-    events = (
-        "guard",
-        "look",
-        "claim",
-        "claim_one",
-        "hold",
-        "holds",
-        "finish",
-        "release",
-        "give_back",
-        "delay",
-        "regroup",
-        "extend",
-    )
-    delays: Any = []  # noqa: RUF012 -- never changed
-    claim: str
-    """Lease up to `room` due rows but for those whose ids are in `over`; binds `group` and `lease`, seconds, and, where
-    the table is FIFO, `held`, the ids that this process holds.
+    oid: int
+    after_update_triggers: bool
+    row_security: bool
+    children: bool
+    unlogged: bool
 
-    Gives, in the queue's order, id, token (NULL: a trigger has ignored the lease), attempt after the claim, payload,
-    headers, key; in row mode then every column, as it was before.
+    @staticmethod
+    def fold(name: str) -> str:
+        return name
+
+    @property
+    def suppresses_writes(self) -> bool:
+        return self.triggers or self.row_security
+
+    def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
+        names = ", ".join(self[name].sql for name in columns)
+        rows = f"({names}) OVERRIDING SYSTEM VALUE {source}" if names else "DEFAULT VALUES"
+        return f"INSERT INTO {self.sql} {rows}" + (f" RETURNING {self[returning].sql}" if returning else "")
+
+
+def with_limit(sql: str, limit: int) -> str:
+    """Write the limit into a claim.
+
+    For a parameter, the server would assume a tenth of the table and plan each claim anew. With many dead tuples, that
+    costs more than the claim.
     """
-    claim_one: str
-    """The same for the row of this `id` alone, which must be due."""
-    hold: str
-    """Lock the rows whose token is still there, and give their numbers."""
-    holds: str
-    """The numbers of those whose token is still there."""
-    finish: str
-    """Mark as processed, or delete."""
-    release: str
-    """Let the lease go; the attempt stays counted."""
-    give_back: str
-    """Let the lease go; the attempt is what it was before the claim."""
-    delay: str
-    """Let the lease go; each not due before its own entry of `seconds` has passed."""
-    regroup: str
-    """Let the lease go; the rows are of group `to`."""
-    extend: str
-    """Lease for `lease` seconds from now; gives number and new token."""
-    expiry: str
-    """The end of a lease of `lease` seconds from now; what follows in the transaction waits for no lock for long."""
-    extended: str
-    """Number and token of those that are of the same attempt still: whatever became of a renewal, they are ours."""
+    return sql.replace("LIMIT %(limit)s", f"LIMIT {limit}")
 
-    def __init__(self, table: Table[Any], schema: PostgresSchema) -> None:
-        super().__init__(table, schema)
-        assert table.locked_until is not None, "Lease needs a locked_until column"  # noqa: S101 -- an invariant of ours
-        self._lock = quote(table.locked_until)
-        self._count = quote(table.attempt) if table.attempt else None
-        given = f"unnest(%(ids)s::{self.ids}, %(tokens)s::timestamptz[], %(attempts)s::bigint[], %(seconds)s::float8[])"
-        self._given = f"{given} WITH ORDINALITY AS g(id, token, attempt, seconds, n)"
-        same = f"j.{self.id} = g.id"
-        if self._count:
-            same += f" AND j.{self._count} = g.attempt"
-        self._mine = f"{same} AND j.{self._lock} = g.token"
-        free, back = f"{self._lock} = NULL", f"{self._lock} = NULL"
-        if self._count:
-            back += f", {self._count} = j.{self._count} - 1"
-        one = f" AND j.{self.id} = %(id)s::{self.kind}"
-        self.claim, self.claim_one = self._claim(""), self._claim(one)
-        # where a lease is over another row of a FIFO group may be in work, so it is not ours to renew any more
-        ours = f" AND j.{self._lock} > clock_timestamp()" if table.fifo else ""
-        self.holds = f"SELECT g.n FROM {self.name} j JOIN {self._given} ON {self._mine}{ours}"
-        self.hold = f"{self._held('UPDATE')} SELECT n FROM held"
-        self.release, self.give_back = self._update(free), self._update(back)
-        self.finish = self._freed(free, table.processed_at, "clock_timestamp()") or self._delete()
-        self.delay = self._freed(free, table.retry_after, later("held.seconds"))
-        self.regroup = self._freed(free, table.group, "%(to)s")
-        self.extend = self._update(f"{self._lock} = {_EXPIRY}", so=self._leased, ours=ours)
-        self.expiry = f"SELECT {_token(f'({_EXPIRY})')}, set_config('lock_timeout', '{_LOCKED}', true)"
-        self.chosen = self._chosen()
-        self.extended = (
-            f"SELECT g.n, {_token(f'j.{self._lock}')} FROM {self.name} j JOIN {self._given} "
-            f"ON {same} AND j.{self._lock} > clock_timestamp()"
-            if self._count
-            else ""
-        )
 
-    def _claim(self, more: str) -> str:
-        columns = [f"{value} AS c{number}" for number, value in enumerate((f"j.{self.id}", *self.selected))]
-        names = [f"d.c{number}" for number in range(len(columns))]
-        count = f", {self._count} = COALESCE(j.{self._count}, 1) + 1" if self._count else ""
-        after = f"j.{self._count}" if self._count else "NULL::bigint"
-        over = ""
+class PostgresStatements(Statements[PostgresSchema]):
+    """The statements for row locks, and the base of the others."""
+
+    checked: Sequence[str] = ("guard", "lock_next", "relock")
+    claim_lock = " FOR NO KEY UPDATE OF j SKIP LOCKED"
+    guard = ""
+    """Try to take the FIFO group's guard until the transaction ends. Its key is shared between versions."""
+
+    def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
+        super().__init__(spec, schema)
+        self.not_skipped = f"NOT ({self.id.among('skip')})"
+        self.given_order = f" ORDER BY array_position({self.id.bound('ids')}[], {self.id.ref})"
         if self.table.fifo:
-            # nothing while a row of the group is leased, by the row itself or by this process; one whose lease is over
-            # is locked, so that it is not being renewed right now
-            leased = f"FROM {self.name} w WHERE {self.unfinished('w')} AND w.{self._lock}"
-            over = (
-                f"over AS MATERIALIZED (SELECT w.{self.id} {leased} <= {_NOW} "
-                f"AND NOT (w.{self.id} = ANY (%(held)s::{self.ids})) FOR NO KEY UPDATE OF w SKIP LOCKED), "
-            )
-            more += f"{self.guarded} AND (SELECT count(*) {leased} IS NOT NULL) = (SELECT count(*) FROM over)"
+            name = schema.sql.replace("'", "''")
+            key = f"hashtextextended('{name}'::regclass::oid::text || ':' || %(group)s::text, 0)"
+            self.guard = f"SELECT set_config('{_GUARD_SETTING}', pg_try_advisory_xact_lock({key})::text, true) = 'true'"
+            self.guarded = f"current_setting('{_GUARD_SETTING}', true) = 'true'"
+
+    def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
+        return to_pyformat(sql, _CUSTOM), parameters
+
+    def sample_parameters(self) -> dict[str, Any]:
+        empty: list[Any] = []
         return (
-            f"WITH {over}due AS MATERIALIZED (SELECT {', '.join(columns)} "
-            f"{self.due(more, ' FOR NO KEY UPDATE OF j SKIP LOCKED')}), "
-            "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
-            f"leased AS (UPDATE {self.name} j SET {self._lock} = {_EXPIRY}{count} FROM numbered d "
-            f"WHERE j.{self.id} = d.c0 RETURNING d.n, {self._leased} AS token, {after} AS attempt) "
-            f"SELECT {names[1]}, l.token, l.attempt, {', '.join(names[2:])} "
-            "FROM numbered d LEFT JOIN leased l USING (n) ORDER BY n"
+            super().sample_parameters()
+            | dict.fromkeys(("tokens", "attempts", "delays"), empty)
+            | {"limit": 1, "wanted": 1}
         )
 
-    def _chosen(self) -> str:
-        key, *rest = self.selected
-        count = f"j.{self._count}" if self._count else "NULL::bigint"
+    def _claimed_columns(self, source: str, attempt: str) -> tuple[str, str]:
+        """Return the select list for a CTE, in which `c0` is the id, and the list that reads `selected` from it."""
+        inner = [f"{value} AS c{index}" for index, value in enumerate((self.id.ref, *self.selected()))]
+        outer = [f"{source}.c{index}" for index in range(1, len(inner))]
+        if self.attempt:  # as stored, since a trigger may change it
+            outer[1] = attempt
+        return ", ".join(inner), ", ".join(outer)
+
+
+class LeaseStatements(PostgresStatements):
+    """Each operation is one statement.
+
+    Claimed rows are bound as the arrays `ids`, `tokens`, `attempts` and `delays`. A write returns each row's array
+    position, from 1, and a value that is false or NULL if a trigger has undone the change.
+    """
+
+    checked = ("guard", "claim", "claim_one", "lock", "extend", "read_leases")
+    delay_placeholder = "held.delay"
+
+    def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
+        super().__init__(spec, schema)
+        lease, expiry = self.lease, self.lease.time.from_now("%(lease)s")
+        live = f"{lease.ref} > clock_timestamp()"
+        self._renew, self._new_token = (
+            f"{lease.sql} = {expiry}",
+            f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END",
+        )
+        self.claim, self.claim_one = self._claim(), self._claim(f"{self.id.ref} = {self.id.bound('id')}")
+        self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
+        renewed = f"CASE WHEN {lease.ref} <> held.token THEN {self._new_token} END"
+        self.extend = self._update(self._renew, renewed, live if self.table.fifo else "")
+        # The queue's other work waits for a custom statement, so that must not wait long for a lock.
+        self.expiry = f"SELECT {lease.time.exact(expiry)}, set_config('lock_timeout', '1s', true)"
+
+    def _claim(self, *conditions: str) -> str:
+        """Lease `next_rows` for `lease` seconds, and return the token and `selected` of each."""
+        table, expired = self.schema.sql, ""
+        if self.table.fifo:
+            # Claim nothing while a row of the group is leased or `held`. Lock the expired ones against renewal.
+            leased = f"FROM {table} j WHERE {self.unfinished} AND {self.lease.ref}"
+            expired = (
+                f"expired AS MATERIALIZED (SELECT {self.id.ref} {leased} <= {self.lease.time.now} "
+                f"AND NOT ({self.id.among('held')}){self.claim_lock}), "
+            )
+            conditions += (self.guarded, f"(SELECT count(*) {leased} IS NOT NULL) = (SELECT count(*) FROM expired)")
+        inner, outer = self._claimed_columns("d", "l.attempt")
         return (
-            f"SELECT g.n - 1, {self.waiting}, {key}, {_token(f'j.{self._lock}')}, {count}, {', '.join(rest)} "
-            f"FROM {self.given} JOIN {self.name} j ON j.{self.id} = g.id AND j.{self._lock} = %(until)s::timestamptz "
-            "ORDER BY g.n"
+            f"WITH {expired}due AS MATERIALIZED (SELECT {inner} {self.next_rows(*conditions)}{self.claim_lock}), "
+            "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
+            f"leased AS (UPDATE {table} j SET {', '.join(filter(None, (self._renew, self.increment)))} FROM numbered d "
+            f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt) "
+            f"SELECT l.token, {outer} FROM numbered d LEFT JOIN leased l USING (n) ORDER BY n"
+        )
+
+    def _held(self, strength: str, condition: str = "") -> str:
+        """Return a CTE that locks the rows that still have their tokens."""
+        arrays = f"{self.id.bound('ids')}[], %(tokens)s::timestamptz[], %(attempts)s::bigint[], %(delays)s::float8[]"
+        same_attempt = f"{self.attempt.ref} IS NOT DISTINCT FROM g.attempt" if self.attempt else None
+        return (
+            f"WITH held AS MATERIALIZED (SELECT {self.id.ref} AS id, g.n, g.token, g.delay FROM {self.schema.sql} j "
+            f"JOIN unnest({arrays}) WITH ORDINALITY AS g(id, token, attempt, delay, n) "
+            f"ON {all_of(f'{self.id.ref} = g.id', same_attempt, f'{self.lease.ref} = g.token', condition)} "
+            f"ORDER BY {self.id.ref} FOR {strength} OF j SKIP LOCKED)"
+        )
+
+    def _update(self, assignments: str, returned: str, condition: str = "") -> str:
+        return (
+            f"{self._held('NO KEY UPDATE', condition)} UPDATE {self.schema.sql} j SET {assignments} FROM held "
+            f"WHERE {self.id.ref} = held.id RETURNING held.n, {returned}"
+        )
+
+    def update(self, assignments: str, written: Column | None = None) -> str:
+        return self._update(
+            assignments, all_of(f"{self.lease.ref} IS NULL", f"{written.ref} IS NOT NULL" if written else "")
         )
 
     @property
-    def _leased(self) -> str:
-        """The token that is stored now; NULL where a trigger has left none, or one that is over."""
-        return f"CASE WHEN j.{self._lock} > clock_timestamp() THEN {_token(f'j.{self._lock}')} END"
-
-    def _held(self, how: str, ours: str = "") -> str:
-        return (
-            f"WITH held AS MATERIALIZED (SELECT j.{self.id} AS id, g.n, g.seconds FROM {self.name} j "
-            f"JOIN {self._given} ON {self._mine}{ours} ORDER BY j.{self.id} FOR {how} OF j SKIP LOCKED)"
-        )
-
-    def _update(self, what: str, *, so: str = "", ours: str = "") -> str:
-        """`so`: what tells of the row that it has become so, for a trigger may leave it as it was."""
-        return (
-            f"{self._held('NO KEY UPDATE', ours)} UPDATE {self.name} j SET {what} FROM held "
-            f"WHERE j.{self.id} = held.id RETURNING held.n, {so or f'j.{self._lock} IS NULL'}"
-        )
-
-    def _freed(self, free: str, column: str | None, value: str) -> str:
-        if not column:
-            return ""
-        so = f"j.{self._lock} IS NULL AND j.{quote(column)} IS NOT NULL"
-        return self._update(f"{free}, {quote(column)} = {value}", so=so)
-
-    def _delete(self) -> str:
-        return (
-            f"{self._held('UPDATE')} DELETE FROM {self.name} j USING held WHERE j.{self.id} = held.id RETURNING held.n"
-        )
-
-    def move(self, to: str, columns: Sequence[str]) -> str:
-        """As `Rows.move`, by its token."""
-        gone = f"DELETE FROM {self.name} j USING held WHERE j.{self.id} = held.id RETURNING j.*"
-        return self._moved(f"{self._held('UPDATE')}, gone AS ({gone})", to, columns)
+    def delete(self) -> str:
+        delete = f"DELETE FROM {self.schema.sql} j USING held WHERE {self.id.ref} = held.id"
+        return f"{self._held('UPDATE')} {delete} RETURNING held.n, true"
 
 
-def insert(
-    table: str, values: Sequence[tuple[str, str]], *, once: str | None = None, arrays: Mapping[str, str] = _NONE
-) -> str:
-    """Insert a row: each column with its expression; `once`: do nothing where that column has the value already.
+_HELD = """held AS MATERIALIZED (
+    SELECT (classid::bigint << 32) | objid::bigint AS key FROM pg_catalog.pg_locks
+    WHERE locktype = 'advisory' AND objsubid = 1 AND granted
+      AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())), """
 
-    `arrays`: a row for each of their elements, in their order; by name, each as it is bound. An expression calls the
-    element `g.` and that name.
+
+class AdvisoryStatements(PostgresStatements):
+    """The statements for advisory locks. The lock keys are shared between versions.
+
+    Attributes:
+        claim: Lock up to `wanted` of the first `limit` rows. See `_claim`.
+        claim_unlocked: The same, ignoring rows whose lock is held. Slower, because it reads all of the server's locks.
+        claim_one: The same, for the row `id`.
+        keys: For custom locks, select the id and key text of the next rows whose keys are not in `tried`.
+        take: For custom locks, count the attempt of the row `id`. Returns whether that worked, and `selected`.
     """
-    name = quote_table(table)
-    if not values:
-        return f"INSERT INTO {name} DEFAULT VALUES"
-    columns = ", ".join(quote(column) for column, _ in values)
-    expressions = ", ".join(expression for _, expression in values)
-    rows = f"VALUES ({expressions})"
-    if arrays:
-        given, names = ", ".join(arrays.values()), ", ".join(arrays)
-        rows = f"SELECT {expressions} FROM unnest({given}) WITH ORDINALITY AS g({names}, n) ORDER BY g.n"
-    end = f" ON CONFLICT ({quote(once)}) DO NOTHING" if once else ""
-    return f"INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {rows}{end}"
+
+    checked = ("claim", "claim_unlocked", "claim_one")
+
+    def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
+        super().__init__(spec, schema)
+        text = f"pg_catalog.concat({', '.join(self.key_parts(self._as_text))})"
+        self._key, one = f"pg_catalog.hashtextextended({text}, 0)", f"{self.id.ref} = {self.id.bound('id')}"
+        self._inner, self._outer = self._claimed_columns("m", "t.attempt")
+        self.claim, self.claim_one = self._claim(), self._claim(one)
+        self.claim_unlocked = self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD)
+        self.keys = f"SELECT {self.id.as_id}, {text} {self.next_rows(f'NOT ({text} = ANY (%(tried)s::text[]))')}"
+        self.take = (
+            f"WITH {self._take(one)} SELECT t.c0 IS NOT NULL, {self._outer} FROM mine m LEFT JOIN taken t USING (c0)"
+        )
+
+    @staticmethod
+    def _as_text(column: PostgresColumn) -> str:
+        """Read a column independently of the session's settings."""
+        if column.base_type == "timestamptz":
+            return f"({column.ref} AT TIME ZONE 'UTC')"
+        return f"encode({column.ref}, 'hex')" if column.binary else column.ref
+
+    def _claim(self, condition: str = "", cte: str = "") -> str:
+        """Try the locks one by one, since a lock function in a WHERE clause could be called for every row.
+
+        Returns at least one row: how many rows were examined and, for each lock that was acquired, its key, whether
+        its row is still claimable, whether the attempt was counted, and `selected`.
+        """
+        return (
+            f"WITH RECURSIVE {cte}"
+            f"due AS MATERIALIZED (SELECT {self.id.ref} AS id, {self._key} AS key {self.next_rows(condition)}), "
+            "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, id, key FROM due), "
+            "first AS (SELECT n, id, key, row_number() OVER (PARTITION BY key ORDER BY n) AS nth FROM numbered), "
+            "tried AS MATERIALIZED (SELECT row_number() OVER (ORDER BY n) AS n, id, key FROM first WHERE nth = 1), "
+            "walk AS (SELECT n, id, key, pg_catalog.pg_try_advisory_lock(key) AS won, 0 AS before "
+            "FROM tried WHERE n = 1 "
+            "UNION ALL SELECT t.n, t.id, t.key, pg_catalog.pg_try_advisory_lock(t.key), w.before + w.won::int "
+            "FROM walk w JOIN tried t ON t.n = w.n + 1 WHERE w.before + w.won::int < %(wanted)s), "
+            f"{self._take(f'{self.id.ref} = ANY (ARRAY(SELECT id FROM walk WHERE won))')} "
+            f"SELECT (SELECT count(*) FROM due), w.key, m.c0 IS NOT NULL, t.c0 IS NOT NULL, {self._outer} "
+            "FROM (SELECT) one LEFT JOIN walk w ON w.won "
+            "LEFT JOIN mine m ON m.c0 = w.id LEFT JOIN taken t ON t.c0 = w.id ORDER BY w.n"
+        )
+
+    def _take(self, condition: str) -> str:
+        """Return CTEs that read rows again, as the lock's previous owner left them, and count their attempts."""
+        taken = "SELECT c0 FROM mine"
+        if self.attempt:
+            update = self.schema.update(self.increment, f"{self.id.ref} = ANY (ARRAY({taken}))")
+            taken = f"{update} RETURNING {self.id.ref} AS c0, {self.attempt.ref} AS attempt"
+        mine = f"SELECT {self._inner} FROM {self.schema.sql} j WHERE {condition} AND {self.claimable}{self.claim_lock}"
+        return f"mine AS MATERIALIZED ({mine}), taken AS ({taken})"
 
 
-def limited(claim: str, room: int) -> str:
-    """A claim of so many rows. Where the number is bound the server takes it for a tenth of the table, and plans anew
-    for each claim, which in a table with many dead rows costs more than the claim.
-    """
-    return claim.replace("%(room)s", str(room))
+# --- DDL
+
+_STORAGE = """ WITH (
+    -- leave free space in each page, so that claims and settlements can use HOT updates
+    fillfactor = 70,
+    -- dead tuples collect at the head of the queue and slow down claims, so vacuum early and without throttling
+    autovacuum_vacuum_scale_factor = 0.01,
+    autovacuum_vacuum_threshold = 1000,
+    autovacuum_vacuum_cost_delay = 0
+)"""
+
+
+class PostgresDdl(Ddl):
+    """PostgreSQL's column types."""
+
+    types: ClassVar[Mapping[str, str]] = {
+        "id": "bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY",
+        "group": "text NOT NULL",
+        "priority": "integer NOT NULL DEFAULT 0",
+        "retry_after": "timestamptz NOT NULL DEFAULT now()",
+        "attempt": "integer NOT NULL DEFAULT 1",
+        "locked_until": "timestamptz",
+        "processed_at": "timestamptz",
+        "partition_key": "text",
+        "headers": "jsonb",
+        "payload": "bytea NOT NULL",
+    }
+    queue_options = _STORAGE
+
+    @staticmethod
+    def quote(name: str) -> str:
+        return '"' + name.replace('"', '""') + '"'
+
+
+DDL: Final = PostgresDdl()

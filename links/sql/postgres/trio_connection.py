@@ -1,63 +1,201 @@
-"""A psycopg connection that waits with trio: cursors, transactions, pipelines and COPY are psycopg's own.
+"""A psycopg connection that waits with trio. Cursors, transactions, pipelines and COPY are psycopg's own.
 
-It owns its socket. A cancellation amid a statement cancels that on the server and hears its end, shielded and for
-`LANDING` at most; so the connection is usable when `Cancelled` goes on, or it is closed. Whether the statement took
-effect is not known then. A transaction ends in spite of a cancellation: its COMMIT or ROLLBACK is shielded as long.
+psycopg does its I/O in generators that yield what they wait for; see https://www.postgresql.org/docs/current/libpq-async.html.
+
+Cancellation: a running statement is cancelled on the server, and its end is awaited for `TIMING.cancellation` at most.
+Afterwards the connection is either usable or closed, and the statement may or may not have taken effect.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import select
+import time
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Generic, Self, TypeVar, cast
 
 import trio
-from psycopg import AsyncConnection, AsyncPipeline, AsyncTransaction, errors
+from psycopg import AsyncConnection, AsyncPipeline, AsyncTransaction, OperationalError, errors, pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionStatus
+from psycopg.pq.abc import PGconn, PGresult
 from psycopg.rows import TupleRow
 
 from links.abc import log
-from links.sql.postgres import protocol
+from links.errors import TransactionUsageError
+from links.sql.engine.runner import Mutex, used_outside_block
+from links.sql.engine.timing import TIMING
 from links.sql.postgres.psycopg_internals import Ready, Wait, clear_prepared, force_autocommit, wait_timeout
-from links.sql.postgres.waiting import Alone, Driven, Turns, readable, ready
-
-__all__ = ["LANDING", "TrioConnection"]
 
 R = TypeVar("R")
-
-
-LANDING: Final = 5.0
-"""Seconds for which the end of a statement that was cancelled, and that of a transaction, are waited for."""
 _CONNECT_TIMEOUT: Final = 130
 """Seconds allowed for each address when `connect_timeout` is not set; the same as psycopg's default."""
-_LAST_WORDS: Final = 4
-"""How many reads find the end of what a server says before it goes."""
+_FINAL_READS: Final = 4
+"""Enough reads to reach the end of a server's last messages."""
+_MAX_BUSY: Final = 0.005
+"""Seconds after which other tasks get to run. A large COPY may never have to wait."""
+
+
+async def ready(socket: int, wanted: Wait) -> Ready:
+    """Wait until a socket is ready. For `Wait.RW`, this does not yield if it already is.
+
+    Raises `OperationalError` if the connection is closed meanwhile. Cancellation: no effect.
+    """
+    try:
+        if wanted == Wait.R:
+            await trio.lowlevel.wait_readable(socket)
+            return Ready.R
+        if wanted == Wait.W:
+            await trio.lowlevel.wait_writable(socket)
+            return Ready.W
+        return _ready_now(socket) or await _either(socket)
+    except (trio.ClosedResourceError, OSError, ValueError) as error:
+        raise OperationalError("the connection was closed") from error
+
+
+def readable(socket: int) -> bool:
+    """Return whether data has arrived, or the peer has closed the socket."""
+    poll = select.poll()
+    poll.register(socket, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def _ready_now(socket: int) -> Ready | None:
+    """Poll without waiting. A socket is nearly always writable."""
+    poll = select.poll()
+    poll.register(socket, select.POLLIN | select.POLLOUT)
+    for _, events in poll.poll(0):
+        if events & select.POLLNVAL:
+            raise ValueError("the socket is closed")
+        found = (Ready.R if events & ~select.POLLOUT else 0) | (Ready.W if events & select.POLLOUT else 0)
+        return Ready(found)
+    return None
+
+
+async def _either(socket: int) -> Ready:
+    found: list[Ready] = []
+
+    async def first(wait: Any, what: Ready) -> None:
+        await wait(socket)
+        found.append(what)
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(first, trio.lowlevel.wait_readable, Ready.R)
+        nursery.start_soon(first, trio.lowlevel.wait_writable, Ready.W)
+    return Ready.RW if len(found) > 1 else found[0]
+
+
+async def _connect(conninfo: str) -> PGconn:
+    """Open a non-blocking libpq connection. Raises `psycopg.OperationalError`.
+
+    Cancellation: the socket is closed.
+    """
+    pgconn = pq.PGconn.connect_start(conninfo.encode())
+    try:
+        status: int = pq.PollingStatus.WRITING
+        while status != pq.PollingStatus.OK:
+            if pgconn.status == pq.ConnStatus.BAD or status == pq.PollingStatus.FAILED:
+                raise OperationalError(f"connection failed: {pgconn.get_error_message('utf-8')}")
+            # libpq may open a new socket at any step, for example to try again without TLS.
+            await ready(pgconn.socket, Wait.R if status == pq.PollingStatus.READING else Wait.W)
+            status = pgconn.connect_poll()
+        pgconn.nonblocking = 1
+    except BaseException:
+        pgconn.finish()
+        raise
+    return pgconn
+
+
+def flush(pgconn: PGconn) -> Generator[Wait, Ready, None]:
+    """Send the buffered query. Read meanwhile, because a server that cannot write stops reading."""
+    while pgconn.flush():
+        if (yield Wait.RW) & Ready.R:
+            pgconn.consume_input()
+
+
+def next_result(pgconn: PGconn) -> Generator[Wait, Ready, PGresult | None]:
+    """Wait for the next result of the current query; return None after the last one."""
+    while pgconn.is_busy():
+        yield Wait.R
+        pgconn.consume_input()
+    _dispatch_notifications(pgconn)
+    return pgconn.get_result()
+
+
+def notifications(pgconn: PGconn) -> Generator[Wait, Ready, list[str]]:
+    """Wait for at least one notification; return the channel of each, in order."""
+    while not (channels := _dispatch_notifications(pgconn)):
+        yield Wait.R
+        pgconn.consume_input()
+    return channels
+
+
+def _dispatch_notifications(pgconn: PGconn) -> list[str]:
+    """Pass the buffered notifications to the connection's handlers, and return their channels."""
+    channels: list[str] = []
+    while notification := pgconn.notifies():
+        channels.append(notification.relname.decode(errors="replace"))
+        if pgconn.notify_handler:  # pragma: no branch -- every psycopg connection sets one
+            pgconn.notify_handler(notification)
+    return channels
+
+
+class _Lock(Mutex):
+    """Replaces psycopg's `asyncio.Lock`. All objects that wrap one libpq connection share it."""
+
+    waits: int | None = None
+    """The socket, while a task is waiting for it."""
+    last_checkpoint = 0.0
+
+
+class _Driver(Generic[R]):
+    """Drives one of psycopg's generators."""
+
+    def __init__(self, steps: Generator[Wait, Ready, R], pgconn: Any, lock: _Lock) -> None:
+        self._steps, self._pgconn, self._lock, self._socket = steps, pgconn, lock, pgconn.socket
+        self._wanted: Wait | None = None
+
+    async def finish(self) -> R:
+        """Return the generator's result. Cancellation: call again to continue."""
+        lock = self._lock
+        try:
+            while True:
+                events: Any = None
+                if self._wanted is None or self._wanted == Wait.RW:
+                    if time.monotonic() - lock.last_checkpoint > _MAX_BUSY:
+                        await trio.lowlevel.checkpoint()
+                        lock.last_checkpoint = time.monotonic()
+                    if self._wanted is not None:
+                        events = await ready(self._socket, Wait.RW)
+                else:
+                    events = await ready(self._socket, self._wanted)
+                    lock.last_checkpoint = time.monotonic()
+                if self._pgconn.pgconn_ptr is None:  # calling libpq on a freed connection would crash the process
+                    raise OperationalError("the connection was closed")
+                self._wanted = self._steps.send(events)
+        except StopIteration as end:
+            return cast("R", end.value)
 
 
 class TrioConnection(AsyncConnection[TupleRow]):
-    """Made by `open`. One task at a time uses it, or they queue for `lock`, as psycopg's own do."""
+    """Create one with `open`. Concurrent tasks take turns, as with any psycopg connection."""
 
     def __init__(self, pgconn: Any, *arguments: Any) -> None:
         super().__init__(pgconn, *arguments)
-        self._turns = Turns()
-        self.lock: Any = Alone()  # of an asyncio.Lock nothing else is in use
+        self.lock: Any = _Lock()
         self._why_ended = ""
         self._closed_by_client = False
-        self.pooled = False
-        """Is its session not ours alone? Told by who has asked."""
-        self.add_notice_handler(self._hear)
+        self.add_notice_handler(self._on_notice)
 
     @classmethod
     async def open(cls, conninfo: str, **parameters: Any) -> TrioConnection:
-        """Connect, in autocommit: to each host in turn, to each of its addresses.
+        """Connect in autocommit mode, trying each address of each host in order.
 
-        `parameters` stand above those of `conninfo` (https://www.postgresql.org/docs/current/libpq-connect.html);
-        `connect_timeout`, in seconds, counts for each address. Raises `psycopg.OperationalError` of the last try.
-
-        Cancellation: there is no connection.
+        `parameters` override `conninfo`, and `connect_timeout` applies to each address. Raises the
+        `psycopg.OperationalError` of the last attempt. Cancellation: there is no connection.
         """
         given = conninfo_to_dict(conninfo, **parameters)
         error: Exception = errors.OperationalError("there is no host to connect to")
@@ -75,80 +213,80 @@ class TrioConnection(AsyncConnection[TupleRow]):
     @classmethod
     async def _try(cls, conninfo: str, seconds: float) -> TrioConnection:
         with trio.move_on_after(seconds):
-            connection = cls(await protocol.connect(conninfo))
+            connection = cls(await _connect(conninfo))
             force_autocommit(connection)
             return connection
         raise errors.ConnectionTimeout(f"connection timed out after {seconds:g} s")
 
-    # --- psycopg's hooks -----------------------------------------------------------------------------------------
+    # --- psycopg's hooks
 
-    async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ARG002, ASYNC109 -- psycopg's signature
-        """Drive a generator of this connection to its end: every statement comes through here.
+    async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature
+        """Drive a generator. psycopg calls this for every statement.
 
-        Cancellation: before it has begun, nothing was sent; else as this module says.
+        Cancellation: see the module's docstring.
         """
-        if self.pgconn.transaction_status != TransactionStatus.ACTIVE:  # amid COPY the cancel must be heard to its end
+        if self.pgconn.transaction_status != TransactionStatus.ACTIVE:  # a running COPY must be stopped first
             await trio.lowlevel.checkpoint_if_cancelled()
-        driven = Driven(gen, self.pgconn, self._turns)
+        driver = _Driver(gen, self.pgconn, self.lock)
         self.lock.waits = self.pgconn.socket
         with contextlib.nullcontext() if timeout is None else trio.move_on_after(timeout):
             try:
-                return await driven.to_end()
+                return await driver.finish()
             except trio.Cancelled:
-                await self._land(driven)  # noqa: ASYNC102 -- it shields itself, with a deadline
+                await self._stop_statement(driver)  # noqa: ASYNC102 -- shielded, with a deadline
                 raise
             finally:
                 self.lock.waits = None
         raise wait_timeout()
 
-    async def _land(self, driven: Driven[Any]) -> None:
-        """Cancel what runs and hear its end; where that does not come in time the connection is closed.
+    async def _stop_statement(self, driver: _Driver[Any]) -> None:
+        """Cancel the running statement and wait for its end, or else close the connection.
 
-        A step of COPY ends before the statement does: whoever copies ends that, by psycopg's own way out.
+        A step of COPY ends before its statement does. psycopg's context manager then ends the statement.
         """
-        if self.pgconn.pipeline_status != PipelineStatus.OFF:  # then nothing tells what is still to come
+        if self.pgconn.pipeline_status != PipelineStatus.OFF:  # the outstanding results are unknown
             self._give_up("a pipeline was cancelled")
             return
         if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
             return
-        with trio.move_on_after(LANDING, shield=True) as landing:
+        with trio.move_on_after(TIMING.cancellation, shield=True) as timeout:
             try:
                 await self.cancel_safe()
-                await driven.to_end()
+                await driver.finish()
             except errors.QueryCanceled:
                 pass
             except errors.Error as error:
                 log.debug("a cancelled statement failed with another error: %s", error)
-        if landing.cancelled_caught:
-            self._give_up(f"a cancelled statement did not stop within {LANDING:g} s")
+        if timeout.cancelled_caught:
+            self._give_up(f"a cancelled statement did not stop within {TIMING.cancellation:g} s")
 
     def _give_up(self, why: str) -> None:
         log.warning("closing an unusable PostgreSQL connection, which rolls back any open transaction: %s", why)
         self._finish()
 
     def was_ended(self) -> bool:
-        """Has the other side ended it while it was idle? What has come is read; a plain call."""
-        for _ in range(_LAST_WORDS):
+        """Return whether the idle connection has been closed, reading pending input without waiting."""
+        for _ in range(_FINAL_READS):
             if self.closed or not readable(self.pgconn.socket):
                 break
             try:
                 self.pgconn.consume_input()
-                self.pgconn.is_busy()  # what a server says before it goes is a notice, and parsed by this
+                self.pgconn.is_busy()  # parses the server's final notice
             except errors.OperationalError as error:
                 self._why_ended = self._why_ended or str(error).partition("\n")[0]
                 self.finish()
-            if self._why_ended and not self.closed:  # it has said so, and takes its time to hang up
+            if self._why_ended and not self.closed:  # the server has announced the end, but not closed yet
                 self.finish()
         return self.closed
 
-    def _hear(self, notice: errors.Diagnostic) -> None:
+    def _on_notice(self, notice: errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "FATAL":
             self._why_ended = notice.message_primary or ""
 
     async def until_ended(self) -> str:
-        """Wait until the other side ends it, while nobody uses it; gives why.
+        """Wait until the server closes the idle connection, and return the reason.
 
-        Cancellation: it is as it was.
+        Cancellation: no effect.
         """
         while not self.was_ended():
             self.lock.waits = self.pgconn.socket
@@ -165,39 +303,39 @@ class TrioConnection(AsyncConnection[TupleRow]):
         return self.closed and not self._closed_by_client
 
     def finish(self) -> None:
-        """Close it, a plain call; who waits on it hears `psycopg.OperationalError`."""
+        """Close the connection. A task that is waiting on it gets `psycopg.OperationalError`."""
         self._closed_by_client = True
         self._finish()
 
     def _finish(self) -> None:
-        if self.lock.waits is not None:  # also where libpq has closed it already: the next one gets the same number
+        if self.lock.waits is not None:  # even if libpq has closed it, because the number will be reused
             trio.lowlevel.notify_closing(self.lock.waits)
         self.pgconn.finish()
 
     async def cancel_safe(self, *, timeout: float = 30.0) -> None:  # noqa: ASYNC109 -- psycopg's signature
-        """Ask the server to end the statement that runs; that it has ended is heard by who waits for it.
+        """Ask the server to cancel the running statement.
 
-        Raises `psycopg.OperationalError`. Cancellation: the server was asked, or not.
+        Raises `psycopg.OperationalError`. Cancellation: the request may or may not have been sent.
         """
         if self.closed:
             return
         with trio.fail_after(timeout):
             try:
-                asking = self.pgconn.cancel_conn()  # libpq 17
+                request = self.pgconn.cancel_conn()  # libpq 17
             except errors.NotSupportedError:
                 await trio.to_thread.run_sync(self.cancel, abandon_on_cancel=True)
                 return
             try:
-                asking.start()
-                while (status := asking.poll()) not in (PollingStatus.OK, PollingStatus.FAILED):
-                    await ready(asking.socket, Wait.R if status == PollingStatus.READING else Wait.W)
+                request.start()
+                while (status := request.poll()) not in (PollingStatus.OK, PollingStatus.FAILED):
+                    await ready(request.socket, Wait.R if status == PollingStatus.READING else Wait.W)
                 if status == PollingStatus.FAILED:
-                    raise errors.OperationalError(f"could not send the cancel request: {asking.get_error_message()}")
+                    raise errors.OperationalError(f"could not send the cancel request: {request.get_error_message()}")
             finally:
-                asking.finish()  # nobody waits for its socket any more
+                request.finish()
 
     async def close(self) -> None:
-        """Close it; who waits on it hears `psycopg.OperationalError`. There is no checkpoint here."""
+        """Call `finish`. This is not a checkpoint."""
         if not self.closed:
             self.finish()
 
@@ -205,9 +343,9 @@ class TrioConnection(AsyncConnection[TupleRow]):
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> AsyncGenerator[AsyncTransaction]:
-        """As psycopg's, and its end is not cancelled: COMMIT or ROLLBACK are shielded, for `LANDING` at most.
+        """Like psycopg's, with COMMIT and ROLLBACK shielded for `TIMING.cancellation`.
 
-        Raises `psycopg.OperationalError` where COMMIT was not answered in that time: nobody knows what became of it.
+        Raises `psycopg.OperationalError` if COMMIT takes longer; its result is then unknown.
         """
         transaction = _Transaction(self, savepoint_name, force_rollback)
         async with transaction:
@@ -215,9 +353,9 @@ class TrioConnection(AsyncConnection[TupleRow]):
 
     @asynccontextmanager
     async def pipeline(self) -> AsyncGenerator[AsyncPipeline]:
-        """As psycopg's, and what fails at its very end, as a deferred constraint does, leaves a usable connection.
+        """Like psycopg's, but the connection stays usable after an error at the end, such as a deferred constraint.
 
-        psycopg leaves it amid the pipeline then, and every statement behind would get another one's answer.
+        psycopg would stay in pipeline mode, and later statements would get the wrong results.
         """
         all_were_sent = False
         try:
@@ -227,13 +365,13 @@ class TrioConnection(AsyncConnection[TupleRow]):
         except (errors.Error, IndexError) as error:
             if not self.closed and self.pgconn.pipeline_status != PipelineStatus.OFF:
                 self._leave_pipeline()
-            if isinstance(error, IndexError) and all_were_sent:  # psycopg's own: more answers than statements
+            if isinstance(error, IndexError) and all_were_sent:  # psycopg got more results than statements
                 raise errors.OperationalError("could not exit pipeline mode") from error
             raise
 
     def _leave_pipeline(self) -> None:
-        """Throw away what is left of it; where its end has not come yet, the connection is closed."""
-        for _ in range(_LAST_WORDS):
+        """Discard the remaining results, or close the connection if they have not all arrived."""
+        for _ in range(_FINAL_READS):
             if self.pgconn.is_busy():
                 break
             left = self.pgconn.get_result()
@@ -243,45 +381,42 @@ class TrioConnection(AsyncConnection[TupleRow]):
         self._give_up("could not exit pipeline mode")
 
     def unprepare(self) -> None:
-        """Forget what was prepared, and tell the server so behind the next statement.
+        """Discard the prepared statements. The server is told after the next statement.
 
-        Not `execute("DEALLOCATE ALL")`: psycopg heeds that the first time only, and goes on with names that are gone.
+        psycopg notices an explicit DEALLOCATE ALL only the first time.
         """
         clear_prepared(self)
 
-    # --- LISTEN --------------------------------------------------------------------------------------------------
+    # --- LISTEN
 
     async def until_notified(self) -> list[str]:
-        """Wait for notifications on what this connection listens to: the channel of each, in order.
+        """Wait for notifications, and return their channels in order.
 
-        Raises `psycopg.OperationalError` where the connection is lost. Cancellation: none was taken.
+        Raises `psycopg.OperationalError` if the connection is lost. Cancellation: none is consumed.
         """
         async with self.lock:
-            return await self.wait(protocol.notifications(self.pgconn))
+            return await self.wait(notifications(self.pgconn))
 
 
 class _Transaction(AsyncTransaction):
     async def __aenter__(self) -> Self:
         await trio.lowlevel.checkpoint_if_cancelled()
-        with trio.move_on_after(LANDING, shield=True):  # amid BEGIN nobody could tell whether there is a transaction
+        with trio.move_on_after(TIMING.cancellation, shield=True):  # or the transaction's state would be unknown
             return await super().__aenter__()
         self._close()
-        raise errors.OperationalError(f"BEGIN timed out after {LANDING:g} s")
+        raise errors.OperationalError(f"BEGIN timed out after {TIMING.cancellation:g} s")
 
     async def __aexit__(self, *raised: object) -> bool:
-        with trio.move_on_after(LANDING, shield=True):
+        with trio.move_on_after(TIMING.cancellation, shield=True):
             return await super().__aexit__(*cast("Any", raised))
         self._close()
         if raised[0] is None:
-            raise errors.OperationalError(f"COMMIT timed out after {LANDING:g} s; the result is unknown")
+            raise errors.OperationalError(f"COMMIT timed out after {TIMING.cancellation:g} s; the result is unknown")
         return False
 
     def _close(self) -> None:
         connection: Any = self.connection
-        connection._finish()  # noqa: SLF001 -- one of ours
-
-
-# --- where to connect to
+        connection._finish()  # noqa: SLF001 -- a TrioConnection
 
 
 def _connect_timeout(parameters: dict[str, Any]) -> int:
@@ -294,9 +429,9 @@ def _connect_timeout(parameters: dict[str, Any]) -> int:
 
 
 def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:
-    """One set of parameters for each host that is named: `host`, `hostaddr` and `port` may be lists, between commas.
+    """Return the parameters for each host. `host`, `hostaddr` and `port` can be comma-separated lists.
 
-    Raises `psycopg.ProgrammingError` where they do not match in number.
+    Raises `psycopg.ProgrammingError` if their lengths differ.
     """
     lists = {name: str(given[name]).split(",") for name in ("host", "hostaddr", "port") if given.get(name) is not None}
     count = max((len(lists[name]) for name in ("host", "hostaddr") if name in lists), default=1)
@@ -312,9 +447,63 @@ def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def _addresses(one: dict[str, Any]) -> list[dict[str, Any]]:
-    """The same for each address of its host: libpq itself would look it up, and block. Raises `OSError`."""
+    """Return the parameters for each address of a host, since libpq's own lookup blocks. Raises `OSError`."""
     host = one.get("host")
     if not host or host.startswith(("/", "@")) or one.get("hostaddr"):
         return [one]
     answers = await trio.socket.getaddrinfo(host, one.get("port") or 5432, type=trio.socket.SOCK_STREAM)
     return [{**one, "hostaddr": answer[4][0]} for answer in answers]
+
+
+class HandlerConnection(TrioConnection):
+    """A `psycopg.AsyncConnection` that runs on trio, inside the handler transaction.
+
+    The handler's outcome commits or rolls back, so `commit`, `rollback` and `close` are not allowed. The connection and
+    its cursors can run statements only until the `links.sql.transaction` block ends.
+    """
+
+    _ended = False
+
+    @classmethod
+    def of(cls, connection: TrioConnection) -> HandlerConnection:
+        """Wrap the session of `connection` in a new object that can be invalidated. Called by the library."""
+        wrapper = cls(connection.pgconn)
+        wrapper.lock = connection.lock  # so that the settlement waits for a statement that is still running
+        force_autocommit(wrapper)  # a transaction is already open
+        wrapper.prepare_threshold = None  # the names would collide with the other object's
+        return wrapper
+
+    def end(self) -> None:
+        """Invalidate this object. The library calls this when the `transaction` block ends."""
+        self._ended = True
+
+    async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature
+        """Run a psycopg operation on trio. psycopg calls this for every statement.
+
+        Raises:
+            TransactionUsageError: The `transaction` block has ended.
+
+        Cancellation:
+            The statement is cancelled on the server. If it does not stop in time, the connection is closed.
+        """
+        if self._ended:
+            gen.close()
+            raise used_outside_block()
+        return await super().wait(gen, interval, timeout)
+
+    async def commit(self) -> None:
+        """Raise `TransactionUsageError`. Return `Ack` from the handler to commit."""
+        raise TransactionUsageError("commit() is not allowed on a handler connection; return Ack() to commit")
+
+    async def rollback(self) -> None:
+        """Raise `TransactionUsageError`. Return an outcome other than `Ack` to roll back."""
+        raise TransactionUsageError(
+            "rollback() is not allowed on a handler connection; return an outcome other than Ack() to roll back"
+        )
+
+    async def close(self) -> None:
+        """Raise `TransactionUsageError`. The library closes the connection."""
+        raise TransactionUsageError("close() is not allowed on a handler connection; the library closes it")
+
+    def __del__(self, *_: Any) -> None:
+        """Suppress psycopg's warning about an unclosed connection, because this object does not own the session."""

@@ -12,11 +12,9 @@ from urllib.parse import quote, unquote
 
 import attrs
 import psycopg
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from links.sql.urls import ESCAPING, HIDDEN_LOCATION, is_ambiguous
-
-__all__ = ["URL_FORM", "PostgresUrl", "parse"]
+from links.sql.engine.dialect import ESCAPING, HIDDEN_LOCATION, is_ambiguous
 
 URL_FORM: Final = "'postgresql://user:password@host:5432/database'"
 _CREDENTIALS: Final = re.compile(r"\A[^@/]*@")
@@ -37,6 +35,13 @@ class PostgresUrl:
     name: str
     ambiguous: bool
     parameters: Mapping[str, str] = attrs.field(repr=False)
+
+    @property
+    def conninfo(self) -> str:
+        """The connection string, including the password."""
+        return make_conninfo(
+            "", **{"application_name": "trio-settlement", **self.parameters, "client_encoding": "UTF8"}
+        )
 
 
 def parse(url: str) -> PostgresUrl:

@@ -1,80 +1,86 @@
-"""`links.sql.insert` on SQLite: one statement, which finds out itself how its time column holds a time."""
-
-# ruff: noqa: S608 -- identifiers are quoted, values are bound
+"""INSERT statements for SQLite."""
 
 from __future__ import annotations
 
+import contextlib
 import sqlite3
-from typing import Any
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any, Final
 
 from links.errors import PublishNotAccepted
-from links.sql.inserting import Binding, Style, Written
-from links.sql.sqlite.statements import quote
-from links.sql.sqlite.times import ENCODERS, micros, now
-from links.sql.table import split
+from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, insert_suppressed
+from links.sql.engine.session import Result
+from links.sql.sqlite.session import SqliteSession
+from links.sql.sqlite.statements import TIMES, SqliteSchema, quote
+from links.sql.table import split_name
 
-__all__ = ["insert", "statement"]
-
-_KINDS = ", ".join(f"'{kind}'" for kind in ENCODERS)
-
-
-def _kind(what: Written, bind: Binding) -> str:
-    """The declared type of retry_after, as an expression."""
-    given = ", ".join(bind.value(part) for part in reversed(split(what.table.name)))  # table, then schema
-    return (
-        f"(SELECT upper(trim(type)) FROM pragma_table_info({given}) "
-        f"WHERE lower(name) = lower({bind.value(what.table.retry_after)}))"
-    )
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 
-def statement(what: Written, style: Style) -> tuple[str, dict[str, Any]]:
-    """The INSERT and its parameters; a delay counts from now."""
-    table, bind = what.table, Binding(style)
-    name = ".".join(bind.name(quote(part)) for part in split(table.name))
-    columns = {bind.name(quote(column)): bind.value(value) for column, value in what.columns.items()}
-    if what.due is not None and table.retry_after:
-        due = micros(what.due, now())
-        forms = " ".join(f"WHEN '{kind}' THEN {bind.value(encode(due))}" for kind, encode in ENCODERS.items())
-        # of another type it is an error, "integer overflow", and no NULL, which would mean due now
-        columns[bind.name(quote(table.retry_after))] = (
-            f"CASE {_kind(what, bind)} {forms} ELSE abs(-9223372036854775807 - 1) END"
-        )
-    if not columns:
-        return f"INSERT OR ABORT INTO {name} DEFAULT VALUES", {}
-    end = f" ON CONFLICT ({bind.name(quote(table.id))}) DO NOTHING" if what.once else ""
-    return (
-        f"INSERT OR ABORT INTO {name} ({', '.join(columns)}) VALUES ({', '.join(columns.values())}){end}",
-        bind.values,
-    )
+def _declared_type(row: ApplicationRow, bind: Binding) -> str:
+    """Return an expression for the declared type of `retry_after`."""
+    arguments = ", ".join(bind.value(part) for part in reversed(split_name(row.table.name)))  # table, then schema
+    column = bind.value(row.table.retry_after)
+    return f"(SELECT upper(trim(type)) FROM pragma_table_info({arguments}) WHERE lower(name) = lower({column}))"
 
 
-def insert(connection: sqlite3.Connection, what: Written) -> bool:
-    """Insert by this connection, whatever rows and texts it makes."""
-    cursor = sqlite3.Cursor(connection)
-    try:
-        if what.due is not None:
-            _check_time(cursor, what)
-        if cursor.execute(*statement(what, "named")).rowcount > 0:
-            return True
-        if what.once and _is_there(cursor, what):
-            return False
-    finally:
-        cursor.close()
-    raise PublishNotAccepted(f"table {what.table.name!r}: no row was written: a trigger suppressed the INSERT")
+class SqliteInserter(Inserter):
+    """SQLite's inserts."""
+
+    driver = "sqlite3"
+
+    async def insert_rows(
+        self,
+        session: SqliteSession,
+        schema: SqliteSchema,
+        rows: Sequence[NewRow],
+        *,
+        once: str | None,
+        returning: str | None,
+    ) -> Result:
+        names = [f"v{index}" for index in range(len(rows[0]))]
+        sql = schema.insert(rows[0], f"VALUES ({', '.join(f'%({name})s' for name in names)})")
+        if once:
+            sql += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
+        values = [[value.offset if type(value) is FromNow else value for value in row.values()] for row in rows]
+        if len(rows) == 1:
+            return await session.execute(sql, dict(zip(names, values[0], strict=True)))
+        return Result((), session.write_many(sql, {}, names, values))
+
+    def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
+        """The statement chooses the time format itself. A delay counts from this call."""
+        table, bind = row.table, Binding(style, quote)
+        columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
+        if (due := row.due) is not None and table.retry_after:
+            cases = " ".join(
+                f"WHEN '{declared}' THEN "
+                f"{bind.value(codec.instant(due) if isinstance(due, datetime) else codec.offset(due))}"
+                for declared, codec in TIMES.items()
+            )
+            # Any other type must fail, here with "integer overflow": NULL would make the row due at once.
+            columns[bind.name(table.retry_after)] = (
+                f"CASE {_declared_type(row, bind)} {cases} ELSE abs(-9223372036854775807 - 1) END"
+            )
+        source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})" if columns else "DEFAULT VALUES"
+        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
+        return f"INSERT OR ABORT INTO {bind.name(*split_name(table.name))} {source}{conflict}", bind.values
+
+    def insert(self, connection: sqlite3.Connection, row: ApplicationRow) -> Any:
+        bind = Binding("named", quote)
+        with contextlib.closing(sqlite3.Cursor(connection)) as cursor:
+            if row.due is not None:
+                supported = f"SELECT 1 WHERE {_declared_type(row, bind)} IN ({', '.join(map(bind.value, TIMES))})"
+                if cursor.execute(supported, bind.values).fetchone() is None:
+                    raise PublishNotAccepted(
+                        f"table {row.table.name!r} cannot store a delay: column {row.table.retry_after!r} "
+                        "(retry_after) must exist and be declared REAL, INTEGER or TEXT"
+                    )
+            if cursor.execute(*self.statement(row, "named")).rowcount > 0:
+                return cursor.lastrowid if row.returning else True
+            if row.once and cursor.execute(bind.exists(row), bind.values).fetchone() is not None:
+                return False
+        raise insert_suppressed(row.table.name)
 
 
-def _check_time(cursor: sqlite3.Cursor, what: Written) -> None:
-    bind = Binding("named")
-    found = cursor.execute(f"SELECT {_kind(what, bind)} IN ({_KINDS})", bind.values).fetchone()
-    if not found[0]:
-        raise PublishNotAccepted(
-            f"table {what.table.name!r} cannot store a delay: column {what.table.retry_after!r} (retry_after) must "
-            "exist and be declared REAL, INTEGER or TEXT"
-        )
-
-
-def _is_there(cursor: sqlite3.Cursor, what: Written) -> bool:
-    bind = Binding("named")
-    name, key = ".".join(map(quote, split(what.table.name))), bind.value(what.columns[what.table.id])
-    text = f"SELECT 1 FROM {name} WHERE {quote(what.table.id)} = {key}"
-    return cursor.execute(text, bind.values).fetchone() is not None
+INSERTER: Final = SqliteInserter()

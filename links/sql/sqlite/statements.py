@@ -1,220 +1,251 @@
-"""The SQL texts of the lease and advisory forms on SQLite. Pure: a description in, texts out.
+"""SQLite's SQL and time formats.
 
-Identifiers stand in backticks: SQLite takes a name in double quotes for a text where no column has it, one in backticks
-never. Values are bound by name: `:id :token :attempt` say whose delivery it is, the rest is said at each
-text. A statement that carries the token touches one row, or none where the lease was lost; without a lease the attempt
-is all that the token has.
+Every write transaction is IMMEDIATE, so nobody writes between a SELECT and the UPDATE that follows it. RETURNING is not
+used: up to SQLite 3.40, it returns integers as floats if the table's first column is REAL.
 
-What is written is written `OR ABORT`: a constraint of the table that says ON CONFLICT IGNORE or REPLACE would lose our
-row, or another one, without a word. But not where a trigger stands: its own statements would be OR ABORT too, whatever
-they say themselves (INSERT OR REPLACE into a tally would fail).
+Times come from this machine's clock, as Unix microseconds. A column's declared type decides how they are stored.
 """
-
-# ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import Any
+import math
+import re
+import time
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from fnmatch import fnmatchcase
+from typing import Any, ClassVar, Final, NoReturn
 
-from links.sql.table import Table, split
-from settlement.sql import AdvisoryLock, Column
+import attrs
 
-__all__ = ["SqliteStatements", "insert", "quote", "quote_table"]
+from links.sql.engine.schema import Column, TableSchema, TimeCodec
+from links.sql.engine.session import Parameters, StatementFailed
+from links.sql.engine.statements import Ddl, IndexSpec, Name, QueueSpec, Statements, all_of
+
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+LAST: Final = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
+_FIRST: Final = (datetime(1980, 1, 1, tzinfo=UTC) - _EPOCH) // _MICROSECOND
+"""A smaller positive number is taken to be in another unit, such as Julian days."""
+_TEN_YEARS: Final = timedelta(days=3653) // _MICROSECOND
+_ISO_PATTERN: Final = "dddd-dd-ddTdd:dd:dd.ddddddZ".replace("d", "[0-9]")
+
+
+def now() -> int:
+    """Return the current time."""
+    return time.time_ns() // 1000
+
+
+def from_now(duration: float) -> int:
+    """Return the time after some seconds, rounded up and limited to the years 1970 to 9999."""
+    return max(min(now() + math.ceil(max(min(duration, 1e12), -1e12) * 1e6), LAST), 0)
+
+
+class SqliteTime(TimeCodec):
+    """One storage format. The session binds the current time to the parameter in `now`."""
+
+    def __init__(self, declared: str, description: str, encode: Callable[[int], Any]) -> None:
+        self.declared, self.description, self.encode = declared, description, encode
+        self.now = f"%(now_{declared})s"
+
+    def from_now(self, placeholder: str) -> str:
+        return placeholder
+
+    def offset(self, duration: float) -> Any:
+        return self.encode(from_now(duration) if duration else now())
+
+    def instant(self, due: datetime) -> Any:
+        return self.encode(min(max((due - _EPOCH) // _MICROSECOND, _FIRST), LAST))
+
+    def malformed(self, expression: str) -> str:
+        wrong = f"{expression} NOT GLOB '{_ISO_PATTERN}'"
+        if self.declared != "TEXT":
+            wrong = f"({expression} > 0 AND NOT {expression} BETWEEN {self.encode(_FIRST)!r} AND {self.encode(LAST)!r})"
+        return f"{expression} IS NOT NULL AND (typeof({expression}) <> '{self.declared.lower()}' OR {wrong})"
+
+    def is_plausible(self, value: Any) -> bool:
+        """Check the value of a default. A number must be at most 0, or between 1980 and ten years from now."""
+        if type(value) is not type(self.encode(0)):
+            return False
+        if isinstance(value, str):
+            return fnmatchcase(value, _ISO_PATTERN)
+        return bool(value <= 0 or self.encode(_FIRST) <= value <= self.encode(now() + _TEN_YEARS))
+
+
+def _iso(micros: int) -> str:
+    return (_EPOCH + timedelta(microseconds=micros)).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def _unsupported(_: int) -> NoReturn:
+    raise StatementFailed("a time column must be declared REAL, INTEGER or TEXT")
+
+
+TIMES: Final = {
+    "REAL": SqliteTime("REAL", "Unix seconds", lambda micros: micros / 1e6),
+    "INTEGER": SqliteTime("INTEGER", "Unix microseconds", int),
+    "TEXT": SqliteTime("TEXT", "ISO 8601 in UTC with six decimals, such as 2026-11-29T12:00:00.000000Z", _iso),
+}
+NOT_A_TIME: Final = SqliteTime("OTHER", "no time", _unsupported)
 
 
 def quote(name: str) -> str:
-    """The identifier in backticks; backticks in it are doubled."""
+    """Quote an identifier with backticks. In double quotes, the name of a missing column would be read as a string."""
     return "`" + name.replace("`", "``") + "`"
 
 
-def quote_table(name: str) -> str:
-    """The quoted `table`, or `schema.table`."""
-    return ".".join(map(quote, split(name)))
+@attrs.frozen(kw_only=True)
+class SqliteColumn(Column):
+    """A column. `rowid` tells whether it is an alias of the rowid, which SQLite numbers automatically."""
+
+    rowid: bool
+
+    def among(self, name: str) -> str:
+        """The session runs the statement once for each element of a list."""
+        return self.equals(name)
+
+    def unchanged(self, name: str) -> str:
+        return f"{self.sql} IS %({name})s"
 
 
-def _or_abort(abort: bool) -> str:
-    return " OR ABORT" if abort else ""
+@attrs.frozen(kw_only=True)
+class SqliteSchema(TableSchema[SqliteColumn]):
+    """A table. `replaces` tells whether one of its constraints has ON CONFLICT REPLACE."""
 
+    replaces: bool
 
-class SqliteStatements:
-    """Every text for one table; one whose column the table has not is empty."""
-
-    claim: str
-    """Up to `:room` due rows in the queue's order; binds `:now` and `:due` (now, as retry_after holds it), `:group`.
-
-    Gives id, attempt after the claim, payload, headers, key, and in row mode the whole row. In the advisory form id and
-    the lock's key alone, as bytes.
-    """
-    read: str
-    """What the claim of a lease gives, of the row `:id`; in the advisory form."""
-    chosen: str
-    """Of the row `:id`, where it is leased until `:expiry`: whether it may be claimed, id, lease, attempt; binds `:due`
-    and `:group`."""
-    leased: str
-    """Id of each row of the FIFO group that has a lease, and whether it lasts at `:now`."""
-    take: str
-    """Lease one of them until `:expiry`, its attempt being `:attempt`; in the advisory form the attempt alone."""
-    taken: str
-    """Its token as it is stored, if it is leased at `:now`: a trigger may have had its say. Or the attempt alone."""
-    holds: str
-    """One row if the token is still there."""
-    finish: str
-    """Mark as processed at `:finished`, or delete."""
-    release: str
-    """Let the lease go; the attempt stays counted."""
-    give_back: str
-    """Let the lease go; the attempt is what it was before the claim."""
-    delay: str
-    """Let the lease go; not due before `:due`."""
-    regroup: str
-    """Let the lease go; the row is one of group `:to`."""
-    extend: str
-    """Lease until `:expiry`: the new token."""
-    delete: str
-    """The second half of a move to another table."""
-
-    def __init__(
-        self,
-        table: Table[Any],
-        columns: Sequence[str],
-        nullable: Collection[str],
-        id_value: str = ":id",
-        *,
-        abort: bool = True,
-        key: AdvisoryLock | None = None,
-    ) -> None:
-        """`columns` are all that the table has, `nullable` those of its roles that may hold NULL.
-
-        `id_value` is what the id is compared with: `CAST(:id AS TEXT)` for a text that is not UTF-8, bound as bytes.
-        `key`: for the advisory form; else the table has a locked_until column.
-        """
-        self.table, self.columns, self.nullable = table, columns, nullable
-        self._name, self._id = quote_table(table.name), quote(table.id)
-        self._update = f"UPDATE{_or_abort(abort)} {self._name} SET "
-        self._row = self._mine = f"WHERE {self._id} = {id_value}"
-        if table.locked_until:
-            self._lock = quote(table.locked_until)
-            self._mine += f" AND {self._lock} = :token"
-            free = f"{self._lock} = NULL"
-        else:
-            self._lock = free = ""
-        back = count = ""
-        if table.attempt:
-            attempt = quote(table.attempt)
-            self._mine += f" AND {attempt} = :attempt"
-            back, count = f"{attempt} = {attempt} - 1", f"{attempt} = :attempt"
-        self.holds = f"SELECT 1 FROM {self._name} {self._mine}"
-        self.delete = f"DELETE FROM {self._name} {self._mine}"
-        self.release = self._set(free)
-        self.give_back = self._set(free, back) if back or free else ""
-        self.finish = self._freed(free, table.processed_at, ":finished") or self.delete
-        self.delay = self._freed(free, table.retry_after, ":due")
-        self.regroup = self._freed(free, table.group, ":to")
-        counted = quote(table.attempt) if table.attempt else "NULL"
-        if table.locked_until:
-            self.claim, self.read = self._claim(self._selected()), ""
-            waiting = " AND ".join([*self._group(), *self._due(), *self._unfinished()]) or "1"
-            self.chosen = (
-                f"SELECT {waiting}, {self._id}, {self._lock}, {counted} FROM {self._name} {self._row} "
-                f"AND {self._lock} = :expiry"
-            )
-            self.leased = self._leased() if table.fifo else ""
-            self.take = self._set(f"{self._lock} = :expiry", count, where=self._row)
-            self.taken = f"SELECT {self._lock}, {counted} FROM {self._name} {self._row} AND {self._lock} > :now"
-            self.extend = self._set(f"{self._lock} = :expiry")
-            if table.fifo:  # where a lease is over another row of the group may be in work: it is not ours any more
-                self.extend += f" AND {self._lock} > :now"
-            return
-        if key is None:
-            raise ValueError(f"{table.name!r} has no locked_until column, so it needs claim=AdvisoryLock(key)")
-        self.claim = self._claim([self._id, _key(key)])
-        self.read = f"SELECT {', '.join(self._selected())} FROM {self._name} {self._row}"
-        self.chosen = self.leased = self.extend = ""
-        self.take = self._set(count, where=self._row)
-        self.taken = f"SELECT {counted} FROM {self._name} {self._row}"
-
-    def _set(self, *what: str, where: str = "") -> str:
-        """Set these; empty where there is nothing to set."""
-        values = ", ".join(filter(None, what))
-        return f"{self._update}{values} {where or self._mine}" if values else ""
-
-    def _freed(self, free: str, column: str | None, value: str) -> str:
-        return self._set(free, f"{quote(column)} = {value}") if column else ""
+    typed: ClassVar[bool] = False
+    for_update: ClassVar[str] = ""
+    skip_locked: ClassVar[str] = ""
 
     @property
-    def order(self) -> tuple[str, ...]:
-        """The columns that order the queue: priority and retry_after where they cannot be NULL, then the id."""
-        ordering = (self.table.priority, self.table.retry_after)
-        return (*(column for column in ordering if column and column not in self.nullable), self.table.id)
+    def _on_conflict(self) -> str:
+        """Override ON CONFLICT IGNORE and REPLACE, which would silently lose a row.
 
-    def _leased(self) -> str:
-        done = f" AND {quote(self.table.processed_at)} IS NULL" if self.table.processed_at else ""
+        That is impossible if there are triggers, whose statements would inherit the override.
+        """
+        return "" if self.triggers else " OR ABORT"
+
+    @property
+    def write_hazard(self) -> str | None:
+        if not (self.triggers and self.replaces):
+            return None
         return (
-            f"SELECT {self._id}, {self._lock} > :now FROM {self._name} "
-            f"WHERE {quote(self.table.group or '')} = :group{done} AND {self._lock} IS NOT NULL"
+            "the table has triggers and an ON CONFLICT REPLACE constraint, so a write could silently delete another "
+            "row; remove ON CONFLICT REPLACE from the constraint"
         )
 
-    def _claim(self, selected: Sequence[str]) -> str:
-        """Where the table is FIFO it is the head of the group, or nothing."""
-        table, key, lock = self.table, self._id, self._lock
-        group, due, unfinished = self._group(), self._due(), self._unfinished()
-        free = [f"({lock} IS NULL OR {lock} <= :now)"] if lock else []
-        known = [f"{key} IS NOT NULL"] if table.id in self.nullable else []
-        select, order = f"SELECT {', '.join(selected)}", f"ORDER BY {', '.join(map(quote, self.order))}"
-        if table.fifo:
-            head = f"SELECT * FROM {self._name} WHERE {' AND '.join(group + unfinished + known)} {order} LIMIT 1"
-            return f"{select} FROM ({head}) WHERE {' AND '.join(due + free)} LIMIT :room"
-        conditions = group + due + unfinished + free + known
-        where = f" WHERE {' AND '.join(conditions)}" if conditions else ""
-        return f"{select} FROM {self._name}{where} {order} LIMIT :room"
+    def update(self, assignments: str, condition: str) -> str:
+        return f"UPDATE{self._on_conflict} {self.sql} AS j SET {assignments} WHERE {condition}"
 
-    def _group(self) -> list[str]:
-        return [f"{quote(self.table.group)} = :group"] if self.table.group else []
+    def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
+        names = ", ".join(self[name].sql for name in columns)
+        return f"INSERT{self._on_conflict} INTO {self.sql} " + (f"({names}) {source}" if names else "DEFAULT VALUES")
 
-    def _due(self) -> list[str]:
-        column = self.table.retry_after
-        if not column:
-            return []
-        visible = f"{quote(column)} <= :due"
-        return [f"({quote(column)} IS NULL OR {visible})" if column in self.nullable else visible]
 
-    def _unfinished(self) -> list[str]:
-        return [f"{quote(self.table.processed_at)} IS NULL"] if self.table.processed_at else []
+class SqliteStatements(Statements[SqliteSchema]):
+    """The statements of both strategies."""
 
-    def _selected(self) -> list[str]:
-        table = self.table
-        count = f"COALESCE({quote(table.attempt)}, 1) + 1" if table.attempt else "NULL"
-        fixed = (quote(column) if column else "NULL" for column in (table.payload, table.headers, table.partition_key))
-        row = () if table.payload else map(quote, self.columns)
-        return [self._id, count, *fixed, *row]
+    not_skipped = ""  # rows are filtered in Python, because the number of parameters is limited
+    claim_lock = ""
 
-    def copy(self, to: str, columns: Sequence[str], *, abort: bool = True) -> str:
-        """The first half of a move to the table `to`: `columns` by name, with an empty lease."""
-        lock = (self.table.locked_until or "").lower()
-        values = ("NULL" if column.lower() == lock else quote(column) for column in columns)
-        return (
-            f"INSERT{_or_abort(abort)} INTO {quote_table(to)} ({', '.join(map(quote, columns))}) "
-            f"SELECT {', '.join(values)} FROM {self._name} {self._mine}"
+    def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
+        column = self.locked_until or self.retry_after or self.processed_at
+        return sql.replace("%", "%%"), {**parameters, "now": column.time.offset(0) if column else now()}
+
+    def sample_parameters(self) -> dict[str, Any]:
+        return dict.fromkeys(super().sample_parameters(), 0)
+
+
+class LeaseStatements(SqliteStatements):
+    """Identifies a claimed row by its token: `id`, `token` and `attempt`."""
+
+    checked = ("claim", "take", "extend", "leased_in_group", "read_leases")
+
+    def __init__(self, spec: QueueSpec, schema: SqliteSchema) -> None:
+        super().__init__(spec, schema)
+        same_attempt = self.attempt.unchanged("attempt") if self.attempt else None
+        self._by_token = all_of(self.id.equals("id"), self.lease.equals("token"), same_attempt)
+        until = f"{self.lease.sql} = %(until)s"
+        self.claim = self.lock_next
+        self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"
+        self.take = schema.update(", ".join(filter(None, (until, self.increment))), self.by_ids)
+        self.extend = schema.update(until, all_of(self._by_token, self.unexpired if self.table.fifo else None))
+        self.leased_in_group = (
+            f"SELECT {self.id.ref}, {self.unexpired} FROM {schema.sql} AS j "
+            f"WHERE {self.unfinished} AND {self.lease.sql} IS NOT NULL"
         )
 
+    def update(self, assignments: str, written: Column | None = None) -> str:
+        return self.schema.update(assignments, self._by_token)
 
-def _key(key: AdvisoryLock) -> str:
-    """The key as bytes, whatever its columns hold: a BLOB is taken for a text, NULL for an empty one."""
-    parts = (
-        f"COALESCE(CAST({quote(part.name)} AS TEXT), '')"
-        if isinstance(part, Column)
-        else "'" + part.replace("'", "''") + "'"
-        for part in key.parts
-    )
-    return f"CAST({' || '.join(parts)} AS BLOB)"
+    @property
+    def delete(self) -> str:
+        return f"DELETE FROM {self.schema.sql} WHERE {self._by_token}"
 
 
-def insert(table: str, columns: Sequence[str], *, once: str | None = None, abort: bool = True) -> str:
-    """Insert a row, binding `:v0`, `:v1`, …; `once`: do nothing where that column has the value already."""
-    name = quote_table(table)
-    if not columns:
-        return f"INSERT{_or_abort(abort)} INTO {name} DEFAULT VALUES"
-    values = ", ".join(f":v{number}" for number in range(len(columns)))
-    text = f"INSERT{_or_abort(abort)} INTO {name} ({', '.join(map(quote, columns))}) VALUES ({values})"
-    return text if once is None else f"{text} ON CONFLICT ({quote(once)}) DO NOTHING"
+class AdvisoryStatements(SqliteStatements):
+    """A key is compared as bytes. In it, a BLOB counts as text, and NULL as empty text."""
+
+    checked = ("claim", "read", "take")
+
+    def __init__(self, spec: QueueSpec, schema: SqliteSchema) -> None:
+        super().__init__(spec, schema)
+        parts = self.key_parts(lambda column: f"COALESCE(CAST({column.ref} AS TEXT), '')")
+        key, row = f"CAST({' || '.join(parts)} AS BLOB)", f"FROM {schema.sql} AS j WHERE {self.id.equals('id')}"
+        self.claim = f"SELECT {self.id.ref}, {key} {self.next_rows()}"
+        self.read = f"SELECT {', '.join(self.selected())} {row} AND {self.claimable} AND {key} = %(key)s"
+        self.take = schema.update(self.increment, self.id.equals("id")) if self.attempt else ""
+        self.read_attempt = f"SELECT {self.stored_attempt} {row}"
+
+
+# --- DDL
+
+_PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_KEYWORDS = """ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN BETWEEN BY
+CASCADE CASE CAST CHECK COLLATE COLUMN COMMIT CONFLICT CONSTRAINT CREATE CROSS CURRENT CURRENT_DATE CURRENT_TIME
+CURRENT_TIMESTAMP DATABASE DEFAULT DEFERRABLE DEFERRED DELETE DESC DETACH DISTINCT DO DROP EACH ELSE END ESCAPE EXCEPT
+EXCLUDE EXCLUSIVE EXISTS EXPLAIN FAIL FALSE FILTER FIRST FOLLOWING FOR FOREIGN FROM FULL GENERATED GLOB GROUP GROUPS
+HAVING IF IGNORE IMMEDIATE IN INDEX INDEXED INITIALLY INNER INSERT INSTEAD INTERSECT INTO IS ISNULL JOIN KEY LAST LEFT
+LIKE LIMIT MATCH MATERIALIZED NATURAL NO NOT NOTHING NOTNULL NULL NULLS OF OFFSET ON OR ORDER OTHERS OUTER OVER
+PARTITION PLAN PRAGMA PRECEDING PRIMARY QUERY RAISE RANGE RECURSIVE REFERENCES REGEXP REINDEX RELEASE RENAME REPLACE
+RESTRICT RETURNING RIGHT ROLLBACK ROW ROWS SAVEPOINT SELECT SET TABLE TEMP TEMPORARY THEN TIES TO TRANSACTION TRIGGER
+TRUE UNBOUNDED UNION UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT"""
+DEFAULTS: Mapping[str, str] = {
+    "REAL": "(julianday('now') * 86400.0 - 210866760000.0)",
+    "INTEGER": "(CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER) * 1000)",
+    "TEXT": "(strftime('%Y-%m-%dT%H:%M:%f000Z', 'now'))",
+}
+"""A DEFAULT for the current time in each format, which works in every SQLite version."""
+
+
+class SqliteDdl(Ddl):
+    """Uses AUTOINCREMENT, so that ids are never reused and a row can keep its id in the dead-letter table."""
+
+    types: ClassVar[Mapping[str, str]] = {
+        "id": "INTEGER PRIMARY KEY AUTOINCREMENT",
+        "group": "TEXT NOT NULL",
+        "priority": "INTEGER NOT NULL DEFAULT 0",
+        "retry_after": f"REAL NOT NULL DEFAULT {DEFAULTS['REAL']}",
+        "attempt": "INTEGER NOT NULL DEFAULT 1",
+        "locked_until": "REAL",
+        "processed_at": "REAL",
+        "partition_key": "TEXT",
+        "headers": "TEXT",
+        "payload": "BLOB NOT NULL",
+    }
+    time_unit = ", in Unix seconds"
+
+    @staticmethod
+    def quote(name: str) -> str:
+        """Quote an identifier only if necessary."""
+        if _PLAIN.fullmatch(name) and name.upper() not in _KEYWORDS.split():
+            return name
+        return '"' + name.replace('"', '""') + '"'
+
+    def _index_target(self, name: Name, index: IndexSpec) -> str:
+        return f"{self.qualified((*name[:-1], f'{name[-1]}_{index.suffix}'))} ON {self.quote(name[-1])}"
+
+
+DDL: Final = SqliteDdl()

@@ -14,6 +14,7 @@ import trio
 from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, OperationFailed
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Retry
 from tests.support.custom_sql import LEASE, ROW_LOCK, SQLITE, JobsTable, create_jobs
 from tests.support.sqlite_fixtures import bodies, order, until
@@ -286,7 +287,7 @@ async def test_a_failed_settlement_undoes_the_claims_writes_but_keeps_the_row(jo
 async def test_a_row_can_be_reclaimed_before_its_lost_connection_is_noticed(
     jobs: JobsTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("links.sql.pinned_link._WATCH", 600.0)
+    monkeypatch.setattr(TIMING, "watch", 600.0)
     jobs.add()
     queue = jobs.queue({"claim": jobs.claim})
     async with jobs.linked(queue, limit=2) as link:
@@ -307,7 +308,7 @@ async def test_a_row_whose_commit_fails_does_not_block_the_others(
     jobs: JobsTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The claim statement always returns that row first, so the link has to skip it for a while."""
-    monkeypatch.setattr("links.sql.pinned_link._FIRST", 60.0)  # longer than the others take on any machine
+    monkeypatch.setattr(TIMING, "unsettled_first", 60.0)  # longer than the others take on any machine
     jobs.add(3)
     jobs.run("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'never'; END $$")
     jobs.run(

@@ -21,6 +21,7 @@ import trio
 from actors import Runtime, Subscription, open_runtime
 from links.errors import LinkRefused
 from links.sql import SqlBroker, SqlQueue
+from links.sql.engine.timing import TIMING
 from settlement import Delivery
 from tests.faults.schedule import sized
 from tests.servers.postgres import running_server
@@ -85,8 +86,7 @@ class PrivateServer:
 )
 def server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Generator[PrivateServer, None, None]:
     """A server whose commits survive the crash of its process."""
-    monkeypatch.setattr("links.sql.postgres.writer.RECONNECT", 0.2)
-    monkeypatch.setattr("links.sql.mysql.connection.RECONNECT", 0.2)
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
     with (
         running_server(max_connections="50", fsync="off", full_page_writes="off")
         if request.param == "postgres"

@@ -15,6 +15,7 @@ from links.errors import (
     TransactionUsageError,
 )
 from links.sql import transaction
+from links.sql.engine.timing import TIMING
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from tests.support.sql_variants import (
     Backend,
@@ -34,15 +35,14 @@ NOTE = "INSERT INTO notes VALUES (?)"
 
 @pytest.fixture(autouse=True)
 def _one_row_and_notes(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.05)
+    monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
     backend.run("CREATE TABLE notes (body varchar(50))")
     backend.add(b"a", group=backend.group)
 
 
 def set_refused_ack_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Set how long MySQL and MariaDB keep a handler's writes while its `Ack` is refused."""
-    for module in ("lender", "pin"):
-        monkeypatch.setattr(f"links.sql.mysql.{module}.PATIENCE", seconds)
+    monkeypatch.setattr(TIMING, "refused_ack", seconds)
 
 
 def notes(backend: Backend) -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -10,8 +9,8 @@ import trio
 import trio.testing
 
 from links.memory import MemoryBroker
-from links.sql import lease_link, pinned_link, rows
-from links.sql.passed_over import PassedOver
+from links.sql.engine import codec
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Drop, Outcome, Policy
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import until
@@ -30,22 +29,23 @@ def filled(variant: str, request: pytest.FixtureRequest, *headers: str, size: in
     return backend
 
 
-def skip_with(monkeypatch: pytest.MonkeyPatch, **settings: Any) -> None:
-    for module in (lease_link, pinned_link):
-        monkeypatch.setattr(module, "PassedOver", partial(PassedOver, **settings))
+def skip_with(monkeypatch: pytest.MonkeyPatch, first: float = 1.0, longest: float = 60.0, most: int = 10_000) -> None:
+    monkeypatch.setattr(TIMING, "skip_first", first)
+    monkeypatch.setattr(TIMING, "skip_longest", longest)
+    monkeypatch.setattr("links.sql.engine.polling._MAX_TRACKED", most)
 
 
 @pytest.fixture
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Every header column that was parsed."""
     columns: list[object] = []
-    load = rows.load
+    load = codec.load_headers
 
     def recording(column: object) -> Any:
         columns.append(column)
         return load(column)
 
-    monkeypatch.setattr(rows, "load", recording)
+    monkeypatch.setattr(codec, "load_headers", recording)
     return columns
 
 

@@ -3,7 +3,6 @@
 import json
 
 import pytest
-
 from links.sql.headers import dump, dump_row, load, load_row
 
 pytestmark = pytest.mark.sqlite

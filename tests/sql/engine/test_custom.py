@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-
-from links.errors import OperationFailed
-from links.sql import RowLock, Table
 from links.sql.custom import check_custom, fetched, for_psycopg, ids_of, ours_of, yes
 from links.sql.foreign_keys import ForeignKey, review
 from links.sql.jobs import Passing
+
+from links.errors import OperationFailed
+from links.sql import RowLock, Table
 from settlement import Policy
 
 pytestmark = pytest.mark.sqlite

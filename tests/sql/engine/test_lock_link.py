@@ -9,6 +9,11 @@ from typing import Any
 import attrs
 import pytest
 import trio
+from links.sql.jobs import Passing
+from links.sql.pin import Settled
+from links.sql.pinned_link import PinnedLink
+from links.sql.rows import Row, RowReader
+from links.sql.wakes import Wakes
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from links.abc import Received, Settlement, Verdict, in_background
@@ -21,12 +26,7 @@ from links.errors import (
     TransactionUsageError,
 )
 from links.sql import Table
-from links.sql.jobs import Passing
-from links.sql.pin import Settled
-from links.sql.pinned_link import PinnedLink
-from links.sql.rows import Row, RowReader
 from links.sql.transaction import transaction
-from links.sql.wakes import Wakes
 from settlement import Policy
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan

@@ -12,9 +12,9 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 import pytest
+from links.sql.row_class import fields_of, lacking, maker
 
 from links.sql import Table
-from links.sql.row_class import fields_of, lacking, maker
 from tests.support.row_classes import Attrs, Data, amounts, struct
 
 

@@ -4,12 +4,13 @@ from collections.abc import Callable
 
 import pytest
 
+from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import MysqlSession
 
 
 @pytest.fixture(autouse=True)
 def _reconnect_without_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("links.sql.mysql.connection._PAUSE", 0.02)
+    monkeypatch.setattr(TIMING, "reconnect_interval", 0.02)
 
 
 @pytest.fixture
@@ -17,12 +18,12 @@ def server_default(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     """Start each of the library's sessions with a setting, as SET GLOBAL would, but without affecting other tests."""
 
     def set_default(assignment: str) -> None:
-        begin = MysqlSession._begin
+        begin = MysqlSession._configure
 
         def begin_with_default(session: MysqlSession) -> None:
-            session.say(f"SET SESSION {assignment}")
+            session._send([f"SET SESSION {assignment}"])
             begin(session)
 
-        monkeypatch.setattr(MysqlSession, "_begin", begin_with_default)
+        monkeypatch.setattr(MysqlSession, "_configure", begin_with_default)
 
     return set_default

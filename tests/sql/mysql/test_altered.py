@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
@@ -24,7 +25,7 @@ each_variant = pytest.mark.parametrize("variant", ON_MYSQL)
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     set_schema_check_interval(monkeypatch, 0.2)
-    monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.2)
+    monkeypatch.setattr(TIMING, "unsettled_first", 0.2)
     shorten_retry_delays(monkeypatch)
 
 
@@ -149,7 +150,7 @@ async def test_runtime_shuts_down_while_the_table_is_locked(
     variant: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next runtime handles the deliveries that were in flight."""
-    monkeypatch.setattr("links.sql.mysql.trio_session.LANDING", 0.3)
+    monkeypatch.setattr(TIMING, "cancellation", 0.3)
     backend = create_backend(variant, request)
     bodies = [b"%d" % number for number in range(3)]
     backend.add(*bodies)

@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 import trio
+from links.sql.mysql.lease import MysqlLease
+from links.sql.mysql.row_lock import RowLockPin
+from links.sql.rows import Token
 
 from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken, LeaseLost, NotApplied
 from links.sql import AdvisoryLock, Lease, RowLock
-from links.sql.mysql.lease import MysqlLease
-from links.sql.mysql.row_lock import RowLockPin
 from links.sql.mysql.session import _OURS, MysqlSession
 from links.sql.mysql.url import parse
-from links.sql.rows import Token
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy, Finish
 from tests.support.mysql_fixtures import Mysqls, connect

@@ -11,6 +11,7 @@ import trio
 
 from actors import Runtime, Subscription, open_runtime
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
+from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import MysqlSession
 from settlement import Ack, Delivery, Outcome, Policy, RetryAfter
 from settlement.sql import ClaimStrategy
@@ -38,10 +39,9 @@ def serving(tables: MysqlTables, claim: ClaimStrategy, handler: Any, policy: Pol
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("links.sql.pinned_link._FIRST", 0.05)
+    monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
     monkeypatch.setattr("actors.settlement_retrier.FIRST", 0.05)
-    for module in ("lender", "pin"):
-        monkeypatch.setattr(f"links.sql.mysql.{module}.PATIENCE", 0.5)
+    monkeypatch.setattr(TIMING, "refused_ack", 0.5)
 
 
 async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:

@@ -11,15 +11,15 @@ import pymysql
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
-from links.errors import PublishNotAccepted
-from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from links.sql.mysql.codes import is_again, is_lost, is_of_the_row, is_refusal, is_undone
 from links.sql.mysql.custom import values_of
-from links.sql.mysql.dialect import MysqlDialect
 from links.sql.mysql.insert import as_stored
 from links.sql.mysql.plans import walk
 from links.sql.mysql.schema import Index, MysqlColumn, MysqlSchema, bound, quote
+
+from links.errors import PublishNotAccepted
+from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
+from links.sql.mysql.dialect import MysqlDialect
 from links.sql.mysql.session import MysqlSession, Raw, Server, text_of
 from links.sql.mysql.statements import micros, none_of
 

@@ -10,17 +10,17 @@ from typing import Any
 import psycopg
 import pytest
 import trio
+from links.sql.jobs import Job
+from links.sql.postgres.turn import PostgresTurn
 from psycopg.conninfo import conninfo_to_dict
 from trio.testing import MockClock
 
 from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql import AdvisoryLock, SqlBroker
-from links.sql.jobs import Job
-from links.sql.postgres import writer
+from links.sql.engine.timing import TIMING
 from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.trio_connection import TrioConnection
-from links.sql.postgres.turn import PostgresTurn
 from settlement import Delivery, Policy, Retry
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order, until
@@ -172,7 +172,7 @@ async def test_a_failed_schema_check_during_disconnect_raises_link_broken(
 async def test_the_broker_fails_if_it_cannot_reconnect(
     postgres: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "RECONNECT", 0.5)
+    monkeypatch.setattr(TIMING, "reconnect", 0.5)
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
     tables.add(b"a")
@@ -293,7 +293,7 @@ async def test_a_blocked_claim_times_out(database: str, monkeypatch: pytest.Monk
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as patch:
-                patch.setattr(writer, "STATEMENT", 0.5)
+                patch.setattr(TIMING, "statement", 0.5)
                 with pytest.raises(OperationFailed, match="did not respond within"):
                     await link.receive(1)
         with trio.fail_after(10):
@@ -311,7 +311,7 @@ async def test_a_publish_that_times_out_has_an_unknown_result(database: str, mon
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as patch:
-                patch.setattr(writer, "STATEMENT", 0.5)
+                patch.setattr(TIMING, "statement", 0.5)
                 with pytest.raises(LinkBroken, match="may or may not have been committed"):
                     await publisher.publish(b"b")
         await publisher.publish(b"c")

@@ -14,11 +14,12 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 import trio
+from links.sql.postgres.strings import results
 from psycopg.pq import TransactionStatus
 
-from links.sql.postgres import protocol, trio_connection
+from links.sql.engine.timing import TIMING
+from links.sql.postgres import protocol
 from links.sql.postgres.psycopg_internals import Ready, Wait
-from links.sql.postgres.strings import results
 from links.sql.postgres.trio_connection import TrioConnection
 from tests.faults.schedule import sized
 
@@ -230,7 +231,7 @@ async def test_transactions_nest(database: str) -> None:
 async def test_a_statement_that_cannot_be_cancelled_closes_the_connection(
     database: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(trio_connection, "LANDING", 0.3)
+    monkeypatch.setattr(TIMING, "cancellation", 0.3)
 
     async def ignore_cancel(_: TrioConnection, **__: object) -> None:
         await trio.lowlevel.checkpoint()

@@ -11,13 +11,13 @@ from typing import Any
 import psycopg
 import pytest
 import trio
-
-from links.errors import LinkRefused
 from links.sql.jobs import Passing
-from links.sql.postgres import lease, row_lock
-from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
+
+from links.errors import LinkRefused
+from links.sql.postgres import lease, row_lock
+from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack
 from settlement.ledger import FinalStatus

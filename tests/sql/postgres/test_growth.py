@@ -10,11 +10,11 @@ from typing import Any
 
 import psycopg
 import pytest
-
-from links.sql import Lease, RowLock, Table
 from links.sql.jobs import Passing
 from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.row_lock import PostgresRowLock
+
+from links.sql import Lease, RowLock, Table
 from links.sql.postgres.trio_connection import TrioConnection
 from tests.support.postgres_tables import PostgresTables
 

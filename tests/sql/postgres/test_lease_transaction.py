@@ -11,11 +11,11 @@ from urllib.parse import urlsplit, urlunsplit
 import psycopg
 import pytest
 import trio
+from links.sql.postgres.lease import PostgresLease
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import OperationFailed, SettlementUnknown, TransactionUsageError
 from links.sql import Lease, SqlBroker, transaction
-from links.sql.postgres.lease import PostgresLease
 from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.faults.schedule import sized

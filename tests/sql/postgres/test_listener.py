@@ -13,12 +13,13 @@ from urllib.parse import urlsplit, urlunsplit
 import psycopg
 import pytest
 import trio
+from links.sql.postgres.notify import payload
 from trio.testing import MockClock
 
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql import SqlBroker, SqlQueue
-from links.sql.postgres import listener, writer
-from links.sql.postgres.notify import payload
+from links.sql.engine.timing import TIMING
+from links.sql.postgres import listener
 from links.sql.postgres.trio_connection import TrioConnection
 from settlement import RetryAfter
 from tests.servers.pgbouncer import pgbouncer
@@ -295,7 +296,7 @@ async def test_the_heartbeat_detects_a_frozen_connection(database: str, monkeypa
 async def test_the_listener_does_not_keep_a_failed_broker_running(
     postgres: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "RECONNECT", 0.5)
+    monkeypatch.setattr(TIMING, "reconnect", 0.5)
     name, server = urlsplit(database).path.lstrip("/"), PostgresTables(postgres)
     producer = broker(PostgresTables(database).create())
 

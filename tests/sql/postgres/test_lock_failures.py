@@ -12,13 +12,14 @@ import psycopg
 import pytest
 import trio
 import trio.testing
+from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, SettlementUnknown
 from links.sql import AdvisoryLock, RowLock, SqlBroker, SqlQueue, Table
-from links.sql.postgres import advisory, looked
-from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
+from links.sql.engine.timing import TIMING
+from links.sql.postgres import advisory
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import ClaimStrategy
@@ -163,7 +164,7 @@ async def test_the_schema_of_a_busy_queue_is_still_checked(database: str, monkey
     async with linked(queue) as link:
         (received,) = await receive_exactly(link, 1)
         tables.run(SUPPRESS_DELETE)
-        monkeypatch.setattr(looked, "AGAIN", 0.0)  # the schema check is due
+        monkeypatch.setattr(TIMING, "schema_cache", 0.0)  # the schema check is due
         for _ in range(3):
             tables.add(b"more")
             (verdict,) = await link.settle([order(queue, received, Ack())])

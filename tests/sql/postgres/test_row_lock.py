@@ -14,7 +14,8 @@ import trio
 from actors import Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, SettlementUnknown
-from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue, Table, slot, transaction
+from links.sql import AdvisoryLock, Lease, RowLock, SqlQueue, Table, transaction
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 from tests.support.postgres_tables import PostgresTables
@@ -327,7 +328,7 @@ async def test_a_claim_is_refused_after_a_column_is_renamed(database: str) -> No
 
 async def test_a_claim_blocked_by_a_table_lock_times_out(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No connection is leaked."""
-    monkeypatch.setattr(slot, "CLAIM", 0.5)
+    monkeypatch.setattr(TIMING, "claim", 0.5)
     tables = create_tables(database)
     tables.add(b"a")
     reported: list[str | None] = []

@@ -8,13 +8,13 @@ from typing import Any
 import psycopg
 import pytest
 import trio
+from links.sql.postgres.lease import PostgresLease
 
 from actors import Subscription, open_runtime
 from links.abc import Received
 from links.errors import NotApplied
 from links.memory import MemoryBroker
 from links.sql import Lease
-from links.sql.postgres.lease import PostgresLease
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 import trio
+from links.sql.sqlite.keys import Ring
 
 from links.errors import LeaseLost, LinkRefused
 from links.sql import AdvisoryLock, SqlBroker
-from links.sql.sqlite.keys import Ring
 from settlement import Ack, Policy, Retry
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
 from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order, until

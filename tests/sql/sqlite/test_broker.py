@@ -13,6 +13,7 @@ import trio
 
 from links.errors import ConnectionBroken, LinkRefused, NotConnected
 from links.sql import SqlBroker, Table
+from links.sql.engine.timing import TIMING
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
 from tests.support.sqlite_fixtures import (
@@ -113,7 +114,7 @@ async def connect_and_close(database: Database) -> None:
 async def test_connect_fails_if_the_file_stays_locked(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("links.sql.thread_writer.PATIENCE", 0.2)
+    monkeypatch.setattr(TIMING, "locked_database", 0.2)
     database = Database(tmp_path / "q.db").create()
     with (
         WriteLockHolder(database),

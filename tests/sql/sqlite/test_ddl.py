@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
-from links.sql import SqlBroker, Table
 from links.sql.jobs import Passing
 from links.sql.sqlite.lease import SqliteLease
 from links.sql.sqlite.plans import unserved
 from links.sql.sqlite.schema import read_schema
+
+from links.sql import SqlBroker, Table
 from settlement.sql import AdvisoryLock
 from tests.faults.schedule import sized
 from tests.support.sqlite_fixtures import Database, attached, open_link

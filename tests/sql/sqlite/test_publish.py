@@ -6,10 +6,11 @@ from typing import Any, NoReturn
 import pytest
 import trio
 import trio.testing
+from links.sql.jobs import Insert
 
 from links.errors import ConnectionBroken, LinkBroken, PublishNotAccepted
 from links.sql import Table
-from links.sql.jobs import Insert
+from links.sql.engine.timing import TIMING
 from settlement import DeadLetter, OutgoingMessage, Policy
 from settlement.sql import MoveToTable
 from tests.support.sqlite_fixtures import (
@@ -101,7 +102,7 @@ async def test_publish_fails_if_no_id_is_given_or_generated(tmp_path: Path) -> N
 async def test_publish_is_not_accepted_after_a_lock_timeout(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("links.sql.publisher.PATIENCE", 0.2)
+    monkeypatch.setattr(TIMING, "locked_database", 0.2)
     database = Database(tmp_path / "q.db").create()
     broker = database.broker()
     async with broker.connect():

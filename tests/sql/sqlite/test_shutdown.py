@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from links.sql.sqlite.connection import SqliteConnection
 
 from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease, SqlBroker
-from links.sql.sqlite.connection import SqliteConnection
 from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder, attached, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 

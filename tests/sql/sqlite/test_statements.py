@@ -5,10 +5,10 @@
 from typing import Any
 
 import pytest
+from links.sql.sqlite.times import ENCODERS, LAST, later
 
 from links.sql import Table
 from links.sql.sqlite.statements import SqliteStatements, insert, quote, quote_table
-from links.sql.sqlite.times import ENCODERS, LAST, later
 
 pytestmark = pytest.mark.sqlite
 

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 import trio
-
-from links.errors import LinkRefused
-from links.sql import Table
-from links.sql.sqlite import looked, times
 from links.sql.sqlite.defaults import evaluate
 from links.sql.sqlite.inspect import odd_times
 from links.sql.sqlite.schema import read_schema
 from links.sql.sqlite.times import DEFAULTS, ENCODERS, is_default
+
+from links.errors import LinkRefused
+from links.sql import Table
+from links.sql.sqlite import looked, times
 from tests.support.sqlite_fixtures import TIMES, Database, attached, bodies, open_link, stored, until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 import trio
+from links.sql.sqlite.connection import SqliteConnection
 
 from actors import Subscription, open_runtime
 from links.errors import OperationFailed, PublishNotAccepted, TransactionUsageError
 from links.sql import Lease, transaction
-from links.sql.sqlite.connection import SqliteConnection
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
@@ -237,7 +238,7 @@ async def test_publishing_during_the_handlers_transaction_is_refused(
 async def test_a_lock_timeout_fails_the_transaction_but_keeps_the_claim(
     virtual_clock: VirtualClock, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("links.sql.sqlite.lender.PATIENCE", 0.5)
+    monkeypatch.setattr(TIMING, "locked_database", 0.5)
     async with open_link(database.queue()) as link:
         (received,) = await link.receive(1)
         with (

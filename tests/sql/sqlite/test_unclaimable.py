@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 import trio
-
-from links.abc import Received
 from links.sql.jobs import Claim, Passing
 from links.sql.passed_over import PassedOver
 from links.sql.sqlite.lease import SqliteLease
+
+from links.abc import Received
 from settlement import Delivery
 from tests.support.sqlite_fixtures import Database, Gate, bodies, finish, open_link
 from tests.support.virtual_clock import VirtualClock

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 import trio
+from links.sql.sqlite.connection import SqliteConnection
+from links.sql.sqlite.schema import SqliteSession
+from links.sql.sqlite.watch import SqliteWatch
 
 from links.errors import ConnectionBroken, LinkBroken, NotApplied, OperationFailed, PublishNotAccepted
 from links.sql import SqlBroker
 from links.sql.sqlite import watch as files
-from links.sql.sqlite.connection import SqliteConnection
-from links.sql.sqlite.schema import SqliteSession
-from links.sql.sqlite.watch import SqliteWatch
 from settlement.sql import MoveToTable
 from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for
 

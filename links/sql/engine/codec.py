@@ -1,0 +1,255 @@
+"""Convert between the values in a row and a message. No I/O.
+
+Headers are stored as one JSON object. A value is a string if it is valid UTF-8, and `{"base64": …}` otherwise.
+"""
+
+from __future__ import annotations
+
+import base64
+import datetime as dt
+import json
+import math
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import attrs
+
+from links.abc import Received
+from links.sql.table import Table, fields_of
+from settlement.attempts import attempt, header_count
+from settlement.delivery import NO_HEADERS, Delivery, new_delivery
+from settlement.policy import Policy
+
+R = TypeVar("R")
+
+
+class Token(NamedTuple):
+    """Identifies one claim of a row, by its stored values. A field is None if the table lacks the column."""
+
+    id: Any
+    until: Any
+    attempt: Any
+
+
+@attrs.define(eq=False)
+class ClaimedRow:
+    """A row that a claim returned.
+
+    Attributes:
+        until: The lease expiry. None under a lock, or if a trigger prevented the lease.
+        id: The row's id.
+        attempt: The attempt column after counting this delivery.
+        payload: The payload column or, in row mode, a `dict` of the row before the claim. An exception if unavailable.
+        headers: The headers column.
+        key: The partition key column.
+    """
+
+    until: Any
+    id: Any
+    attempt: Any
+    payload: Any
+    headers: Any
+    key: Any
+
+    @property
+    def token(self) -> Token:
+        """The values that identify this claim."""
+        return Token(self.id, self.until, self.attempt)
+
+
+class BadText(bytes):
+    """Stored text that is not valid UTF-8. It must fail only its own row, not the claim that read it."""
+
+    __slots__ = ()
+
+
+class UnreadableHeaders(ValueError):
+    """A row's headers cannot be parsed, and the link must leave the row in its table instead of delivering it."""
+
+
+def body_of(payload: object) -> bytes:
+    """Convert a payload to bytes. Raises `ValueError` for other types, or the payload itself if it is an exception."""
+    match payload:
+        case bytes():
+            return bytes(payload)
+        case str():
+            return payload.encode("utf-8", "surrogatepass")
+        case Exception():
+            raise payload
+        case _:
+            raise ValueError(f"the payload is {'NULL' if payload is None else 'a number'}, not bytes or text")
+
+
+def name_of(value: object) -> str:
+    """Convert an id or a key to text."""
+    if type(value) is int:
+        return str(value)
+    match value:
+        case str():
+            return value
+        case BadText():
+            return value.decode(errors="backslashreplace")
+        case bytes():
+            return value.hex()
+        case _:
+            return str(value)
+
+
+def _bytes_to_json(value: bytes) -> str | dict[str, str]:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(value).decode()}
+
+
+def dump_headers(headers: Mapping[str, bytes]) -> str:
+    """Encode headers for their column."""
+    return json.dumps({name: _bytes_to_json(value) for name, value in headers.items()})
+
+
+def _bytes_from_json(value: Any) -> bytes:
+    match value:
+        case str():
+            return value.encode()
+        case {"base64": str(text), **rest} if not rest:
+            return base64.b64decode(text, validate=True)
+        case _:
+            return json.dumps(value).encode()
+
+
+def _object(what: str, loaded: object) -> dict[str, Any]:
+    if not isinstance(loaded, dict):
+        raise ValueError(f"{what} must be a JSON object, not {type(loaded).__name__}")
+    return loaded  # pyright: ignore[reportUnknownVariableType] -- JSON keys are strings
+
+
+def load_headers(column: object) -> Mapping[str, bytes]:
+    """Read the headers in a column, given as JSON text or as the value that a driver has parsed from it.
+
+    NULL, an empty text, JSON `null` and `[]` (PHP's empty map) mean no headers. A header value that is not a string is
+    kept as JSON text. Raises `ValueError` if the column holds anything else that is not a JSON object.
+    """
+    if isinstance(column, str | bytes):
+        column = json.loads(column) if column else None
+    if column is None or column == []:
+        return NO_HEADERS
+    return {name: _bytes_from_json(value) for name, value in _object("headers", column).items()}
+
+
+def _to_json(value: object) -> object:
+    """Encode bytes as in a header, times as ISO 8601, and other non-JSON values with `str`."""
+    match value:
+        case bytes():
+            return _bytes_to_json(value)
+        case dt.date() | dt.time():
+            return value.isoformat()
+        case _:
+            return str(value)
+
+
+def _finite(value: Any) -> Any:
+    """Replace NaN and the infinities, which JSON lacks, with strings."""
+    if isinstance(value, float) and not math.isfinite(value):
+        return {math.inf: "Infinity", -math.inf: "-Infinity"}.get(value, "NaN")
+    untyped: Any = value
+    if isinstance(value, list):
+        return [_finite(each) for each in untyped]
+    if isinstance(value, dict):  # a JSON column may hold 1e400, which Python reads as infinity
+        return {name: _finite(each) for name, each in untyped.items()}
+    return untyped
+
+
+def dump_row(row: Mapping[str, Any]) -> bytes:
+    """Encode a row as a JSON object, which is the body of a delivery in row mode."""
+    try:
+        text = json.dumps(row, default=_to_json, allow_nan=False)
+    except ValueError:
+        text = json.dumps(_finite(dict(row)), default=_to_json, allow_nan=False)
+    return text.encode()
+
+
+def load_row(body: bytes) -> dict[str, Any]:
+    """Decode a body in row mode. Raises `ValueError` unless it is a JSON object of scalars."""
+    return {column: _cell(column, value) for column, value in _object("the body", json.loads(body)).items()}
+
+
+def _cell(column: str, value: Any) -> Any:
+    match value:
+        case None | int() | float() | str():
+            return value
+        case {"base64": str()}:
+            return _bytes_from_json(value)
+        case _:
+            raise ValueError(f"the value for column {column!r} must be a JSON scalar, not {type(value).__name__}")
+
+
+def _row_factory(row_class: type[Any]) -> Callable[[Mapping[str, Any]], Any]:
+    """Return a function that builds an instance from a row, ignoring the columns that have no field."""
+    fields = [(name, argument) for name, (argument, _) in fields_of(row_class).items()]
+
+    def arguments(columns: Mapping[str, Any]) -> dict[str, Any]:
+        return {argument: columns[name] for name, argument in fields if name in columns}
+
+    if not hasattr(row_class, "__struct_fields__"):
+        return lambda columns: row_class(**arguments(columns))
+    convert = import_module("msgspec").convert
+    # Not strict, because SQLite has no bool, UUID or datetime.
+    return lambda columns: convert(arguments(columns), row_class, strict=False)
+
+
+class RowReader(Generic[R]):
+    """Turns the rows of one queue into deliveries."""
+
+    def __init__(self, table: Table[R], source: str, policy: Policy) -> None:
+        # A dead letter that is a name gets the row whole. A publisher would get the message without its headers.
+        self._keeps_unreadable = policy.on_undecodable is None and not isinstance(policy.dead_letter, str)
+        self._table, self._source = table, source
+        self._factory = None if table.row is None else _row_factory(table.row)
+
+    def read(self, row: ClaimedRow, expires: float | None, handle: object = None) -> Received[R]:
+        """Build a delivery. Never raises: a malformed row sets `unreadable`, and does not affect other rows."""
+        unreadable: Exception | None = None
+        kept: UnreadableHeaders | None = None
+        headers: Mapping[str, bytes] = NO_HEADERS
+        payload, count, body = row.payload, row.attempt, b""
+        message: Any = body
+        if row.headers is not None:
+            try:
+                headers = load_headers(row.headers)
+            except Exception as error:  # noqa: BLE001 -- reported with the delivery
+                unreadable = error
+                if self._keeps_unreadable:
+                    kept = UnreadableHeaders(
+                        f"its headers cannot be parsed ({error}); the row stays in the table; set its column "
+                        f"{self._table.headers!r} to a JSON object or NULL, or choose Policy(on_undecodable=…)"
+                    )
+        try:
+            if type(payload) is bytes:
+                body = message = payload
+            elif self._table.payload is not None or isinstance(payload, Exception):
+                body = message = body_of(payload)
+            else:
+                message = payload
+                body = dump_row(payload)
+                if self._factory is not None:
+                    message = self._factory(payload)
+        except Exception as error:  # noqa: BLE001 -- reported with the delivery
+            unreadable = error
+        redeliveries: int | None = None
+        if type(count) is int:
+            number = count - 1 if count > 1 else 1
+            redeliveries = number - 1
+        else:
+            number = attempt(header_count(headers), None)
+            if self._table.attempt is not None:
+                unreadable = ValueError(
+                    f"the attempt column must contain an integer, but contains {count!r} after this claim"
+                )
+        key = None if row.key is None else name_of(row.key)
+        delivery: Delivery[R] = new_delivery(
+            body, message, headers, number, redeliveries, self._source, name_of(row.id), key, handle
+        )
+        # The same as `row.token`, at a third of the cost.
+        token = tuple.__new__(Token, (row.id, row.until, count))
+        return Received(delivery, token, expires, False, kept or unreadable)

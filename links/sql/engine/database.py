@@ -1,0 +1,213 @@
+"""The state that a broker's queues, publishers and outboxes share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+import trio
+
+from links.abc import Broker
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.sql.engine.codec import RowReader
+from links.sql.engine.dialect import Dialect, Wake
+from links.sql.engine.executor import Call, Executor, Job, WriterMutex
+from links.sql.engine.handler_tx import self_deadlock
+from links.sql.engine.polling import PollSchedule
+from links.sql.engine.publish import TableWriter
+from links.sql.engine.session import Operation
+from links.sql.engine.statements import QueueSpec
+from links.sql.table import Table
+
+T = TypeVar("T")
+P = TypeVar("P", bound=Operation)
+
+
+class Connections:
+    """A broker's shared connections, from connecting until the first failure that it cannot recover from."""
+
+    def __init__(self, dialect: Dialect, wake: Wake) -> None:
+        self._name = dialect.name
+        shared = WriterMutex() if dialect.single_writer else None
+        self._executors = self.queues, self.publishing = [
+            Executor(
+                dialect.name,
+                partial(dialect.connect, durable=durable),
+                shared or WriterMutex(),
+                reconnects=dialect.reconnects,
+            )
+            for durable in (False, True)
+        ]
+        self.notifier = dialect.notifier(self.publishing, wake)
+        self.count = len(self._executors) + (self.notifier is not None)
+        self._links = 0
+        self._changed = trio.lowlevel.ParkingLot()
+        self._closing = trio.Event()
+        self._failure: ConnectionBroken | None = None
+
+    async def run(self, broker: Broker, close_timeout: float, started: Callable[[], None]) -> None:
+        """Connect, and serve until cancelled. Raises `LinkRefused` or `ConnectionBroken`.
+
+        Cancellation: links release their rows and the connections are closed, within `close_timeout`.
+        """
+        deadline = math.inf
+        try:
+            for executor in self._executors:
+                await executor.open()
+            if self.notifier is not None and broker.lives == 0:  # after a restart, consumers need not wait for it
+                await self.notifier.open()
+            async with trio.open_nursery() as nursery:
+                for executor in self._executors:
+                    nursery.start_soon(self._serve, executor)
+                if self.notifier is not None:
+                    nursery.start_soon(self.notifier.run)
+                try:
+                    with broker.up():
+                        started()
+                        while not (self.queues.error or self.publishing.error):
+                            await self._changed.park()
+                finally:
+                    deadline = trio.current_time() + close_timeout
+                    self._failure = self.queues.error or self.publishing.error
+                    self._closing.set()
+                    await self._drain(deadline, close_timeout)  # noqa: ASYNC102 -- shielded, with a deadline
+                    nursery.cancel_scope.cancel()  # the executors are shielded, and stop by themselves
+        finally:
+            with trio.move_on_at(min(deadline, trio.current_time() + close_timeout), shield=True):
+                async with trio.open_nursery() as nursery:
+                    for executor in self._executors:
+                        nursery.start_soon(executor.aclose)
+        if self._failure is not None:
+            raise ConnectionBroken(str(self._failure)) from self._failure.__cause__
+
+    async def _serve(self, executor: Executor) -> None:
+        try:
+            await executor.run()
+        finally:
+            self._changed.unpark_all()
+
+    async def _drain(self, deadline: float, close_timeout: float) -> None:
+        """Let the links close and the jobs end. Keep a tenth of the time for interrupting what is still running."""
+        try:
+            with trio.move_on_at(deadline - close_timeout / 10, shield=True):
+                while self._links and self.queues.error is None:
+                    await self._changed.park()
+                for executor in self._executors:
+                    executor.close()
+                while not (self.queues.error and self.publishing.error):
+                    await self._changed.park()
+        finally:
+            for executor in self._executors:
+                executor.abort(deadline)
+
+    async def until_broken(self, subscription: str) -> NoReturn:
+        """Wait until links must close, and raise `ConnectionBroken` with the reason. Cancellation: no effect."""
+        await self._closing.wait()
+        why = self._failure or ConnectionBroken(f"{self._name} was closed")
+        raise ConnectionBroken(f"{subscription!r}: {why}") from why.__cause__
+
+    @contextmanager
+    def in_use(self) -> Generator[None, None, None]:
+        """Make closing wait for a link."""
+        self._links += 1
+        try:
+            yield
+        finally:
+            self._links -= 1
+            self._changed.unpark_all()
+
+
+class LinkContext(NamedTuple):
+    """What a link needs, whatever its claim strategy. `limit` is the most deliveries that it may have in flight."""
+
+    spec: QueueSpec
+    connections: Connections
+    schedule: PollSchedule
+    wake: Wake
+    reader: RowReader[Any]
+    close_timeout: float
+    limit: int
+
+
+class Database:
+    """Outlives the broker's `Connections`, and knows which subscription consumes which queue."""
+
+    connections: Connections
+
+    def __init__(self, broker: Broker, dialect: Dialect) -> None:
+        self.broker, self.dialect = broker, dialect
+        self._attached: dict[tuple[str, str | None], tuple[str, PollSchedule]] = {}
+        self._writers: dict[Table[Any], TableWriter] = {}
+
+    async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
+        """See `Connections.run`."""
+        self.connections = Connections(self.dialect, self.wake)
+        self._writers.clear()  # the database may have been replaced
+        await self.connections.run(self.broker, close_timeout, started)
+
+    def writer(self, table: Table[Any]) -> TableWriter:
+        """Return the writer of a table."""
+        if (writer := self._writers.get(table)) is None:
+            writer = self._writers[table] = TableWriter(self.dialect.catalog, self.dialect.inserter, table)
+        return writer
+
+    async def execute(self, operation: P, on_done: Callable[[Job[P]], None] | None = None) -> Job[P]:
+        """Run an operation on the publishing connection, waiting while the broker restarts. Raises `NotConnected`.
+
+        Cancellation: an operation that has started continues in the background.
+        """
+        while True:  # until the broker's restart policy gives up
+            await self.broker.until_up()
+            job = Job(operation, on_done)
+            if error := self_deadlock(self.dialect):
+                job.finish(error)
+                return job
+            await self.connections.publishing.execute(job)
+            if not isinstance(job.error, ConnectionBroken) or (job.uncertain and not operation.resume()):
+                return job
+
+    async def call(self, function: Callable[[Any], Awaitable[T]], doing: str, *, idempotent: bool = True) -> T:
+        """Like `execute`, but return the function's result or raise a `LinkError` that starts with `doing`."""
+        job = await self.execute(Call(function, idempotent=idempotent))
+        if job.uncertain and not idempotent:
+            raise LinkBroken(f"{doing}: {job.error}; the write may or may not have been committed") from job.error
+        job.check(doing)
+        return job.operation.result
+
+    @contextmanager
+    def attached(self, spec: QueueSpec, schedule: PollSchedule) -> Generator[None, None, None]:
+        """Register a queue's consumer for the block. Raises `LinkRefused` if this broker already has one."""
+        name, group = self.dialect.canonical(spec.table.name), spec.group
+        for other, _ in self._consumers(name, group):
+            queue = f"table {spec.table.name!r}" if group is None else f"group {group!r} of table {spec.table.name!r}"
+            raise LinkRefused(
+                f"subscription {spec.subscription!r}: {queue} is already consumed on this broker by subscription "
+                f"{other!r}; raise that subscription's concurrency, or use a second SqlBroker"
+            )
+        self._attached[name, group] = (spec.subscription, schedule)
+        try:
+            if self.connections.notifier is not None:
+                self.connections.notifier.listen(name, spec.subscription)
+            with self.connections.in_use():
+                yield
+        finally:
+            del self._attached[name, group]
+
+    def _consumers(self, name: str, group: str | None) -> list[tuple[str, PollSchedule]]:
+        if consumer := self._attached.get((name, group)) or self._attached.get((name, None)):
+            return [consumer]
+        return [each for (table, _), each in self._attached.items() if table == name] if group is None else []
+
+    def wake(self, table: str, group: str | None) -> None:
+        """See `Wake`."""
+        for _, schedule in self._consumers(self.dialect.canonical(table), group):
+            schedule.wake()
+
+    def published(self, table: str, group: str | None) -> None:
+        """Announce new rows, to this process and to others."""
+        self.wake(table, group)
+        if self.connections.notifier is not None:
+            self.connections.notifier.notify(self.dialect.canonical(table), group)

@@ -1,0 +1,387 @@
+"""The lease strategy: claim, settle, extend and release rows.
+
+A lease is identified by its `Token`. Nothing waits for a row that another transaction has locked: the store reports it
+as unaffected, and the engine checks whether the lease is still held. If a statement for several rows fails, each row is
+tried alone, so one bad row affects no other.
+
+Operations record their progress, and resume on a new connection. A settlement that then finds its token gone may have
+been applied by the old connection, so its result is unknown rather than lost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from links.abc import Received
+from links.errors import LeaseLost, LinkError, SettlementUnknown
+from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.custom import custom_claim, move_or_custom, run_for_row
+from links.sql.engine.session import Failure, NoRowsAffected, Operation, Session, StatementFailed
+from links.sql.engine.statements import Statements
+from links.sql.engine.tables import ClaimFilter, PreparedQueue, retrying
+from links.sql.engine.timing import TIMING
+from settlement.sql import Custom, Delay, MoveToTable, PutBack, SettlementAction, lease_of
+
+N = TypeVar("N", bound=Session)
+Q = TypeVar("Q", bound=Statements[Any])
+Deliveries: TypeAlias = list[Received[Any]]
+
+LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed by another connection"
+RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivered"
+_UNBATCHED: Final = (MoveToTable, Custom)
+
+
+class RowLocked(NoRowsAffected):
+    """A write skipped a row whose lease is still held."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the settlement affected no rows although the lease is still held: another transaction has locked the row, "
+            "or a trigger suppressed the statement"
+        )
+
+
+class LeaseStore(ABC, Generic[N, Q]):
+    """A dialect's lease primitives for one queue.
+
+    Each call is atomic, and joins the session's transaction if one is open. Results refer to tokens by list index.
+    """
+
+    def __init__(self, queue: PreparedQueue[Q]) -> None:
+        self.queue, self.duration = queue, lease_of(queue.spec.strategy)
+
+    @abstractmethod
+    async def claim(self, session: N, limit: int, skip: ClaimFilter, only: Any = None) -> list[ClaimedRow] | None:
+        """Lease up to `limit` rows in queue order, or `only` the row with that id.
+
+        A row whose lease a trigger prevented is returned with `until=None`. Returns None if another claim holds the
+        guard of the FIFO group.
+        """
+
+    async def candidates(self, session: N, limit: int, skip: ClaimFilter) -> list[Any]:
+        """Return the ids of the rows that `claim` would lease."""
+        parameters = {"group": self.queue.group, "limit": limit, "skip": skip.ids()}
+        return [row_id for (row_id,) in (await session.execute(self.queue.statements.candidates, parameters)).rows]
+
+    @abstractmethod
+    async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
+        """Apply single-statement actions that are equal or all delays. Returns the rows that were changed."""
+
+    async def settle_and_claim(
+        self,
+        session: N,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        skip: ClaimFilter,
+    ) -> tuple[Collection[int], list[ClaimedRow] | None]:
+        """Settle, and optionally claim as many rows in the same round trips. None means that no claim was made."""
+        return await self.settle(session, actions, tokens), None
+
+    @abstractmethod
+    async def extend(self, session: N, tokens: Sequence[Token]) -> dict[int, Token]:
+        """Renew leases, and return the new tokens. Skip expired FIFO leases, whose group may have moved on."""
+
+    @abstractmethod
+    async def refund(self, session: N, tokens: Sequence[Token]) -> Collection[int]:
+        """Release leases and restore their attempts. Returns the rows that were changed."""
+
+    @abstractmethod
+    async def lock(self, session: N, tokens: Sequence[Token]) -> Collection[int]:
+        """In the open transaction, lock the rows that still have these tokens and that nobody else has locked."""
+
+    @abstractmethod
+    async def expiry(self, session: N) -> Any:
+        """Return the `:until` for a custom statement in the open transaction."""
+
+    async def stored(self, session: N, ids: Sequence[Any]) -> dict[Token, bool]:
+        """Read the current tokens of these rows without locking, each with whether its lease is unexpired."""
+        result = await session.execute(self.queue.statements.read_leases, {"ids": ids})
+        return {Token(row_id, until, attempt): bool(live) for row_id, until, attempt, live in result.rows}
+
+    async def held(self, session: N, tokens: Sequence[Token]) -> list[int]:
+        """Return the rows that still have these tokens. An expired FIFO lease does not count."""
+        stored, fifo = await self.stored(session, [token.id for token in tokens]), self.queue.table.fifo
+        return [index for index, token in enumerate(tokens) if token in stored and (stored[token] or not fifo)]
+
+
+async def _apply(
+    session: Session, store: LeaseStore[Any, Any], actions: Sequence[SettlementAction], tokens: Sequence[Token]
+) -> Collection[int]:
+    """Apply one batch of actions, and return the rows that were changed."""
+    if not isinstance(action := actions[0], _UNBATCHED):
+        return await store.settle(session, actions, tokens)
+    async with session.atomic():
+        if locked := await store.lock(session, tokens):
+            await move_or_custom(session, store.queue, tokens[0], action)
+    return locked
+
+
+async def settle_in_transaction(
+    store: LeaseStore[Any, Any], token: Token, action: SettlementAction, session: Session
+) -> None:
+    """Apply an action in a handler's transaction. Raises `LeaseLost` if the token is gone."""
+    if store.queue.catalog.cheap_fingerprint:
+        await store.queue.refresh(session)
+    for pause in (0.0, *TIMING.locked_row):
+        if pause:
+            await session.sleep(pause)
+        if await _apply(session, store, [action], [token]):
+            return
+        if not await store.held(session, [token]):
+            raise LeaseLost(LEASE_LOST)
+    raise RowLocked
+
+
+class Claim(Operation):
+    """Lease up to `limit` rows. A row that cannot be leased is recorded in `skip`, and the claim continues past it."""
+
+    def __init__(self, store: LeaseStore[Any, Any], limit: int, skip: ClaimFilter) -> None:
+        self._store, self.limit, self.skip = store, limit, skip
+        self.rows: list[ClaimedRow] = []
+        """The rows leased so far. They are valid even if the operation fails later."""
+
+    def reset(self) -> None:
+        self.rows = []
+
+    async def run(self, session: Session) -> None:
+        queue = self._store.queue
+        await queue.refresh(session)
+        await retrying(
+            session, partial(self._custom if "claim" in queue.spec.custom else self._built_in, session), queue
+        )
+        if self.skip.complete:
+            await queue.check_data(session)
+
+    async def _custom(self, session: Session) -> None:
+        async with session.atomic():
+            until = await self._store.expiry(session)
+            rows = await custom_claim(session, self._store.queue, self.limit, self.skip, until)
+        self.rows = rows
+
+    async def _built_in(self, session: Session) -> None:
+        skip, singly = self.skip, False
+        skip.complete = False
+        while (wanted := self.limit - len(self.rows)) and not skip.complete and not skip.exhausted:
+            if singly:
+                candidates = await self._store.candidates(session, wanted, self._filter())
+                before = len(self.rows) + len(skip.failed)
+                for row_id in candidates[: skip.MAX_FAILURES - len(skip.failed)]:
+                    with skip.isolating(row_id):
+                        await self._lease(session, 1, row_id)
+                skip.complete = len(candidates) < wanted and not skip.exhausted
+                if len(self.rows) + len(skip.failed) == before:  # other transactions have locked them all
+                    return
+                continue
+            try:
+                skip.complete = await self._lease(session, wanted) < wanted
+                continue
+            except StatementFailed as error:
+                if not error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED):
+                    raise
+            await self._store.queue.reload(session)  # the cause may be the schema or a cached plan instead of a row
+            singly = True
+
+    def _filter(self) -> ClaimFilter:
+        """Also skip the rows leased so far, in case their leases have already expired."""
+        if not self.rows:
+            return self.skip
+        return ClaimFilter(self.skip.held, {*self.skip.skipped, *self.skip.failed, *(row.id for row in self.rows)})
+
+    async def _lease(self, session: Session, limit: int, only: Any = None) -> int:
+        """Run one claim statement, and return how many rows it found."""
+        for pause in (0.0, *TIMING.fifo_guard):
+            if pause:
+                await session.sleep(pause)
+            if (found := await self._store.claim(session, limit, self._filter(), only)) is not None:
+                self.add(found)
+                return len(found)
+        return 0
+
+    def add(self, found: Sequence[ClaimedRow]) -> None:
+        """Record the result of `LeaseStore.claim`."""
+        for row in found:
+            if row.until is None:
+                self.skip.failed[row.id] = NoRowsAffected("a trigger suppressed or changed the update of locked_until")
+            else:
+                self.rows.append(row)
+
+
+class _RowOperation(Operation):
+    """Writes to leased rows, in batches. A delivery without an entry in `results` has not been written."""
+
+    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
+        self._store, self.deliveries = store, deliveries
+        self.results: dict[Received[Any], Exception | None] = {}
+        """None for success, `LeaseLost` or `SettlementUnknown` if the token is gone, or else why the write failed."""
+        self._writing: Deliveries = []
+        self._uncertain: set[Received[Any]] = set()
+        """Deliveries whose write may have been applied by a connection that was then lost."""
+
+    def reset(self) -> None:
+        self.results = {}
+
+    def resume(self) -> bool:
+        self._uncertain.update(self._writing)
+        return True
+
+    def _batch_key(self, received: Received[Any]) -> Hashable:
+        """Return a value that is equal for deliveries that one statement can write."""
+        return None
+
+    @abstractmethod
+    async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
+        """Write one batch atomically, and return the indexes of the rows that were changed."""
+
+    async def run(self, session: Session) -> None:
+        batches: dict[Hashable, Deliveries] = {}
+        for received in self.deliveries:
+            if received not in self.results:
+                batches.setdefault(self._batch_key(received), []).append(received)
+        if self._store.queue.catalog.cheap_fingerprint:
+            await self._store.queue.refresh(session)
+        for batch in batches.values():
+            await self._complete(session, batch)
+
+    async def _complete(self, session: Session, batch: Deliveries) -> None:
+        """Give each delivery of a batch a result."""
+        try:
+            for pause in (0.0, *TIMING.locked_row):
+                if pause:
+                    await session.sleep(pause)
+                self._writing = batch
+                changed = await retrying(session, partial(self._write, session, batch), self._store.queue)
+                if not (batch := await self._record(session, batch, changed)):
+                    return
+            failure: StatementFailed = RowLocked()
+        except StatementFailed as error:
+            failure = error
+        batch = [received for received in batch if received not in self.results]
+        if len(batch) == 1 or isinstance(failure, RowLocked) or Failure.CONFLICT in failure.failure:
+            self.results.update(dict.fromkeys(batch, failure))
+        else:
+            for received in batch:
+                await self._complete(session, [received])
+
+    async def _record(self, session: Session, batch: Deliveries, changed: Collection[int]) -> Deliveries:
+        """Record what a write achieved, and return the deliveries that it skipped although they are still held."""
+        self._writing = []
+        if len(changed) == len(batch):
+            self.results.update(dict.fromkeys(batch))
+            return []
+        self.results.update(dict.fromkeys(batch[index] for index in changed))
+        missed = [received for received in batch if received not in self.results]
+        held = [missed[index] for index in await self._store.held(session, [each.token for each in missed])]
+        for received in set(missed).difference(held):
+            unknown = SettlementUnknown(f"connection lost during settlement; {RESULT_UNKNOWN}")
+            self.results[received] = unknown if received in self._uncertain else LeaseLost(LEASE_LOST)
+        return held
+
+
+class Settle(_RowOperation):
+    """Apply settlement actions, then optionally claim one row for each delivery that has ended."""
+
+    def __init__(
+        self, store: LeaseStore[Any, Any], actions: Mapping[Received[Any], SettlementAction], claim: Claim | None
+    ) -> None:
+        super().__init__(store, [*actions])
+        self.actions, self.claim = actions, claim
+        self.claimed = False
+        """Whether the claim has completed. It may have leased more rows than its final `limit`."""
+
+    def reset(self) -> None:
+        super().reset()
+        self.claimed = False
+        if self.claim is not None:
+            self.claim.reset()
+
+    def _batch_key(self, received: Received[Any]) -> Hashable:
+        action = self.actions[received]
+        return received if isinstance(action, _UNBATCHED) else Delay if isinstance(action, Delay) else action
+
+    async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
+        return await _apply(
+            session, self._store, [self.actions[each] for each in batch], [each.token for each in batch]
+        )
+
+    async def run(self, session: Session) -> None:
+        claim = self.claim
+        if claim is not None and not (self.claimed or self.results or self._uncertain):
+            await self._settle_and_claim(session, claim)
+        if len(self.results) < len(self.deliveries):
+            await super().run(session)
+        if claim is None:
+            return
+        failures = filter(None, self.results.values())
+        claim.limit = len(self.results) - sum(isinstance(failure, StatementFailed) for failure in failures)
+        if claim.limit and not self.claimed:
+            with contextlib.suppress(StatementFailed, LinkError):  # the link's next claim reports it
+                await claim.run(session)
+                self.claimed = True
+
+    async def _settle_and_claim(self, session: Session, claim: Claim) -> None:
+        """Try the fast path for a single batch. If it fails, nothing was written."""
+        batch, actions, queue = self.deliveries, [*self.actions.values()], self._store.queue
+        uniform = actions.count(actions[0]) == len(actions) or all(isinstance(each, Delay) for each in actions)
+        if not uniform or isinstance(actions[0], _UNBATCHED) or "claim" in queue.spec.custom:
+            return
+        try:
+            await queue.refresh(session)
+            self._writing = batch
+            tokens = [received.token for received in batch]
+            changed, found = await self._store.settle_and_claim(session, actions, tokens, claim.skip)
+            if found is not None:
+                claim.add(found)
+                self.claimed, claim.skip.complete = True, len(found) < len(batch)
+            await self._record(session, batch, changed)
+        except (StatementFailed, LinkError):
+            self._writing = []
+
+
+class Extend(_RowOperation):
+    """Renew leases. `tokens` has the new token of each delivery whose result is None."""
+
+    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
+        super().__init__(store, deliveries)
+        self.tokens: dict[Received[Any], Token] = {}
+
+    async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
+        store = self._store
+        tokens: list[Token] = [received.token for received in batch]
+        renewed = await (self._custom if "extend" in store.queue.spec.custom else store.extend)(session, tokens)
+        if self._uncertain and len(renewed) < len(batch) and store.queue.table.attempt:
+            # The lost connection may have renewed them. A live lease with the same attempt can only be ours.
+            stored = await store.stored(session, [token.id for token in tokens])
+            live = {(token.id, token.attempt): token for token, unexpired in stored.items() if unexpired}
+            for index, old in enumerate(tokens):
+                if (current := live.get((old.id, old.attempt), old)) != old:
+                    renewed.setdefault(index, current)
+        self.tokens.update((batch[index], token) for index, token in renewed.items())
+        return renewed
+
+    async def _custom(self, session: Session, tokens: Sequence[Token]) -> dict[int, Token]:
+        store, queue = self._store, self._store.queue
+        async with session.atomic():
+            until = await store.expiry(session)
+            renewed = {index: tokens[index]._replace(until=until) for index in await store.lock(session, tokens)}
+            for index in sorted(renewed):
+                await run_for_row(session, queue, queue.spec.custom["extend"], tokens[index], until=until)
+            if len(await store.held(session, [*renewed.values()])) < len(renewed):
+                raise NoRowsAffected("the custom 'extend' statement did not set locked_until to :until")
+        return renewed
+
+
+class Release(_RowOperation):
+    """End leases without a settlement. The attempt stays counted only if a handler was called."""
+
+    def _batch_key(self, received: Received[Any]) -> Hashable:
+        return received.started
+
+    async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
+        tokens = [received.token for received in batch]
+        if batch[0].started:
+            return await self._store.settle(session, [PutBack(count=False)] * len(batch), tokens)
+        return await self._store.refund(session, tokens)

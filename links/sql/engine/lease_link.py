@@ -1,0 +1,499 @@
+"""The link for the lease strategy.
+
+Every operation is a job of the broker's executor. A callback records each job's result even if nobody waits for it any
+more, so a cancellation leaves no row behind. While the queue is full, a settlement also claims the next rows, which the
+link keeps until `receive` asks for them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NoReturn, TypeVar, cast
+
+import trio
+
+from links.abc import Link, Received, Settlement, Verdict
+from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFailed, SettlementUnknown
+from links.sql.engine.database import LinkContext
+from links.sql.engine.executor import Job
+from links.sql.engine.handler_tx import (
+    ClaimHandle,
+    HandlerTransaction,
+    TransactionPool,
+    block_already_open,
+    handle_of,
+    not_in_flight,
+    run_callbacks,
+)
+from links.sql.engine.lease import Claim, Extend, LeaseStore, Release, RowLocked, Settle, settle_in_transaction
+from links.sql.engine.polling import SettleDeadline, SkippedRows
+from links.sql.engine.session import Operation, StatementFailed, caused_by
+from links.sql.engine.tables import ClaimFilter
+from links.sql.engine.timing import backoff
+from settlement.delivery import Delivery
+from settlement.ledger import FinalStatus
+from settlement.sql import Finish, SettlementAction
+
+R = TypeVar("R")
+P = TypeVar("P", bound=Operation)
+
+_MIN_CLOSE_TIMEOUT: Final = 0.01
+"""With less, a running settlement could never report its result."""
+
+
+class LeasedRows:
+    """The rows that a link has leased."""
+
+    def __init__(self, duration: float) -> None:
+        self._duration = duration
+        self.held: dict[Any, Received[Any]] = {}
+        """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
+        self.abandoned: dict[Received[Any], None] = {}
+        """Rows that nobody works on and that have not been released yet."""
+        self.settling: set[Received[Any]] = set()
+        self.extending: set[Received[Any]] = set()
+        self.extended = trio.Event()
+        """Set and replaced whenever an extension ends."""
+
+    def __contains__(self, received: Received[Any]) -> bool:
+        return self.held.get(received.token.id) is received
+
+    def abandon(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Note that nobody works on these any more."""
+        long_ago = trio.current_time() - self._duration
+        self.abandoned = {each: None for each in self.abandoned if (each.expires or math.inf) >= long_ago}
+        for received in deliveries:
+            self.remove(received)
+            self.abandoned[received] = None
+
+    def remove(self, received: Received[Any]) -> None:
+        """Note that a lease has ended. A later claim of the same row is not affected."""
+        if self.held.get(row_id := received.token.id) is received:
+            del self.held[row_id]
+        else:
+            self.abandoned.pop(received, None)
+
+    async def until_extended(self, deliveries: Collection[Received[Any]]) -> None:
+        """Wait until none of these has a token that is about to change. Cancellation: no effect."""
+        while not self.extending.isdisjoint(deliveries):
+            await self.extended.wait()
+
+
+class LeaseTransactions:
+    """The `TransactionOwner` of a lease link."""
+
+    def __init__(self, pool: TransactionPool, store: LeaseStore[Any, Any], rows: LeasedRows) -> None:
+        self._pool, self._store, self._rows = pool, store, rows
+        self.active: dict[ClaimHandle, HandlerTransaction] = {}
+        self._in_block: dict[ClaimHandle, HandlerTransaction] = {}
+
+    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
+        received = self._rows.held.get(handle.row_id)
+        if received is None or handle_of(received.delivery) is not handle or received in self._rows.settling:
+            raise not_in_flight(delivery)
+        if handle in self._in_block:
+            raise block_already_open(delivery)
+        current = self._in_block[handle] = self.active.setdefault(handle, HandlerTransaction(self._pool))
+        try:
+            if self._pool.dialect.single_writer:  # the settlement would wait for an extension that waits for our lock
+                await self._rows.until_extended([received])
+            connection = await current.enter()
+            if self.active.get(handle) is not current:
+                raise not_in_flight(delivery)
+        except BaseException:
+            if self.active.get(handle) is not current:  # settled or forgotten meanwhile
+                current.abort()
+            elif not current.is_open:
+                del self.active[handle]
+            self.exit_block(handle)
+            raise
+        return connection
+
+    def exit_block(self, handle: ClaimHandle) -> None:
+        if (current := self._in_block.pop(handle, None)) is not None:
+            current.exit()
+            if self.active.get(handle) is not current:
+                current.abort()
+
+    def needs_extension(self, received: Received[Any]) -> bool:
+        """Return False if the handler's transaction locks the database, so that nobody else can claim the row."""
+        current = self.active.get(handle_of(received.delivery)) if self._pool.dialect.single_writer else None
+        if current is not None and current.is_open:
+            received.expires = trio.current_time() + self._store.duration
+        return current is None
+
+    async def end(self, settlements: Sequence[Settlement], close_timeout: float) -> dict[Received[Any], Verdict]:
+        """Commit the transactions that were acked, and roll back the others.
+
+        Returns the verdicts of the deliveries that need no further settlement. Cancellation: shielded for
+        `close_timeout`.
+        """
+        ending = {each: found for each in settlements if (found := self.active.get(handle_of(each.received.delivery)))}
+        acked = {each for each, current in ending.items() if each.plan.line is FinalStatus.ACKED and current.is_open}
+        verdicts: dict[Settlement, Verdict] = {}
+
+        async def end(each: Settlement, current: HandlerTransaction) -> None:
+            ack = partial(settle_in_transaction, self._store, each.received.token, cast("Any", each.plan.verb))
+            verdicts[each] = await (current.commit(ack) if each in acked else current.rollback())
+
+        with trio.move_on_after(close_timeout, shield=True):
+            async with trio.open_nursery() as nursery:
+                for each, current in ending.items():
+                    self.exit_block(handle_of(each.received.delivery))
+                    nursery.start_soon(end, each, current)
+        late = (
+            "the handler transaction did not reach COMMIT within the close timeout; "
+            "the handler's writes were rolled back"
+        )
+        for each, current in ending.items():
+            if each not in verdicts:
+                verdicts[each] = current.abort() or (LeaseLost(late) if each in acked else None)
+            if isinstance(verdicts[each], NotApplied):
+                continue
+            self.active.pop(handle_of(each.received.delivery), None)
+            if verdicts[each] is not None:  # the lease may still be ours
+                self._rows.abandon([each.received])
+            elif each in acked:
+                self._rows.remove(each.received)
+        return {each.received: verdict for each, verdict in verdicts.items() if each in acked or verdict is not None}
+
+    def discard(self, received: Received[Any]) -> None:
+        """Abort a delivery's transaction, as soon as its handler has left the block."""
+        handle = handle_of(received.delivery)
+        if (current := self.active.pop(handle, None)) is not None and handle not in self._in_block:
+            current.abort()
+
+    def close(self) -> None:
+        """Abort all transactions."""
+        for current in {*self.active.values(), *self._in_block.values()}:
+            current.abort()
+        self.active.clear()
+        self._in_block.clear()
+        self._pool.close()
+
+
+class LeaseLink(Link[R]):
+    """Consumes a queue with leases, until the broker's connections end."""
+
+    spreads = True
+
+    def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], pool: TransactionPool) -> None:
+        self._context, self._store = context, store
+        self._executor, self._schedule = context.connections.queues, context.schedule
+        self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
+        self._rows = LeasedRows(store.duration)
+        self._transactions = LeaseTransactions(pool, store, self._rows)
+        # `degraded` is assigned after construction.
+        self._skipped = SkippedRows(context.spec, context.schedule, lambda *problem: self.degraded(*problem))  # noqa: PLW0108
+        self._ahead: deque[Received[R]] = deque()
+        self._jobs: set[Job[Any]] = set()
+        self._unwanted: set[Job[Any]] = set()
+        """The jobs whose callers have stopped waiting."""
+        self._extension_degraded = True
+        """True at first, because the previous link may have reported a problem."""
+        self._backlog = self._stopped = False
+
+    def _job(self, operation: P, on_done: Callable[[Job[P]], None], timeout: float | None = None) -> Job[P]:
+        def done(job: Job[P]) -> None:
+            self._jobs.discard(job)
+            on_done(job)
+            self._unwanted.discard(job)
+
+        self._jobs.add(job := Job(operation, done, timeout))
+        return job
+
+    async def until_broken(self) -> NoReturn:
+        await self._context.connections.until_broken(self._name)
+
+    # --- claiming
+
+    async def receive(self, limit: int) -> Sequence[Received[R]]:
+        """Return rows that were claimed ahead, or poll until there are some.
+
+        Cancellation: the rows of a running claim are released with their attempts restored. That is shielded for one
+        close timeout.
+        """
+        while True:
+            if self._ahead:
+                await trio.lowlevel.checkpoint_if_cancelled()
+                if fresh := self._take_ahead(limit):
+                    return fresh
+            if self._stopped:
+                await trio.sleep_forever()
+            await self._schedule.until_due()
+            if not self._ahead and not self._stopped and (claimed := await self._claim(limit)):
+                return claimed
+
+    def _take_ahead(self, limit: int) -> list[Received[R]]:
+        """Release rows with less than three quarters of their lease, which the keeper might not renew in time."""
+        fresh: list[Received[R]] = []
+        stale: list[Received[R]] = []
+        threshold = trio.current_time() + self._store.duration * 3 / 4
+        while self._ahead and len(fresh) < limit:
+            received = self._ahead.popleft()
+            (fresh if (received.expires or 0.0) > threshold else stale).append(received)
+        self._release(stale)
+        return fresh
+
+    def _new_claim(self, limit: int) -> Claim:
+        self._schedule.polling()
+        return Claim(self._store, limit, ClaimFilter(self._rows.held, self._skipped.current()))
+
+    async def _claim(self, limit: int) -> list[Received[R]]:
+        claimed: list[Received[R]] = []
+
+        def on_done(job: Job[Claim]) -> None:
+            claimed.extend(self._on_claimed(job, job.operation, succeeded=job.error is None))
+            if job in self._unwanted:
+                self._release(claimed)
+
+        job = self._job(self._new_claim(limit), on_done)
+        try:
+            await self._executor.execute(job)
+        except trio.Cancelled:
+            self._release(claimed)
+            self._unwanted.update(self._jobs & {job})
+            with trio.move_on_after(self._close_timeout, shield=True):
+                await job.done.wait()
+                for release in [each for each in self._jobs if isinstance(each.operation, Release)]:
+                    await release.done.wait()
+            raise
+        if self._stopped:
+            self._release(claimed)
+            return []
+        if not claimed:
+            job.check(f"claiming rows for {self._name!r}")
+        return claimed
+
+    def _on_claimed(self, job: Job[Any], claim: Claim, *, succeeded: bool) -> list[Received[R]]:
+        """Start holding the rows of a claim, and return those to deliver."""
+        expires = (job.started_at or 0.0) + self._store.duration
+        read, owner = self._context.reader.read, self._transactions
+        rows = () if isinstance(job.error, ConnectionBroken) else claim.rows
+        found = {row.id: read(row, expires, ClaimHandle(owner, row.id)) for row in rows}
+        self._rows.held.update(found)
+        self._backlog = succeeded and len(rows) >= claim.limit
+        unreadable = self._skipped.update(claim.skip, found.values(), succeeded=succeeded)
+        for received in unreadable:
+            del found[received.token.id]
+            # If the next claim would take the row again, let its lease expire instead.
+            if received.token.id not in self._skipped or "claim" in self._context.spec.custom:
+                self._rows.remove(received)
+        claimed = [*found.values()]
+        if unreadable or len(claimed) > claim.limit:  # a delivery whose settlement failed keeps its slot
+            self._release([each for each in unreadable if each in self._rows] + claimed[claim.limit :])
+        if self._backlog or not succeeded:
+            self._schedule.wake()
+        return claimed[: claim.limit]
+
+    def stop(self) -> None:
+        """Claim no more, and release the rows that were claimed ahead."""
+        self._stopped = True
+        for job in [*self._jobs]:
+            if isinstance(job.operation, Claim):
+                self._executor.withdraw(job)
+            elif isinstance(job.operation, Settle) and job.started_at is None:
+                job.operation.claim = None
+        self._release([*self._ahead])
+        self._ahead.clear()
+
+    # --- settling
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        """Apply settlements. One that fails affects no other, and its row stays held for another attempt.
+
+        Cancellation: shielded within a `SettleDeadline`, so that the verdicts are true.
+        """
+        rows = self._rows
+        actions: dict[Received[Any], Any] = {each.received: each.plan.verb for each in settlements}
+        deadline = SettleDeadline(
+            self._close_timeout, min([each.expires or math.inf for each in actions], default=math.inf)
+        )
+        rows.settling.update(actions)
+        try:
+            while not rows.extending.isdisjoint(actions):
+                if not await deadline.wait(rows.extended):
+                    why = f"a lease extension was still running after {deadline.waited:.1f} s"
+                    return [NotApplied(f"settlement for {self._name!r}: {why}") for _ in settlements]
+            ended = await self._transactions.end(settlements, self._close_timeout) if self._transactions.active else {}
+            if remaining := {each: actions[each] for each in actions if each not in ended} if ended else actions:
+                ended |= await self._apply(remaining, deadline)
+            verdicts = [ended[each.received] for each in settlements]
+            await run_callbacks(settlements, verdicts, deadline, self._name)
+            return verdicts
+        finally:
+            rows.settling.difference_update(actions)
+
+    async def _apply(
+        self, actions: Mapping[Received[Any], SettlementAction], deadline: SettleDeadline
+    ) -> dict[Received[Any], Verdict]:
+        claim = self._new_claim(len(actions)) if self._backlog and not self._stopped else None
+        job = self._job(Settle(self._store, actions, claim), self._on_settled, deadline.duration)
+        self._executor.submit(job)
+        if not await deadline.wait(job.done):
+            job.deadline = trio.current_time()  # the running attempt is the last
+            self._executor.withdraw(job)
+            with trio.move_on_after(deadline.grace, shield=True):
+                await job.done.wait()
+        if not job.done.is_set():
+            self._unwanted.add(job)
+            return {each: deadline.expired(f"settlement for {self._name!r}") for each in actions}
+        if isinstance(job.error, ConnectionBroken):
+            job.check(f"settlement for {self._name!r}")
+        results = job.operation.results
+        return {
+            each: None if (failure := results.get(each, job.error)) is None else self._verdict(each, action, failure)
+            for each, action in actions.items()
+        }
+
+    def _verdict(self, received: Received[Any], action: SettlementAction, failure: Exception) -> Verdict:
+        delivery, table = received.delivery, self._context.spec.table
+        message = (
+            f"{type(action).__name__} of row {delivery.id} of {delivery.source!r}, table {table.name!r}: {failure}"
+        )
+        if isinstance(failure, LeaseLost | SettlementUnknown):
+            return type(failure)(message)
+        return caused_by(NotApplied(message), failure)
+
+    def _on_settled(self, job: Job[Settle]) -> None:
+        settle, context = job.operation, self._context
+        for received, action in settle.actions.items():
+            result = settle.results.get(received, job.error)
+            if result is None or isinstance(result, LeaseLost | SettlementUnknown):
+                self._rows.remove(received)
+                if type(action) is not Finish and not isinstance(result, LeaseLost):
+                    self._schedule.settled(action, received.token.id, context.spec.table.name, context.wake)
+        if settle.claim is not None:
+            self._ahead.extend(self._on_claimed(job, settle.claim, succeeded=settle.claimed))
+            if self._stopped:
+                self.stop()
+            elif self._ahead:
+                self._schedule.interrupt()
+        if job in self._unwanted:  # these were reported as unknown, so nobody will try again
+            self._release([received for received in settle.actions if received in self._rows])
+
+    # --- extending
+
+    async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
+        """Renew the leases that are not being settled, and return the deliveries whose leases are lost.
+
+        Cancellation: an extension that has started still updates the tokens.
+        """
+        busy, doing = self._rows.settling | self._rows.extending, f"lease extension for {self._name!r}"
+        deliveries = [each for each in held if each not in busy and self._transactions.needs_extension(each)]
+        if not deliveries:
+            await trio.lowlevel.checkpoint()
+            if self._executor.error is not None:
+                raise ConnectionBroken(f"{doing} failed: {self._executor.error}")
+            return []
+        self._rows.extending.update(deliveries)
+        job = self._job(Extend(self._store, deliveries), self._on_extended)
+        await self._executor.execute(job)
+        job.check(doing)
+        return [each for each in deliveries if isinstance(job.operation.results[each], LeaseLost | SettlementUnknown)]
+
+    def _on_extended(self, job: Job[Extend]) -> None:
+        extend, rows = job.operation, self._rows
+        failed: list[tuple[Received[Any], Exception]] = []
+        for received in extend.deliveries:
+            result = extend.results.get(received, job.error)
+            if result is None:
+                received.token = extend.tokens[received]
+                received.expires = (job.started_at or 0.0) + self._store.duration
+            elif isinstance(result, LeaseLost | SettlementUnknown):
+                rows.remove(received)
+            else:
+                failed.append((received, result))
+        if len(failed) == len(extend.deliveries):
+            job.error = failed[0][1]
+        elif failed or self._extension_degraded:
+            self._extension_degraded, problem = bool(failed), None
+            for received, error in failed[:1]:
+                problem = (
+                    f"failed for {len(failed)} row(s), which may be redelivered when their leases expire; first was "
+                    f"row {received.delivery.id}: {error}"
+                )
+            self.degraded("extending leases", problem)
+        rows.extending.difference_update(extend.deliveries)
+        self._release([each for each in extend.deliveries if each in rows.abandoned])
+        rows.extended.set()
+        rows.extended = trio.Event()
+
+    # --- releasing
+
+    def forget(self, received: Received[R]) -> None:
+        """Release a row that will not be settled.
+
+        If less than half of its lease remains, let it expire instead: its cancelled handler may still be running.
+        """
+        self._transactions.discard(received)
+        if received in self._rows:
+            self._rows.abandon([received])
+            fresh = (received.expires or 0.0) > trio.current_time() + self._store.duration / 2
+            if fresh and received not in self._rows.extending:  # otherwise `_on_extended` does it, with the new token
+                self._release([received])
+
+    def undo(self, received: Received[R]) -> None:
+        self._transactions.discard(received)
+
+    async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
+        """Release rows. After an error or a cancellation, `aclose` releases those that remain."""
+        for received in unsettled:
+            self._transactions.discard(received)
+        await self._rows.until_extended(unsettled)
+        if job := self._release([each for each in unsettled if each in self._rows and each not in self._rows.settling]):
+            await job.done.wait()
+            job.check(doing := f"releasing rows for {self._name!r}")
+            for received, result in job.operation.results.items():
+                if isinstance(result, StatementFailed):
+                    raise OperationFailed(f"{doing}, row {received.delivery.id}: {result}") from result.__cause__
+
+    def _release(self, deliveries: list[Received[Any]], pause: float = 0.0) -> Job[Release] | None:
+        """Release rows in the background."""
+        if not deliveries:
+            return None
+        self._rows.abandon(deliveries)
+        job = self._job(Release(self._store, deliveries), partial(self._on_released, pause))
+        self._executor.submit(job)
+        return job
+
+    def _on_released(self, pause: float, job: Job[Release]) -> None:
+        locked: list[Received[Any]] = []
+        for received in job.operation.deliveries:
+            result = job.operation.results.get(received, job.error)
+            if isinstance(result, RowLocked):
+                locked.append(received)
+            elif result is None or isinstance(result, LeaseLost | SettlementUnknown):
+                self._rows.remove(received)
+                self._schedule.wake()
+        if locked:  # giving up would delay the rows until their leases expire, and cost each an attempt
+            pause = backoff(pause, 0.05, 1.0)
+            self._executor.call_later(pause, partial(self._retry_release, locked, pause))
+
+    def _retry_release(self, deliveries: list[Received[Any]], pause: float) -> None:
+        now = trio.current_time()
+        self._release(
+            [each for each in deliveries if each in self._rows.abandoned and (each.expires or 0.0) > now], pause
+        )
+
+    async def aclose(self) -> None:
+        """Release all rows, and log any that remain. Cancellation: shielded for one close timeout."""
+        self.stop()
+        self._transactions.close()
+        rows = self._rows
+        with trio.move_on_after(self._close_timeout, shield=True):
+            while self._jobs:
+                await next(iter(self._jobs)).done.wait()
+            if job := self._release([*rows.held.values(), *rows.abandoned]):
+                await job.done.wait()
+        if remaining := len(rows.held) + len(rows.abandoned):
+            self._store.queue.warn(
+                "%s: could not release %d row(s) before closing; they will be redelivered when their leases expire, "
+                "within %g s",
+                self._name,
+                remaining,
+                self._store.duration,
+            )

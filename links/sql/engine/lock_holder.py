@@ -1,0 +1,310 @@
+"""Hold one claim at a time under a lock strategy: on a dedicated connection, or through the broker's executor."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from types import MappingProxyType
+from typing import Any, Final, Protocol, TypeVar
+
+import trio
+
+from links.abc import Verdict
+from links.errors import (
+    ConnectionBroken,
+    LeaseLost,
+    LinkRefused,
+    OperationFailed,
+    SettlementUnknown,
+    TransactionUsageError,
+)
+from links.sql.engine.codec import ClaimedRow
+from links.sql.engine.dialect import Dialect
+from links.sql.engine.executor import Call, Executor, Job
+from links.sql.engine.handler_tx import HandlerTransaction, TransactionPool
+from links.sql.engine.lease import RESULT_UNKNOWN
+from links.sql.engine.locks import (
+    LOCK_RELEASED,
+    Actions,
+    AdvisoryClaim,
+    AdvisoryStore,
+    LockClaim,
+    RowLockClaim,
+    RowLockStore,
+    Settled,
+    lock_lost,
+    together_or_singly,
+)
+from links.sql.engine.runner import Runner
+from links.sql.engine.session import Disconnected, Operation, Session, SessionError, caused_by
+from links.sql.engine.tables import ClaimFilter
+from links.sql.engine.timing import TIMING
+from settlement.sql import PutBack
+
+T = TypeVar("T")
+CONNECTION_CLOSED: Final = "the connection that held the row's lock was closed; the message will be redelivered"
+
+
+class LockHolder(Protocol):
+    """Holds claimed rows until they are settled, released or lost. One task uses it at a time.
+
+    After a cancellation of any method but `enter_block` and `until_lost`, call `close`, which ends the claim.
+    """
+
+    @property
+    def verdicts(self) -> Mapping[ClaimedRow, Verdict]:
+        """What is certain about a `settle` that was cancelled."""
+        ...
+
+    async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        """Claim up to `limit` rows. Raises `LinkRefused` if the table is unsuitable, and otherwise a `LinkError`."""
+        ...
+
+    async def settle(
+        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
+    ) -> Settled:
+        """Commit actions.
+
+        Args:
+            actions: What to do with some or all rows of the claim.
+            rest: The other rows, which stay claimed.
+            keep: Whether to commit the handler's writes too.
+            then: If given, the next claim may follow at once, with this filter.
+        """
+        ...
+
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
+        """Release rows, each mapped to whether a handler has seen it. `last` means that no others remain."""
+        ...
+
+    async def enter_block(self) -> Any:
+        """Return a connection for the handler."""
+        ...
+
+    def exit_block(self) -> None:
+        """Invalidate that connection."""
+        ...
+
+    async def undo(self) -> None:
+        """Roll back the handler's writes, and keep the claim."""
+        ...
+
+    async def until_lost(self) -> str:
+        """Wait until the claim is lost with its connection, and return the reason."""
+        ...
+
+    def close(self) -> None:
+        """End the claim. The holder can claim again afterwards."""
+        ...
+
+
+def _unknown(error: BaseException) -> Verdict:
+    return caused_by(SettlementUnknown(f"connection lost during settlement; {RESULT_UNKNOWN}: {error}"), error)
+
+
+class DedicatedHolder:
+    """A `LockHolder` whose connection holds the locks. It connects at its first claim."""
+
+    _runner: Runner
+    _claim: LockClaim
+
+    def __init__(self, dialect: Dialect, store: RowLockStore[Any, Any] | AdvisoryStore[Any, Any]) -> None:
+        self._dialect, self._store = dialect, store
+        self._connected = False
+        self._handler_connection: Any = None
+
+    @property
+    def verdicts(self) -> Mapping[ClaimedRow, Verdict]:
+        return self._claim.verdicts
+
+    async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        if not self._connected or self._runner.session.is_lost():
+            await self._connect()
+        try:
+            return await self._runner.run(partial(self._claim.claim, limit, skip))
+        except SessionError as error:
+            kind = ConnectionBroken if isinstance(error, Disconnected) else OperationFailed
+            raise kind(str(error)) from error.__cause__
+
+    async def _connect(self) -> None:
+        self.close()
+        store = self._store
+        try:
+            self._runner = await self._dialect.connect(exclusive=isinstance(store, AdvisoryStore))
+        except LinkRefused as error:  # not fatal: the claims on other connections are unaffected
+            raise ConnectionBroken(str(error)) from error.__cause__
+        session, self._connected = self._runner.session, True
+        self._claim = (
+            AdvisoryClaim(session, store) if isinstance(store, AdvisoryStore) else RowLockClaim(session, store)
+        )
+
+    async def settle(
+        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
+    ) -> Settled:
+        self._claim.verdicts = {}
+        if self._runner.session.is_lost():
+            self.close()
+            return Settled(dict.fromkeys(actions, LeaseLost(CONNECTION_CLOSED)), rest, transient=True)
+        try:
+            return await self._runner.run(partial(self._claim.settle, actions, rest, keep=keep, then=then))
+        except Disconnected as error:
+            self.close()
+            return Settled({row: self.verdicts.get(row, _unknown(error)) for row in actions}, rest)
+
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
+        try:
+            await self._runner.run(partial(self._claim.release, rows, last=last))
+        except Disconnected:
+            self.close()
+
+    async def enter_block(self) -> Any:
+        session = self._runner.session
+        if not self._connected:
+            raise TransactionUsageError(CONNECTION_CLOSED)
+        try:
+            if not session.in_handler:
+                await self._runner.run(session.enter_handler)
+        except SessionError as error:
+            raise OperationFailed(f"cannot begin the handler transaction: {error}") from error.__cause__
+        self._handler_connection = self._dialect.handler_connection(self._runner)
+        return self._handler_connection
+
+    def exit_block(self) -> None:
+        connection, self._handler_connection = self._handler_connection, None
+        if connection is not None:
+            connection.end()
+
+    async def undo(self) -> None:
+        if self._runner.session.in_handler and not self._runner.session.closed:
+            await self._runner.run(self._runner.session.undo_handler)
+
+    async def until_lost(self) -> str:
+        return await self._runner.session.until_lost()
+
+    def close(self) -> None:
+        if self._connected:
+            self._connected = False
+            self._runner.close()
+            self._claim.abandon()
+
+
+class SharedHolder:
+    """A `LockHolder` for a single-writer database, whose advisory locks exist only in this process.
+
+    Its statements are jobs of the broker's executor. A handler's transaction locks the database, so it must end first.
+    """
+
+    verdicts: Mapping[ClaimedRow, Verdict] = MappingProxyType({})
+
+    def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: TransactionPool) -> None:
+        self._executor, self._store, self._pool = executor, store, pool
+        self._keys: dict[Any, Any] = {}
+        self._job: Job[Any] | None = None
+        self._transaction: HandlerTransaction | None = None
+
+    async def _execute(self, function: Callable[[Session], Awaitable[None]]) -> Job[Any]:
+        async def atomically(session: Session) -> None:
+            async with session.atomic():
+                await function(session)
+
+        job = self._job = Job(Call(atomically))
+        await self._executor.execute(job)
+        return job
+
+    async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        """Cancellation: a running claim is awaited for `TIMING.cancellation`, and its attempts are restored."""
+        claim = _SharedClaim(self._store, self._keys, limit, skip)
+        job = self._job = Job(claim)
+        try:
+            await self._executor.execute(job)
+        except trio.Cancelled:
+            with trio.move_on_after(TIMING.cancellation, shield=True):
+                await job.done.wait()
+                await self.release(dict.fromkeys(claim.rows, False), last=True)
+            raise
+        if job.error is not None:
+            self.close()
+            job.check(f"claiming rows from table {self._store.queue.table.name!r}")
+        return claim.rows
+
+    async def settle(
+        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
+    ) -> Settled:
+        if keep and self._transaction is not None and self._transaction.is_open:
+            verdicts = dict.fromkeys(actions, await self._transaction.commit(partial(self._store.apply, actions)))
+            self._transaction = None
+        else:
+            await self.undo()
+            verdicts = await together_or_singly(actions, self._attempt)
+        self._unlock(actions)
+        return Settled(verdicts)
+
+    async def _attempt(self, actions: Actions) -> Verdict:
+        if all(isinstance(action, PutBack) for action in actions.values()):
+            await trio.lowlevel.checkpoint()
+            return None
+        job = await self._execute(partial(self._store.apply, actions))
+        if job.error is None:
+            return None
+        return _unknown(job.error) if job.uncertain else lock_lost(LOCK_RELEASED, job.error)
+
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
+        await self.undo()
+        if self._store.queue.table.attempt and (unseen := [row for row, started in rows.items() if not started]):
+            job = await self._execute(partial(self._store.refund, unseen))
+            if job.error is not None:
+                self._store.refund_failed(job.error)
+        self._unlock(rows)
+
+    def _unlock(self, rows: Iterable[ClaimedRow]) -> None:
+        self._store.forget([self._keys.pop(row.id) for row in rows if row.id in self._keys])
+
+    async def enter_block(self) -> Any:
+        current = self._transaction = self._transaction or HandlerTransaction(self._pool)
+        try:
+            return await current.enter()
+        finally:
+            if self._transaction is not current:  # the claim has ended meanwhile, which the caller will notice
+                current.abort()
+
+    def exit_block(self) -> None:
+        if self._transaction is not None:
+            self._transaction.exit()
+
+    async def undo(self) -> None:
+        if self._transaction is not None:
+            await self._transaction.rollback()
+            self._transaction = None
+
+    async def until_lost(self) -> str:
+        await trio.sleep_forever()
+
+    def close(self) -> None:
+        current, self._transaction = self._transaction, None
+        if current is not None:
+            current.abort()
+        keys, self._keys = self._keys, {}
+        job, self._job = self._job, None
+        if job is None or job.done.is_set():
+            self._store.forget(keys.values())
+        else:  # a thread is still working on the rows
+            job.on_done = lambda _: self._store.forget(keys.values())
+
+
+class _SharedClaim(Operation):
+    """An advisory claim whose locks must be dropped if its transaction is rolled back."""
+
+    def __init__(self, store: AdvisoryStore[Any, Any], keys: dict[Any, Any], limit: int, skip: ClaimFilter) -> None:
+        self._store, self._keys, self._limit, self._skip = store, keys, limit, skip
+        self.rows: list[ClaimedRow] = []
+
+    def reset(self) -> None:
+        self._store.forget(self._keys.values())
+        self._keys.clear()
+        self.rows = []
+
+    async def run(self, session: Session) -> None:
+        await self._store.queue.refresh(session)
+        self.rows = await self._store.acquire(session, self._keys, self._limit, self._skip)
+        if self._skip.complete and not self.rows:
+            await self._store.queue.check_data(session)

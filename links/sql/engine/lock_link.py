@@ -1,0 +1,511 @@
+"""The link for the lock strategies.
+
+It has one `Slot` for each concurrent claim. A claim has one row, or up to a batch of rows. While the queue is empty,
+one slot polls and the others wait. While it has rows, they all claim concurrently.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, NoReturn, TypeVar
+
+import trio
+
+from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
+from links.errors import (
+    ConnectionBroken,
+    LeaseLost,
+    LinkRefused,
+    NotApplied,
+    OperationFailed,
+    SettlementUnknown,
+    TransactionEnded,
+)
+from links.sql.engine.codec import ClaimedRow, UnreadableHeaders
+from links.sql.engine.database import LinkContext
+from links.sql.engine.handler_tx import ClaimHandle, block_already_open, not_in_flight, run_callbacks
+from links.sql.engine.lease import RESULT_UNKNOWN
+from links.sql.engine.lock_holder import CONNECTION_CLOSED, LockHolder
+from links.sql.engine.locks import Settled
+from links.sql.engine.polling import SettleDeadline, SkippedRows
+from links.sql.engine.tables import ClaimFilter
+from links.sql.engine.timing import TIMING, backoff
+from settlement.delivery import Delivery
+from settlement.ledger import FinalStatus
+from settlement.sql import SettlementAction
+
+R = TypeVar("R")
+_AFTER_CONFLICT: Final = 0.01
+"""How long a row is skipped at first if only a conflict prevented its settlement."""
+
+
+class _Request:
+    """Asks a slot to settle rows, release those whose action is None or, with no rows, undo a handler's writes."""
+
+    def __init__(self, actions: Mapping[Received[Any], SettlementAction | None], *, keep: bool = False) -> None:
+        self.actions, self.keep = actions, keep
+        self.verdicts: dict[Received[Any], Verdict] = {}
+        """A delivery that was no longer held has none."""
+        self.done = trio.Event()
+
+
+class Slot:
+    """A task that claims rows with one `LockHolder`, and serves requests for them. It is their `TransactionOwner`."""
+
+    def __init__(self, link: LockLink[Any], holder: LockHolder) -> None:
+        self._link, self.holder = link, holder
+        self.handle: ClaimHandle | None = None
+        self._rows: dict[Received[Any], ClaimedRow] = {}
+        self._requests: deque[_Request] = deque()
+        self._changed = trio.lowlevel.ParkingLot()
+        self._inline = False
+        """Whether another task is serving its own request."""
+        self._stopped = self._in_block = self._had_block = self._monitored = False
+        self._monitor: trio.CancelScope | None = None
+        self._serving: trio.CancelScope | None = None
+
+    # --- called by the link
+
+    def submit(self, request: _Request) -> _Request:
+        """Queue a request, and invalidate the handler's connection."""
+        self._requests.append(request)
+        self.exit_block(self.handle)
+        if self._stopped and not self._inline:
+            self._drop_requests()
+        elif self._monitor is not None:
+            self._monitor.cancel()
+        else:
+            self._changed.unpark_all()
+        return request
+
+    async def settle(self, request: _Request) -> None:
+        """Serve a request in the caller's task if the connection is idle, and otherwise submit it.
+
+        Cancellation: shielded for one close timeout.
+        """
+        if self._inline or self._in_block or self._requests or self._monitor is not None:
+            self.submit(request)
+            return
+        self._inline = True
+        self._requests.append(request)  # so that later requests wait, and no block can open
+        try:
+            await self._serve(request)
+        finally:
+            self._inline = False
+            if self._requests or self._monitored or not self._rows:
+                self._changed.unpark_all()
+
+    def undo(self) -> None:
+        """Roll back the handler's writes, if it has had the connection."""
+        if self._had_block:
+            self.submit(_Request({}))
+
+    def interrupt(self) -> None:
+        """Give up on the running request, which closes the connection."""
+        if self._serving is not None:
+            self._serving.cancel()
+
+    @property
+    def unmonitored(self) -> bool:
+        """Whether rows are held, and a lost connection would go unnoticed."""
+        return bool(self._rows) and not self._monitored
+
+    def monitor(self, handle: ClaimHandle | None) -> None:
+        """Start monitoring the connection, if this claim still lasts."""
+        if self.handle is handle and self._rows:
+            self._monitored = True
+            self._changed.unpark_all()
+
+    # --- called by handlers
+
+    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
+        if self._link.size > 1:
+            raise ValueError(
+                f"{delivery.source!r}: transaction(delivery) is not available in a batch handler with RowLock or "
+                "AdvisoryLock, because the rows of a batch share one transaction; use Subscription(…)"
+            )
+        self._check_held(delivery, handle)
+        if self._in_block:
+            raise block_already_open(delivery)
+        self._in_block = self._had_block = True
+        try:
+            while self._monitor is not None:
+                self._monitor.cancel()
+                await self._changed.park()
+            self._check_held(delivery, handle)
+            connection = await self.holder.enter_block()
+            self._check_held(delivery, handle)
+        except BaseException:
+            self.exit_block(handle)
+            raise
+        return connection
+
+    def _check_held(self, delivery: Delivery[Any], handle: ClaimHandle) -> None:
+        if not self._rows or self.handle is not handle or self._requests:
+            raise not_in_flight(delivery)
+
+    def exit_block(self, handle: ClaimHandle | None) -> None:
+        if self._in_block and handle is self.handle:
+            self._in_block = False
+            self.holder.exit_block()
+            self._changed.unpark_all()
+
+    # --- the slot's task
+
+    async def run(self) -> None:
+        """Claim and serve. Cancellation: rows that no handler has seen are released, within one close timeout."""
+        try:
+            while True:
+                await self._claim()
+                await self._hold()
+        finally:
+            self._stopped = True
+
+    async def _claim(self) -> None:
+        link, pause = self._link, 0.0
+        while not self._rows:
+            skip = await link.until_turn(self)
+            rows: Sequence[ClaimedRow] = ()
+            problem: str | None = None
+            try:
+                with trio.fail_after(TIMING.claim):
+                    rows = await self.holder.claim(link.claim_limit, skip)
+            except trio.TooSlowError:
+                self.holder.close()
+                problem = f"{link.name!r}: the claim timed out after {TIMING.claim:g} s and will be retried"
+            except LinkRefused as error:
+                link.refuse(error)
+            except (ConnectionBroken, OperationFailed) as error:
+                problem = str(error)
+            finally:
+                link.end_turn(self)
+                self._start_holding(rows, skip)
+            if problem is not None or pause:
+                link.report(problem)
+            if pause := 0.0 if problem is None else backoff(pause, 0.05, 5.0):
+                await trio.sleep(pause)
+
+    def _start_holding(self, rows: Sequence[ClaimedRow], skip: ClaimFilter) -> None:
+        self.exit_block(self.handle)
+        self._had_block = self._monitored = False
+        self.handle = ClaimHandle(self)
+        self._rows = self._link.claimed(self, rows, skip)
+
+    async def _hold(self) -> None:
+        try:
+            while self._rows or self._inline:
+                if self._inline or self._in_block or not (self._requests or self._monitored):
+                    await self._changed.park()
+                elif self._requests:
+                    await self._serve(self._requests[0])
+                else:
+                    await self._watch()
+        finally:
+            self._drop_requests()
+            rows = {row: received.started for received, row in self._rows.items()}
+            for received in [*self._rows]:
+                self._end(received)
+            if not (self._inline or self._in_block or all(rows.values())):
+                with trio.move_on_after(self._link.close_timeout, shield=True):
+                    await self.holder.release(rows, last=True)
+
+    async def _watch(self) -> None:
+        with trio.CancelScope() as self._monitor:
+            reason = await self.holder.until_lost()
+            self.holder.close()
+            self._lose([*self._rows], reason)
+        self._monitor = None
+        self._changed.unpark_all()
+
+    def _drop_requests(self) -> None:
+        while self._requests:
+            self._requests.popleft().done.set()
+
+    async def _serve(self, request: _Request) -> None:
+        """Cancellation: shielded for one close timeout."""
+        held = {received: self._rows[received] for received in request.actions if received in self._rows}
+        actions = {row: action for received, row in held.items() if (action := request.actions[received])}
+        released = {self._rows.pop(received): received for received, row in held.items() if row not in actions}
+        then = self._link.next_filter(self) if actions and len(actions) == len(self._rows) else None
+        settled = Settled({})
+        for received, row in held.items():  # in case the slot stops first
+            request.verdicts[received] = _INTERRUPTED if row in actions else None
+        with trio.move_on_after(self._link.close_timeout, shield=True) as self._serving:
+            if not request.actions:
+                await self.holder.undo()
+            if released:
+                await self.holder.release({row: each.started for row, each in released.items()}, last=not self._rows)
+            if actions:
+                rest = [row for row in self._rows.values() if row not in actions]
+                settled = await self.holder.settle(actions, rest, keep=request.keep, then=then)
+        reason = "the row could not be locked again after part of its batch was settled"
+        if self._serving.cancelled_caught:
+            self.holder.close()
+            settled = Settled(self.holder.verdicts, [*self._rows.values()])
+            reason = "the connection was closed because a settlement, release or rollback timed out"
+        for received, row in held.items():
+            verdict = request.verdicts[received] = settled.verdicts.get(row, request.verdicts[received])
+            if isinstance(verdict, (LeaseLost, TransactionEnded)):
+                self._link.postpone(row.id, transient=settled.transient)
+            if not isinstance(verdict, NotApplied):
+                self._end(received)
+        if settled.lost:
+            self._lose([received for received, row in self._rows.items() if row in settled.lost], reason)
+        if request in self._requests:  # otherwise the slot has stopped
+            self._requests.remove(request)
+        request.done.set()
+        if settled.claimed is not None and then is not None:
+            self._drop_requests()
+            if not self._stopped:  # otherwise the connection is closed, and the new rows are free again
+                self._start_holding(settled.claimed, then)
+
+    def _end(self, received: Received[Any]) -> None:
+        self._rows.pop(received, None)
+        self._link.ended(received)
+
+    def _lose(self, deliveries: Iterable[Received[Any]], reason: str) -> None:
+        for received in deliveries:
+            self._end(received)
+            self._link.lose(received, reason)
+
+
+_INTERRUPTED: Final = SettlementUnknown(f"connection closed during settlement; {RESULT_UNKNOWN}")
+
+
+class LockLink(Link[R]):
+    """Consumes a queue with locks, until the broker's connections end. `lost` is told of locks that were lost."""
+
+    def __init__(self, context: LinkContext, new_holder: Callable[[], LockHolder], lost: Lost, size: int) -> None:
+        self._context, self._schedule, self._lost = context, context.schedule, lost
+        self.name, self.close_timeout = context.spec.subscription, context.close_timeout
+        self.size = min(size, context.limit)
+        self._slots = [Slot(self, new_holder()) for _ in range(context.limit // self.size)]
+        self._slot_of: dict[Received[R], Slot] = {}
+        self._ready: deque[Received[R]] = deque()
+        self._scope = trio.CancelScope(shield=True)
+        self._receivers, self._idle_slots, self._monitor, self._closer = (trio.lowlevel.ParkingLot() for _ in range(4))
+        self._empty = True
+        """Whether the latest claim found nothing."""
+        self._poller: Slot | None = None
+        self._running_claims = 0
+        self._stopped = False
+        self._refused: LinkRefused | None = None
+        self._postponed: dict[Any, tuple[float, float]] = {}
+        """By id, the rows that could not be settled: until when they are skipped, and for how long."""
+        # `degraded` is assigned after construction.
+        self._skipped = SkippedRows(context.spec, context.schedule, lambda *problem: self.degraded(*problem))  # noqa: PLW0108
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the slots, and finally close their connections.
+
+        Cancellation: shielded until `aclose`, because a cancelled handler may still be working on a locked row.
+        """
+        task_status.started()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    for slot in self._slots:
+                        nursery.start_soon(slot.run)
+                    await self._monitor_long_claims()
+        finally:
+            for slot in self._slots:
+                slot.holder.close()
+
+    async def _monitor_long_claims(self) -> None:
+        while True:
+            claims = [(slot, slot.handle) for slot in self._slots if slot.unmonitored]
+            await (trio.sleep(TIMING.watch) if claims else self._monitor.park())
+            for slot, handle in claims:
+                slot.monitor(handle)
+
+    async def receive(self, limit: int) -> Sequence[Received[R]]:
+        """Return rows that slots have claimed. Cancellation: they stay available."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while not self._ready:
+            if self._refused is not None:
+                raise LinkRefused(str(self._refused)) from self._refused.__cause__
+            await self._receivers.park()
+        return [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._release([*self._ready])
+        self._ready.clear()
+
+    async def until_broken(self) -> NoReturn:
+        await self._context.connections.until_broken(self.name)
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        """Apply each settlement through its row's slot. Cancellation: shielded within a `SettleDeadline`."""
+        deadline = SettleDeadline(self.close_timeout)
+        plans = {each.received: each.plan for each in settlements}
+        requests: dict[Slot, _Request] = {}
+        for slot, deliveries in self._by_slot(plans).items():
+            keep = all(plans[each].line is FinalStatus.ACKED for each in deliveries)
+            requests[slot] = _Request({each: plans[each].verb for each in deliveries}, keep=keep)
+            await slot.settle(requests[slot])
+        results: dict[Received[Any], Verdict] = {}
+        for slot, request in requests.items():
+            if await deadline.wait(request.done):
+                results.update(request.verdicts)
+            else:
+                slot.interrupt()
+                results.update(dict.fromkeys(request.actions, deadline.expired(repr(self.name))))
+        verdicts = [self._verdict(each, results) for each in settlements]
+        await run_callbacks(settlements, verdicts, deadline, self.name)
+        return verdicts
+
+    def _verdict(self, settlement: Settlement, results: Mapping[Received[Any], Verdict]) -> Verdict:
+        received, action = settlement.received, settlement.plan.verb
+        if received not in results:
+            return LeaseLost(f"{self.name!r}: row {received.delivery.id}: {CONNECTION_CLOSED}")
+        verdict = results[received]
+        if verdict is None:
+            self._postponed.pop(received.token.id, None)
+        if action is not None and (verdict is None or isinstance(verdict, SettlementUnknown)):
+            self._schedule.settled(action, received.token.id, self._context.spec.table.name, self._context.wake)
+        return copy.copy(verdict) if verdict is _INTERRUPTED else verdict
+
+    def _by_slot(self, deliveries: Iterable[Received[R]]) -> dict[Slot, list[Received[R]]]:
+        grouped: dict[Slot, list[Received[R]]] = {}
+        for received in deliveries:
+            if (slot := self._slot_of.get(received)) is not None:
+                grouped.setdefault(slot, []).append(received)
+        return grouped
+
+    def _release(self, deliveries: Iterable[Received[R]]) -> list[_Request]:
+        return [slot.submit(_Request(dict.fromkeys(held))) for slot, held in self._by_slot(deliveries).items()]
+
+    def forget(self, received: Received[R]) -> None:
+        self._release([received])
+
+    def undo(self, received: Received[R]) -> None:
+        if (slot := self._slot_of.get(received)) is not None:
+            slot.undo()
+
+    async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
+        """Release rows. Cancellation: they are released anyway."""
+        for request in self._release(unsettled):
+            await request.done.wait()
+
+    async def aclose(self) -> None:
+        """Release all rows, and end `run`. Cancellation: shielded for one close timeout."""
+        self.stop()
+        with trio.move_on_after(self.close_timeout, shield=True):
+            while self._slot_of or self._running_claims:
+                await self.give_back([*self._slot_of])
+                if self._running_claims:  # they may count attempts that must be restored
+                    await self._closer.park()
+        self._scope.cancel()
+
+    # --- called by the slots
+
+    async def until_turn(self, slot: Slot) -> ClaimFilter:
+        """Wait until this slot should claim. Call `end_turn` afterwards. Cancellation: no effect."""
+        while self._stopped or (self._empty and self._poller is not None):
+            await self._idle_slots.park()
+        if self._empty:
+            self._poller = slot
+            await self._schedule.until_due()  # all slots are cancelled together
+            self._schedule.polling()
+        self._running_claims += 1
+        return self._filter(slot)
+
+    def end_turn(self, slot: Slot) -> None:
+        """Note that a slot's claim has returned."""
+        if self._poller is slot:
+            self._poller = None
+        self._running_claims -= 1
+        self._closer.unpark_all()
+
+    def next_filter(self, slot: Slot) -> ClaimFilter | None:
+        """Return the filter for a claim that directly follows a settlement, or None if there should be none."""
+        return None if self._stopped or self._empty or self.claim_limit < self.size else self._filter(slot)
+
+    @property
+    def claim_limit(self) -> int:
+        """The size of the next claim.
+
+        It is 1 for a while after a postponed row becomes due. Otherwise a row that fails at COMMIT would block the
+        rows that are claimed with it forever.
+        """
+        if self.size == 1 or not self._postponed:
+            return self.size
+        now = trio.current_time()
+        due = (until <= now < until + max(pause, TIMING.unsettled_first) for until, pause in self._postponed.values())
+        return 1 if any(due) else self.size
+
+    def _filter(self, slot: Slot) -> ClaimFilter:
+        """Also skip the rows of other slots, whose locks lapse for a moment after a failed settlement."""
+        skipped = self._skipped.current()
+        if self._postponed:
+            now = trio.current_time()
+            skipped.update(row_id for row_id, (until, _) in self._postponed.items() if now < until)
+        return ClaimFilter(self._held_by_others(slot), skipped)
+
+    def _held_by_others(self, slot: Slot) -> set[Any]:
+        return {received.token.id for received, holder in self._slot_of.items() if holder is not slot}
+
+    def claimed(self, slot: Slot, rows: Sequence[ClaimedRow], skip: ClaimFilter) -> dict[Received[Any], ClaimedRow]:
+        """Turn a slot's new rows into deliveries, and let the next slot claim."""
+        found = {self._context.reader.read(row, None, slot.handle): row for row in rows}
+        unreadable = self._skipped.update(skip, found)
+        self._empty = len(unreadable) == len(rows)
+        self._idle_slots.unpark()
+        if not rows:
+            if not self._held_by_others(slot).issuperset(skip.held):  # a row, and perhaps its key, was freed meanwhile
+                self._schedule.wake()
+            return found
+        if self._poller is not None and not self._empty:
+            self._schedule.wake()
+        self._monitor.unpark()
+        for received in found:
+            received.claim = slot.handle
+            self._slot_of[received] = slot
+        if unwanted := found if self._stopped else unreadable:
+            self._release(unwanted)
+        self._ready.extend(received for received in found if received not in unwanted)
+        self._receivers.unpark()
+        return found
+
+    def ended(self, received: Received[R]) -> None:
+        """Note that a row's lock has been released, which may free other rows with the same key."""
+        self._slot_of.pop(received, None)
+        if isinstance(received.unreadable, UnreadableHeaders) and received.token.id not in self._skipped:
+            return  # claiming at once would find the same row again
+        if self._empty or self._poller is not None:
+            self._schedule.wake()
+
+    def lose(self, received: Received[R], reason: str) -> None:
+        """Report a lock that ended unexpectedly, unless nobody has received its row yet."""
+        if received in self._ready:
+            self._ready.remove(received)
+            return
+        message = "%s: lost the lock on delivery %s, so the message will be redelivered: %s"
+        log.warning(message, self.name, received.delivery.id, reason, extra=log_fields(self.name, received.delivery))
+        self._lost(received, FinalStatus.UNSETTLED)
+
+    def postpone(self, row_id: Any, *, transient: bool) -> None:
+        """Skip a row for a while, because its settlement failed and it is claimable again."""
+        now, longest = trio.current_time(), TIMING.skip_longest
+        self._postponed = {
+            key: (until, pause) for key, (until, pause) in self._postponed.items() if until >= now - longest
+        }
+        _, pause = self._postponed.get(row_id, (now, 0.0))
+        pause = backoff(pause, _AFTER_CONFLICT if transient else TIMING.unsettled_first, longest)
+        self._postponed[row_id] = (now + pause, pause)
+        self._schedule.wake_at(now + pause)
+
+    def refuse(self, error: LinkRefused) -> None:
+        """Make `receive` raise, because the table has become unsuitable."""
+        self._refused = error
+        self._receivers.unpark_all()
+
+    def report(self, problem: str | None) -> None:
+        """Report that claims fail or, with None, that they work again."""
+        if problem is not None:
+            self._schedule.wake()  # the poll did not happen
+        self.degraded("claiming on a dedicated connection", problem)

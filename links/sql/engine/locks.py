@@ -1,0 +1,513 @@
+"""The lock strategies: a claim is a row lock held by a transaction, or an advisory lock held by a connection."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+
+from links.abc import Verdict
+from links.errors import LeaseLost, LinkError, NotApplied, TransactionEnded
+from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.custom import custom_claim, move_or_custom
+from links.sql.engine.session import (
+    Failure,
+    NoRowsAffected,
+    Result,
+    Session,
+    SessionError,
+    Statement,
+    StatementFailed,
+    caused_by,
+)
+from links.sql.engine.statements import Statements
+from links.sql.engine.tables import ROW_DELETED, SUPPRESSED, ClaimFilter, PreparedQueue, retrying
+from links.sql.engine.timing import TIMING
+from settlement.sql import Custom, MoveToTable, PutBack, SettlementAction
+
+N = TypeVar("N", bound=Session)
+Q = TypeVar("Q", bound=Statements[Any])
+Actions: TypeAlias = Mapping[ClaimedRow, SettlementAction]
+
+ATTEMPT_SUPPRESSED: Final = "a trigger suppressed the update of the attempt column"
+WRITES_DISCARDED: Final = "the settlement kept failing, so the handler's writes were rolled back"
+LOCK_RELEASED: Final = "the settlement failed and the lock was released; the message will be redelivered"
+_ROLLED_BACK: Final = "the transaction was rolled back and the message will be redelivered"
+_NOT_RELOCKED: Final = (
+    "the settlement failed and the row could not be locked again; another consumer may have claimed it"
+)
+_SAVEPOINT_PERIOD: Final = 60.0
+
+
+def lock_lost(what: str, cause: BaseException) -> LeaseLost:
+    """Return the verdict for a claim that ended without its settlement."""
+    return caused_by(LeaseLost(f"{what}: {cause}"), cause)
+
+
+def transaction_ended() -> TransactionEnded:
+    """Return the verdict for a handler that ended its own transaction."""
+    return TransactionEnded(
+        "the handler ended its transaction itself, so its writes may be committed and the message may be redelivered; "
+        "do not run statements that commit or roll back inside transaction(delivery)"
+    )
+
+
+class Settled(NamedTuple):
+    """The result of settling some or all rows of a claim. A row whose verdict is `NotApplied` is still held.
+
+    Attributes:
+        verdicts: One for each settled row.
+        lost: The other rows of the claim that are no longer held.
+        claimed: The rows of the next claim, or None if none was made.
+        transient: Whether the failure was only a conflict, so that the rows can be claimed again soon.
+    """
+
+    verdicts: Mapping[ClaimedRow, Verdict]
+    lost: Sequence[ClaimedRow] = ()
+    claimed: Sequence[ClaimedRow] | None = None
+    transient: bool = False
+
+
+class RowLockStore(ABC, Generic[N, Q]):
+    """A dialect's row lock primitives for one queue.
+
+    A FIFO claim first takes its group's *guard*, a lock that it holds until the claim ends.
+    """
+
+    savepoints_until = 0.0
+    """Until when an ack that carries a handler's writes is protected by a savepoint. See `RowLockClaim`."""
+
+    def __init__(self, queue: PreparedQueue[Q], isolation: str) -> None:
+        self.queue, self.isolation = queue, isolation.upper()
+
+    @abstractmethod
+    def begin(self) -> Sequence[Statement]:
+        """Return the statements that begin a claim's transaction, and take a guard that lasts only as long."""
+
+    def end(self) -> Sequence[Statement]:
+        """Return the statements that release a guard that outlasts the transaction."""
+        return ()
+
+    def select(self, session: N, limit: int, skip: ClaimFilter) -> Statement:
+        """Return the statement that locks the next rows."""
+        return self.queue.statements.lock_next, {"group": self.queue.group, "limit": limit, "skip": skip.ids()}
+
+    @abstractmethod
+    async def acquire(self, session: N, limit: int, skip: ClaimFilter) -> Result | None:
+        """Take the guard, and run `begin` and `select`. Returns None if another claim holds the guard."""
+
+
+class AdvisoryStore(ABC, Generic[N, Q]):
+    """A dialect's advisory lock primitives for one queue. `keys` maps the ids of one claim's rows to their locks."""
+
+    claims_after_settling = False
+    """Whether to make the next claim in the same call as a settlement, which saves a thread switch."""
+    ack_needs_row = True
+    """Whether a handler's writes are rolled back if its row no longer exists."""
+
+    def __init__(self, queue: PreparedQueue[Q]) -> None:
+        self.queue = queue
+
+    @abstractmethod
+    async def acquire(self, session: N, keys: dict[Any, Any], limit: int, skip: ClaimFilter) -> list[ClaimedRow]:
+        """Lock the keys of up to `limit` due rows, one row per key, add them to `keys`, and count their attempts."""
+
+    def unlock_statement(self, locks: Sequence[Any]) -> Statement | None:
+        """Return a statement that releases locks, if one suffices. A false value in its result means failure."""
+        return None
+
+    async def unlock(self, session: N, locks: Sequence[Any]) -> bool:
+        """Release locks, and return whether that succeeded."""
+        statement = self.unlock_statement(locks) if locks else None
+        return statement is None or _all_true(await session.batch(statement))
+
+    async def unlock_all(self, session: N, locks: Sequence[Any]) -> bool:
+        """Release `locks`, and any others that a failed `acquire` may have left."""
+        return await self.unlock(session, locks)
+
+    def forget(self, locks: Iterable[Any]) -> None:
+        """Drop this process's record of locks that are being released. Called in any thread; must not block."""
+
+    async def open(self) -> None:
+        """Raise `LinkRefused` at start-up if locks cannot be had. Runs like a method of the dialect's session."""
+
+    def close(self) -> None:
+        """Release what the store holds, when its link closes."""
+
+    async def verify(self, session: N, row: ClaimedRow) -> None:
+        """Raise `NoRowsAffected` if a row is known to have changed since it was claimed."""
+
+    async def apply(self, actions: Actions, session: N) -> None:
+        """Apply actions in the open transaction, without releasing their locks. The caller rolls back errors."""
+        if self.queue.catalog.cheap_fingerprint:
+            await self.queue.refresh(session)
+        for row, action in actions.items():
+            if not isinstance(action, PutBack):
+                await self.verify(session, row)
+                await _apply(session, self.queue, row, action)
+
+    async def refund(self, rows: Sequence[ClaimedRow], session: N) -> None:
+        """Restore the attempts of rows that no handler has seen."""
+        await session.execute(self.queue.statements.refund, {"ids": [row.id for row in rows]})
+
+    def refund_failed(self, error: BaseException) -> None:
+        """Log a failure of `refund`."""
+        self.queue.warn(
+            "table %r: could not restore the attempt count of rows released before their handler ran, so they lose one "
+            "attempt: %s",
+            self.queue.table.name,
+            error,
+        )
+
+
+def _all_true(results: Iterable[Result]) -> bool:
+    return all(value for result in results for row in result.rows for value in row)
+
+
+def _batchable(actions: Actions) -> bool:
+    return not any(isinstance(action, (MoveToTable, Custom)) for action in actions.values())
+
+
+async def _apply(session: Session, queue: PreparedQueue[Any], row: ClaimedRow, action: SettlementAction) -> None:
+    """Apply one action in the open transaction. The caller rolls back errors."""
+    statements: Statements[Any] = queue.statements
+    if isinstance(action, MoveToTable | Custom):
+        stored = row.attempt if statements.counts_on_claim or row.attempt is None else row.attempt - 1
+        await move_or_custom(session, queue, Token(row.id, None, stored), action)
+        return
+    for statement in statements.settlements([(row.id, action)]):
+        if not (await session.execute(*statement)).rowcount:
+            raise NoRowsAffected(SUPPRESSED if statements.schema.suppresses_writes else ROW_DELETED)
+
+
+async def together_or_singly(
+    actions: Actions, attempt: Callable[[Actions], Awaitable[Verdict]]
+) -> dict[ClaimedRow, Verdict]:
+    """Attempt a batch of actions. If it is rolled back, attempt each alone, so that one bad row affects no other."""
+    verdict = await attempt(actions)
+    if len(actions) == 1 or not isinstance(verdict, LeaseLost):
+        return dict.fromkeys(actions, verdict)
+    return {row: await attempt({row: action}) for row, action in actions.items()}
+
+
+class LockClaim(ABC):
+    """The successive claims of one dedicated connection. Methods raise `Disconnected`, which ends the claim."""
+
+    def __init__(self, session: Session, queue: PreparedQueue[Any]) -> None:
+        self._session, self._queue = session, queue
+        self._limit = 1
+        self._kept_since: float | None = None
+        """When the handler acked, if its writes are still uncommitted."""
+        self.verdicts: dict[ClaimedRow, Verdict] = {}
+        """What is certain about the current settlement, in case it is interrupted."""
+
+    @abstractmethod
+    async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]: ...
+
+    @abstractmethod
+    async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled: ...
+
+    @abstractmethod
+    async def _end(self) -> None:
+        """Roll back and release everything. Never raises: on failure the connection is closed."""
+
+    @abstractmethod
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
+        """See `LockHolder.release`. Never raises."""
+
+    def abandon(self) -> None:  # noqa: B027 -- optional
+        """Note that the connection has been closed. Called in trio."""
+
+    async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        """Claim up to `limit` rows. After an error, nothing is held."""
+        self._limit, self._kept_since = limit, None
+        await self._queue.refresh(self._session)
+        return await retrying(self._session, partial(self._try_claim, skip), self._queue)
+
+    async def _try_claim(self, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        try:
+            return await self._acquire(skip)
+        except (SessionError, LinkError) as error:
+            failure = error
+        await self._end()
+        raise failure
+
+    async def settle(
+        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
+    ) -> Settled:
+        """See `LockHolder.settle`."""
+        if self._session.in_handler:
+            verdict: Verdict
+            transient = False
+            try:
+                verdict = None if await self._session.leave_handler(keep=keep) else transaction_ended()
+            except StatementFailed as error:
+                verdict, transient = caused_by(LeaseLost(str(error)), error), Failure.CONFLICT in error.failure
+            if verdict is not None:
+                self.verdicts = dict.fromkeys(actions, verdict)
+                await self._end()
+                return Settled(self.verdicts, rest, transient=transient)
+            self._kept_since = time.monotonic() if keep else None
+        # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
+        queue = self._queue
+        chained = queue.fresh and not queue.table.fifo and "claim" not in queue.spec.custom
+        return await self._settle(actions, rest, then if chained else None)
+
+    async def _commit(
+        self, rows: Iterable[ClaimedRow], before: Sequence[Statement], after: Sequence[Statement]
+    ) -> tuple[Sequence[Result], Sequence[Result]]:
+        """Commit the settlement of `rows`, and record that even if the rest of the round trip fails."""
+        try:
+            return await self._session.commit(before, after)
+        finally:
+            if self._session.committed:
+                self._kept_since = None
+                self.verdicts.update(dict.fromkeys(rows))
+
+
+class RowLockClaim(LockClaim):
+    """A claim is a transaction, and its COMMIT is the settlement. The next claim shares that round trip.
+
+    Committing part of a batch, or rolling back a failed settlement, also unlocks the other rows. They are locked again
+    at once, and any that another consumer took meanwhile are lost.
+
+    A savepoint would avoid the rollback. But on PostgreSQL, deleting a locked row within a savepoint creates a
+    MultiXact, which every claim revisits until the next vacuum; with 10,000 rows that is five times slower. So
+    savepoints are used only for a minute after a failed ack has cost a handler its writes.
+    """
+
+    def __init__(self, session: Session, store: RowLockStore[Any, Any]) -> None:
+        super().__init__(session, store.queue)
+        self._store = store
+
+    async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        session = self._session
+        if "claim" in self._queue.spec.custom:
+            await session.batch(*self._store.begin())
+            if not (rows := await custom_claim(session, self._queue, self._limit, skip)):
+                await self._end()
+            return rows
+        for pause in (0.0, *TIMING.fifo_row_lock):
+            if pause:
+                await session.sleep(pause)
+            statements = self._queue.statements
+            if (result := await self._store.acquire(session, self._limit, skip)) is not None:
+                return await self._claimed(statements, result, skip)
+            await session.rollback()
+        return ()
+
+    async def _claimed(self, statements: Statements[Any], result: Result, skip: ClaimFilter) -> list[ClaimedRow]:
+        if statements is not self._queue.statements:  # another connection has refreshed the schema meanwhile
+            raise StatementFailed("the table was altered during the claim", Failure.SCHEMA_CHANGED)
+        skip.complete = not result.rows
+        if skip.complete:
+            await self._end()
+        return [statements.row(values) for values in result.rows]
+
+    async def _end(self) -> None:
+        self._kept_since = None
+        await self._session.rollback(*self._store.end())
+
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
+        if last:  # a transaction cannot unlock only some of its rows
+            await self._end()
+
+    async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
+        session, statements = self._session, self._queue.statements
+        if session.transaction_failed:  # for example by a cancel request that arrived late
+            return await self._abort(actions, rest, StatementFailed("an earlier statement in the transaction failed"))
+        fragile = self._kept_since is not None and session.errors_abort_transaction
+        if not _batchable(actions) or (fragile and time.monotonic() < self._store.savepoints_until):
+            return await self._settle_singly(actions, rest)
+        try:
+            writes = statements.settlements((row.id, action) for row, action in actions.items())
+            if writes and statements.schema.suppresses_writes:
+                counts = [result.rowcount for result in await session.batch(*writes)]
+                if counts != [len(parameters["ids"]) for _, parameters in writes]:
+                    raise NoRowsAffected(SUPPRESSED)
+                writes = []
+            if then is None or rest:
+                return Settled(self.verdicts, await self._commit_and_relock(actions, writes, rest))
+            claim = [*self._store.begin(), self._store.select(session, self._limit, then)]
+            _, results = await self._commit(actions, writes, claim)
+            return Settled(self.verdicts, claimed=await self._claimed(statements, results[-1], then))
+        except StatementFailed as error:
+            failure = error
+        if self._transaction_over(failure):
+            return await self._abort(actions, rest, failure)
+        if fragile and session.transaction_failed:
+            self._store.savepoints_until = time.monotonic() + _SAVEPOINT_PERIOD
+            return await self._abort(actions, rest, failure)
+        if self._kept_since is not None:
+            return await self._hold_writes(dict.fromkeys(actions, failure))
+        refused = await self._restart(dict.fromkeys(actions, failure), rest)
+        held = {row: action for row, action in actions.items() if isinstance(refused.verdicts[row], NotApplied)}
+        if len(actions) == 1 or not held:
+            return refused
+        settled = await self._settle_singly(held, [row for row in rest if row not in refused.lost])
+        verdicts = {**refused.verdicts, **settled.verdicts}
+        return Settled(verdicts, [*refused.lost, *settled.lost], transient=refused.transient or settled.transient)
+
+    def _transaction_over(self, error: StatementFailed) -> bool:
+        """Return whether the transaction has committed, failed at COMMIT, or been aborted by the server."""
+        return bool(self.verdicts) or not self._session.in_transaction or Failure.TX_ABORTED in error.failure
+
+    async def _settle_singly(self, actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
+        """Apply each action in a savepoint, and commit those that succeed."""
+        failures: dict[ClaimedRow, Exception] = {}
+        for row, action in actions.items():
+            try:
+                async with self._session.atomic():
+                    await _apply(self._session, self._queue, row, action)
+            except (StatementFailed, LinkError) as error:
+                failures[row] = error
+            if isinstance(failure := failures.get(row), StatementFailed) and self._transaction_over(failure):
+                return await self._abort(actions, rest, failure)
+        if len(failures) == len(actions):
+            if self._kept_since is not None:
+                return await self._hold_writes(failures)
+            if self._session.savepoints_release_locks:
+                return self._refused(failures, ())
+            return await self._restart(failures, rest)  # its locks would keep anyone from fixing the cause
+        try:
+            return self._refused(
+                failures, await self._commit_and_relock(actions.keys() - failures, (), [*failures, *rest])
+            )
+        except StatementFailed as error:
+            failure = error
+        return await self._abort(actions, rest, failure)
+
+    def _refused(self, failures: Mapping[ClaimedRow, Exception], lost: Sequence[ClaimedRow]) -> Settled:
+        verdicts: dict[ClaimedRow, Verdict] = {
+            row: lock_lost(_NOT_RELOCKED, error) if row in lost else caused_by(NotApplied(str(error)), error)
+            for row, error in failures.items()
+        }
+        return Settled(self.verdicts | verdicts, [row for row in lost if row not in failures], transient=bool(lost))
+
+    async def _hold_writes(self, failures: Mapping[ClaimedRow, Exception]) -> Settled:
+        """Keep a handler's writes for another attempt at its ack, for as long as the dialect allows."""
+        if time.monotonic() < (self._kept_since or 0.0) + self._session.refused_ack_timeout:
+            return self._refused(failures, ())
+        await self._end()
+        return Settled({row: lock_lost(WRITES_DISCARDED, error) for row, error in failures.items()}, transient=True)
+
+    async def _abort(self, actions: Actions, rest: Sequence[ClaimedRow], error: StatementFailed) -> Settled:
+        """End the claim. All that has not been committed is lost."""
+        await self._end()
+        verdicts = {row: self.verdicts.get(row, lock_lost(_ROLLED_BACK, error)) for row in actions}
+        return Settled(verdicts, rest, transient=Failure.CONFLICT in error.failure)
+
+    async def _restart(self, failures: Mapping[ClaimedRow, Exception], rest: Sequence[ClaimedRow]) -> Settled:
+        """Roll back a failed settlement and lock its rows again. A waiting ALTER TABLE can run in between."""
+        await self._session.rollback()
+        lost = rows = [*failures, *rest]
+        with contextlib.suppress(SessionError):
+            lost = _not_relocked(rows, await self._session.batch(*self._relock(rows)))
+        if len(lost) == len(rows):
+            await self._end()
+        return self._refused(failures, lost)
+
+    async def _commit_and_relock(
+        self, settled: Iterable[ClaimedRow], writes: Sequence[Statement], rest: Sequence[ClaimedRow]
+    ) -> list[ClaimedRow]:
+        """Commit, lock `rest` again, and return those of its rows that were lost."""
+        _, results = await self._commit(settled, writes, self._relock(rest) if rest else self._store.end())
+        lost = _not_relocked(rest, results) if rest else []
+        if rest and len(lost) == len(rest):
+            await self._end()
+        return lost
+
+    def _relock(self, rows: Sequence[ClaimedRow]) -> list[Statement]:
+        parameters = {"ids": [row.id for row in rows], "group": self._queue.group}
+        return [*self._store.begin(), (self._queue.statements.relock, parameters)]
+
+
+def _not_relocked(rows: Sequence[ClaimedRow], results: Sequence[Result]) -> list[ClaimedRow]:
+    """A changed attempt means that another consumer has had the row meanwhile."""
+    relocked = set(results[-1].rows)
+    return [row for row in rows if (row.id, row.attempt) not in relocked]
+
+
+class AdvisoryClaim(LockClaim):
+    """A claim is a set of session locks, outside any transaction. A lock is released even if its settlement fails."""
+
+    def __init__(self, session: Session, store: AdvisoryStore[Any, Any]) -> None:
+        super().__init__(session, store.queue)
+        self._store = store
+        self._keys: dict[Any, Any] = {}
+
+    async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        return await self._store.acquire(self._session, self._keys, self._limit, skip)
+
+    def _forget(self, ids: Iterable[Any]) -> list[Any]:
+        locks = [lock for row_id in ids if (lock := self._keys.pop(row_id, None)) is not None]
+        self._store.forget(locks)
+        return locks
+
+    def abandon(self) -> None:
+        self._forget([*self._keys])
+
+    async def _unlock(self, ids: Iterable[Any], *, everything: bool = False) -> None:
+        """Release locks. Unless the server confirms that, close the connection, which releases them all."""
+        with contextlib.suppress(SessionError):
+            if await (self._store.unlock_all if everything else self._store.unlock)(self._session, self._forget(ids)):
+                return
+        self._session.close()
+
+    async def _end(self) -> None:
+        await self._session.rollback()
+        await self._unlock([*self._keys], everything=True)
+
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
+        await self._session.rollback()
+        try:
+            if self._queue.table.attempt and (unseen := [row for row, started in rows.items() if not started]):
+                await self._store.refund(unseen, self._session)
+        except SessionError as error:
+            self._store.refund_failed(error)
+        await self._unlock([row.id for row in rows], everything=last)
+
+    async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
+        if self._session.transaction_failed:  # for example by a cancel request that arrived late
+            await self._session.rollback()
+        self.verdicts = await together_or_singly(actions, self._attempt) | self.verdicts
+        await self._unlock([row.id for row in actions])
+        if then is not None and not rest and self._store.claims_after_settling and not any(self.verdicts.values()):
+            with contextlib.suppress(SessionError, LinkError):  # the next separate claim reports it
+                return Settled(self.verdicts, claimed=await self._try_claim(then))
+        return Settled(self.verdicts)
+
+    async def _attempt(self, actions: Actions) -> Verdict:
+        session, kept = self._session, self._kept_since is not None
+        checked = self._queue.statements.schema.suppresses_writes or (kept and self._store.ack_needs_row)
+        try:
+            if _batchable(actions) and not checked and "lock" not in self._queue.spec.custom:
+                await self._commit_and_unlock(actions, kept=kept)
+            else:
+                if not session.in_transaction:
+                    await session.batch(session.begin)
+                await self._store.apply(actions, session)
+                await self._commit(actions, (), ())
+        except (StatementFailed, LinkError) as error:
+            failure = error
+        else:
+            return None
+        self._kept_since = None
+        await session.rollback()
+        return None if actions.keys() <= self.verdicts.keys() else lock_lost(LOCK_RELEASED, failure)
+
+    async def _commit_and_unlock(self, actions: Actions, *, kept: bool) -> None:
+        """Settle in one round trip."""
+        statements: Statements[Any] = self._queue.statements
+        writes = {row: each for row, action in actions.items() for each in statements.settlements([(row.id, action)])}
+        unlock = self._store.unlock_statement([self._keys.get(row.id) for row in actions])
+        written, unlocked = await self._commit(actions, [*writes.values()], [unlock] if unlock else [])
+        self._forget([row.id for row in actions])
+        if not _all_true(unlocked):
+            self._session.close()
+        for row, result in zip(writes, written, strict=True):
+            if not result.rowcount and not kept:
+                self.verdicts[row] = lock_lost(LOCK_RELEASED, NoRowsAffected(ROW_DELETED))

@@ -1,0 +1,238 @@
+"""Decide when a link polls its table, which rows it skips, and how long it waits for a settlement."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Collection, Hashable
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from links.abc import Received, log, log_fields
+from links.errors import SettlementUnknown
+from links.sql.engine.codec import UnreadableHeaders, name_of
+from links.sql.engine.dialect import Wake
+from links.sql.engine.lease import RESULT_UNKNOWN
+from links.sql.engine.statements import QueueSpec
+from links.sql.engine.tables import ClaimFilter
+from links.sql.engine.timing import TIMING, backoff, jitter
+from settlement.sql import Custom, Delay, MoveToGroup, MoveToTable, PutBack, SettlementAction
+
+_MAX_TRACKED: Final = 10_000
+"""How many due times or skipped rows are remembered. Regular polls find the rest."""
+_ROUNDING: Final = 1.0
+"""How much later than requested a row may be due, because a column of whole seconds rounds up."""
+_HANDOVER_POLLS = 2.5
+_MAX_HANDOVER = 5.0
+"""A handover lasts this many poll intervals, and at most this many seconds."""
+_MAX_LOGGED: Final = 20
+_REREADS_PER_SECOND = 10
+"""Rows with unreadable headers wait longer when there are many, so that rereading them does not starve the queue."""
+
+
+class PollSchedule:
+    """Tracks one queue's reasons to poll: a wake-up, a known due time, or the poll interval.
+
+    Args:
+        interval: The time between polls without a reason.
+        previous: The schedule of the previous link, whose due times still apply.
+        handover: Skip a row that this process delayed for a short while after it is due, so that others can claim it
+            first. Otherwise a process that cannot handle the row would always win it: no other knows its due time.
+    """
+
+    def __init__(self, interval: float, previous: PollSchedule | None = None, *, handover: bool = False) -> None:
+        self._interval = interval
+        self._handover = min(_HANDOVER_POLLS * interval, _MAX_HANDOVER) if handover else 0.0
+        self._handovers: dict[Hashable, float] = {}
+        self._due = True
+        self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
+        self._waiting: trio.CancelScope | None = None
+
+    def wake(self) -> None:
+        """Poll now."""
+        self._due = True
+        self.interrupt()
+
+    def wake_at(self, when: float) -> None:
+        """Poll at a time on trio's clock."""
+        if len(self._times) < _MAX_TRACKED:
+            heapq.heappush(self._times, when)
+            if self._waiting is not None:
+                self._waiting.deadline = min(self._waiting.deadline, when)
+
+    def interrupt(self) -> None:
+        """End a current `until_due`, without recording a reason to poll."""
+        if self._waiting is not None:
+            self._waiting.cancel()
+
+    def settled(self, action: SettlementAction, row_id: Hashable, table: str, wake: Wake) -> None:
+        """Schedule the poll, of this queue or another, that an action calls for."""
+        match action:
+            case Delay(delay) | Custom(delay=float(delay)):
+                due = trio.current_time() + delay
+                if self._handover and len(self._handovers) < _MAX_TRACKED:
+                    self._handovers[row_id] = due
+                self.wake_at(due + self._handover)
+                self.wake_at(due + self._handover + _ROUNDING)
+            case PutBack() | Custom(event="retry"):
+                self.wake()
+            case MoveToGroup(group) | Custom(event="dead_letter", group=str(group)):
+                wake(table, group)
+            case MoveToTable(other):
+                wake(other, None)
+            case _:
+                pass
+
+    def left_to_others(self) -> list[Hashable]:
+        """Return the ids of the rows that a claim must skip now because of `handover`."""
+        if not self._handovers:
+            return []
+        now = trio.current_time()
+        self._handovers = {row: due for row, due in self._handovers.items() if now < due + self._handover}
+        return [row for row, due in self._handovers.items() if due - _ROUNDING <= now]
+
+    def polling(self) -> None:
+        """Note that a poll starts now, which satisfies all reasons so far."""
+        self._due = False
+        while self._times and self._times[0] <= trio.current_time():
+            heapq.heappop(self._times)
+
+    async def until_due(self) -> None:
+        """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""
+        if self._due:
+            return
+        try:
+            with trio.move_on_at(
+                min([trio.current_time() + jitter(self._interval), *self._times[:1]])
+            ) as self._waiting:
+                await trio.sleep_forever()
+        finally:
+            self._waiting = None
+
+
+class _Skipped(NamedTuple):
+    until: float
+    pause: float
+    reason: BaseException
+
+
+class SkippedRows:
+    """Tracks the rows that cannot be claimed, because of a constraint, a trigger or unreadable headers.
+
+    Each is tried again with exponential backoff. While there are any, the link is reported as degraded.
+    """
+
+    def __init__(self, spec: QueueSpec, schedule: PollSchedule, degraded: Callable[[str, str | None], None]) -> None:
+        self._spec, self._schedule, self._degraded = spec, schedule, degraded
+        self._rows: dict[Any, _Skipped] = {}
+        self._logged = 0
+        self._reported_healthy = False
+        """False at first, because the previous link may have reported a problem."""
+
+    def __contains__(self, row_id: Any) -> bool:
+        """Return whether a row is tracked. Beyond the limit it is not, and the next claim would find it again."""
+        return row_id in self._rows
+
+    def current(self) -> set[Any]:
+        """Return the ids that a claim must skip now."""
+        ids = set(self._schedule.left_to_others())
+        if self._rows:
+            now = trio.current_time()
+            ids.update(row_id for row_id, skipped in self._rows.items() if now < skipped.until)
+        return ids
+
+    def update(
+        self, skip: ClaimFilter, claimed: Collection[Received[Any]], *, succeeded: bool = True
+    ) -> list[Received[Any]]:
+        """Learn from a claim, and schedule the retries. Returns the claimed rows that must not be delivered."""
+        unreadable = [each for each in claimed if each.unreadable and isinstance(each.unreadable, UnreadableHeaders)]
+        if not (self._rows or skip.failed or unreadable):
+            if succeeded and not self._reported_healthy:
+                self._report()
+            return unreadable
+        skip.failed.update((each.token.id, each.unreadable) for each in unreadable if each.unreadable)
+        tracked = [self._add(row_id, reason) for row_id, reason in [*skip.failed.items()]]
+        if succeeded:
+            for received in set(claimed).difference(unreadable):
+                self._rows.pop(received.token.id, None)
+            if skip.complete:  # a row that was tried and did not fail is gone, or due later
+                # A concurrent claim may have added rows since this one began.
+                for row_id in self._rows.keys() - {*skip.skipped, *self.current(), *skip.failed}:
+                    del self._rows[row_id]
+        if self._rows or succeeded:
+            self._report()
+        if skip.exhausted and any(tracked):  # the next claim gets past these rows
+            self._schedule.wake_at(trio.current_time())
+        return unreadable
+
+    def _add(self, row_id: Any, reason: BaseException) -> bool:
+        previous = self._rows.get(row_id)
+        if previous is None:
+            if len(self._rows) >= _MAX_TRACKED:
+                return False
+            self._log(row_id, reason)
+        pause = backoff(previous.pause if previous else 0.0, TIMING.skip_first, TIMING.skip_longest)
+        if isinstance(reason, UnreadableHeaders):
+            pause = max(pause, len(self._rows) / _REREADS_PER_SECOND)
+        skipped = self._rows[row_id] = _Skipped(trio.current_time() + pause, pause, reason)
+        self._schedule.wake_at(skipped.until)
+        return True
+
+    def _log(self, row_id: Any, reason: BaseException) -> None:
+        self._logged += 1
+        name, table = self._spec.subscription, self._spec.table.name
+        if self._logged <= _MAX_LOGGED:
+            message = "%s: row %s of table %r cannot be claimed; it is skipped and will be tried again later: %s"
+            log.warning(message, name, name_of(row_id), table, reason, extra=log_fields(name))
+        elif self._logged == _MAX_LOGGED + 1:
+            message = (
+                "%s: more rows of table %r cannot be claimed; they are skipped for now and not logged individually"
+            )
+            log.warning(message, name, table, extra=log_fields(name))
+
+    def _report(self) -> None:
+        self._reported_healthy, problem = not self._rows, None
+        if self._rows:
+            row_id, skipped = next(iter(self._rows.items()))
+            others = f" and {len(self._rows) - 1} more" if len(self._rows) > 1 else ""
+            problem = f"table {self._spec.table.name!r}: row {name_of(row_id)}{others} skipped: {skipped.reason}"
+        self._degraded("claiming rows", problem)
+
+
+class SettleDeadline:
+    """Bounds the waits of one settlement, which are shielded in rounds of one close timeout.
+
+    The total is at least one round. Beyond that it ends shortly before `lease_end`, or at `TIMING.locked_database`.
+    """
+
+    def __init__(self, close_timeout: float, lease_end: float = math.inf) -> None:
+        self._close_timeout, self._started = close_timeout, trio.current_time()
+        self.duration = max(close_timeout, min(TIMING.locked_database, lease_end - self._started - 0.5))
+        self.grace = min(0.5, close_timeout / 4)
+        """The time reserved at the end for a running attempt to report its result."""
+        self._round_end = self._started + close_timeout
+
+    @property
+    def waited(self) -> float:
+        """The seconds that have passed."""
+        return trio.current_time() - self._started
+
+    async def wait(self, event: trio.Event) -> bool:
+        """Wait for an event, or return False when only `grace` remains. Cancellation: gives up after this round."""
+        end = self._started + self.duration
+        while not event.is_set():
+            with trio.move_on_at(min(self._round_end, end) - self.grace, shield=True):
+                await event.wait()
+                return True
+            now = trio.current_time()
+            if trio.current_effective_deadline() == -math.inf or now >= end - self.grace:
+                break
+            self._round_end = now + self._close_timeout
+        return event.is_set()
+
+    def expired(self, subject: str) -> SettlementUnknown:
+        """Return the verdict for a settlement that was still running."""
+        return SettlementUnknown(
+            f"{subject}: the database did not respond within {self.waited:.1f} s; {RESULT_UNKNOWN}"
+        )

@@ -1,0 +1,360 @@
+"""Turn messages into rows and insert them, on the library's connections or the application's."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from datetime import datetime
+from functools import partial
+from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, TypeVar
+
+from links.errors import LinkError, PublishNotAccepted
+from links.sql.engine.catalog import Catalog
+from links.sql.engine.codec import dump_headers, load_row
+from links.sql.engine.schema import Column, TableSchema
+from links.sql.engine.session import Failure, Operation, Result, Session, StatementFailed
+from links.sql.engine.tables import retrying, row_exists
+from links.sql.engine.validate import CREATE_TABLE
+from links.sql.table import Table, split_name
+from settlement.delivery import OutgoingMessage
+from settlement.outcomes import Duration, seconds
+
+When: TypeAlias = float | datetime
+"""Seconds from now by the database's clock, or an instant."""
+NewRow: TypeAlias = dict[str, Any]
+"""The values to insert, by column name."""
+Style: TypeAlias = Literal["pyformat", "named", "text"]
+"""A placeholder style: DB-API's `%(name)s` or `:name`, or `:name` in `sqlalchemy.text`."""
+T = TypeVar("T")
+
+_MAX_ROWS: Final = 1000
+"""Rows per statement. More are no faster."""
+
+
+class FromNow(NamedTuple):
+    """A value in a `NewRow` that must be written with `TimeCodec.from_now`."""
+
+    offset: Any
+
+
+class NewMessage(NamedTuple):
+    """A message to insert, with its due time and id if it has them."""
+
+    message: OutgoingMessage
+    when: When | None
+    id: Any = None
+
+
+class ApplicationRow(NamedTuple):
+    """A row to insert on the application's connection, where the table's schema is unknown.
+
+    Attributes:
+        table: The destination.
+        columns: The values, except for the due time.
+        due: When the row is due, or None to omit that column.
+        once: Whether to skip the insert if the id exists.
+        returning: Whether the caller needs the generated id.
+    """
+
+    table: Table[Any]
+    columns: Mapping[str, Any]
+    due: When | None
+    once: bool
+    returning: bool = False
+
+
+def due_time(delay: Duration | None, due: datetime | None) -> When | None:
+    """Validate the `delay` and `due` arguments, and return the one that was given."""
+    if due is None:
+        return None if delay is None else seconds("delay", delay)
+    if delay is not None:
+        raise ValueError("pass either delay or due, not both")
+    if not isinstance(due, datetime) or due.utcoffset() is None:
+        raise ValueError(f"due must be a datetime with a time zone, such as datetime.now(UTC), not {due!r}")
+    return due
+
+
+def column_for(table: Table[Any], role: str) -> str:
+    """Return the column for a part of a message. Raises `PublishNotAccepted` if there is no writable one."""
+    column: str | None = getattr(table, role)
+    if column is not None and column not in table.generated:
+        return column
+    what = {"partition_key": "a key", "retry_after": "a delay", "group": "a group"}.get(role, role)
+    why = f"column {column!r} ({role}) is listed in generated=(…), so inserts omit it"
+    if column is None:
+        why = f"it has no {role} column; add one and name it in the table definition"
+    raise PublishNotAccepted(f"table {table.name!r} cannot store {what}: {why}")
+
+
+def insert_suppressed(table: str) -> PublishNotAccepted:
+    """Return the error for an INSERT that succeeded without writing its row."""
+    return PublishNotAccepted(f"table {table!r}: no row was written: a trigger suppressed the INSERT")
+
+
+class Binding:
+    """Collects the parameters of a statement for the application's driver."""
+
+    def __init__(self, style: Style, quote: Callable[[str], str]) -> None:
+        self._style, self._quote = style, quote
+        self.values: dict[str, Any] = {}
+
+    def value(self, value: Any) -> str:
+        """Bind a value, and return its placeholder."""
+        name = f"v{len(self.values)}"
+        self.values[name] = value
+        return f"%({name})s" if self._style == "pyformat" else f":{name}"
+
+    def name(self, *parts: str) -> str:
+        """Quote an identifier, and escape what the driver would take for a placeholder."""
+        quoted = ".".join(map(self._quote, parts))
+        return {"pyformat": quoted.replace("%", "%%"), "text": quoted.replace(":", "\\:")}.get(self._style, quoted)
+
+    def exists(self, row: ApplicationRow) -> str:
+        """Return a query for the row that has this row's id."""
+        table, key = self.name(*split_name(row.table.name)), self.value(row.columns[row.table.id])
+        return f"SELECT 1 FROM {table} WHERE {self.name(row.table.id)} = {key}"  # noqa: S608 -- quoted and bound
+
+
+class Inserter(ABC):
+    """A dialect's INSERT primitives. Stateless."""
+
+    driver: ClassVar[str]
+    """The package that the application's connections come from."""
+
+    def max_bytes(self, session: Any) -> int:
+        """Return the size limit for the messages of one `insert_rows`. Drivers hold several copies of them."""
+        return 16_000_000
+
+    @abstractmethod
+    async def insert_rows(
+        self, session: Any, schema: Any, rows: Sequence[NewRow], *, once: str | None, returning: str | None
+    ) -> Result:
+        """Insert rows that have the same columns and value types, in order.
+
+        `once` names the id column if a duplicate id is expected; the row may then be skipped instead of rejected.
+        """
+
+    @abstractmethod
+    def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
+        """Build an INSERT for the application to run."""
+
+    @abstractmethod
+    def insert(self, connection: Any, row: ApplicationRow) -> Any:
+        """Run `statement` on the application's connection, whatever its cursor and row factories.
+
+        Returns the id if `row.returning`, and otherwise whether a row was written; awaitable for an async driver.
+        """
+
+
+class SchemaCache:
+    """The schema of a table that is written without being validated as a queue."""
+
+    def __init__(self, catalog: Catalog[Any, Any], table: str, missing: type[LinkError]) -> None:
+        self._catalog, self._table, self._missing = catalog, table, missing
+        self._schema: TableSchema[Column] | None = None
+        self._fingerprint: object = None
+
+    async def run(self, session: Session, operation: Callable[[TableSchema[Column]], Awaitable[T]]) -> T:
+        """Run an atomic operation. If a stale schema may have made it fail, read the schema and run it again."""
+        catalog = self._catalog
+        fingerprint = await catalog.fingerprint(session, [self._table]) if catalog.cheap_fingerprint else None
+        if self._schema is not None and fingerprint == self._fingerprint:
+            try:
+                return await operation(self._schema)
+            except (PublishNotAccepted, StatementFailed) as error:
+                if isinstance(error, StatementFailed) and Failure.SCHEMA_CHANGED not in error.failure:
+                    raise
+            session.forget_prepared()
+        schema = self._schema = await catalog.describe(session, self._table)
+        self._fingerprint = fingerprint
+        if schema is None:
+            raise self._missing(f"there is no table {self._table!r}; {CREATE_TABLE}")
+        return await operation(schema)
+
+
+class Insert(Operation):
+    """Insert messages in one transaction. It is not resumed after a lost connection, which could duplicate them."""
+
+    def __init__(
+        self,
+        writer: TableWriter,
+        group: str | None,
+        messages: Sequence[NewMessage],
+        *,
+        once: bool = False,
+        returning: bool = False,
+    ) -> None:
+        self._writer, self._table, self._group, self._messages = writer, writer.table, group, messages
+        self._once = writer.table.id if once else None
+        self._returning = writer.table.id if returning else None
+        self._current = range(0)
+        """The indexes of the messages that are being written."""
+        self.inserted = False
+        self.id: Any = None
+        """The generated id, if `returning` was set."""
+        self.culprit = ""
+        """Names the message that was rejected, if there are several."""
+
+    async def run(self, session: Session) -> None:
+        write = self._insert_one if len(self._messages) == 1 else self._insert_many
+        try:
+            await retrying(session, partial(self._writer.cache.run, session, partial(write, session)))
+        except (PublishNotAccepted, StatementFailed) as error:
+            if _is_rejection(error) and self._current:
+                self.culprit = f", message {self._current[0] + 1} of {len(self._messages)}"
+            if _is_rejection(error) and isinstance(error, StatementFailed):
+                raise PublishNotAccepted(f"table {self._table.name!r}: {error}") from error.__cause__
+            raise
+
+    async def _insert_one(self, session: Session, schema: TableSchema[Column]) -> None:
+        writer, (new,) = self._writer, self._messages
+        writer.check(schema)
+        rows = [writer.row(schema, self._group, new)]
+        exists = partial(row_exists, session, schema, self._table.id, new.id)
+        self.inserted = False
+        try:
+            # Whatever a trigger writes in place of the row must be rolled back.
+            async with session.atomic() if schema.suppresses_writes else nullcontext():
+                result = await writer.inserter.insert_rows(
+                    session, schema, rows, once=self._once, returning=self._returning
+                )
+                if not result.rowcount and not (self._once and await exists()):
+                    raise insert_suppressed(schema.name)
+        except StatementFailed as error:
+            if not (self._once and Failure.DUPLICATE in error.failure and await exists()):  # noqa: ASYNC120
+                raise
+            return
+        self.inserted = result.rowcount > 0
+        if self._returning:
+            self.id = await writer.catalog.inserted_id(session, schema, self._returning, result)
+
+    async def _insert_many(self, session: Session, schema: TableSchema[Column]) -> None:
+        """If a statement for several messages is rejected, start again and write those singly, to find the culprit."""
+        self._writer.check(schema)
+        singly = set[int]()
+        while True:  # each round adds to `singly`
+            try:
+                async with session.atomic():
+                    for rows in self._batches(schema, singly, self._writer.inserter.max_bytes(session)):
+                        result = await self._writer.inserter.insert_rows(
+                            session, schema, rows, once=None, returning=None
+                        )
+                        if result.rowcount != len(rows):
+                            raise insert_suppressed(schema.name)
+                    self._current = range(0)  # an error at COMMIT has no single culprit
+            except (PublishNotAccepted, StatementFailed) as error:
+                if len(self._current) <= 1 or not _is_rejection(error):
+                    raise
+                singly.update(self._current)
+            else:
+                self.inserted = True
+                return
+
+    def _batches(self, schema: TableSchema[Column], singly: Container[int], max_bytes: int) -> Iterator[list[NewRow]]:
+        """Yield runs of rows that one statement can write, and keep `_current` up to date."""
+        rows: list[NewRow] = []
+        shape, size, rejection = None, 0, None
+        for index, new in enumerate(self._messages):
+            try:
+                row = self._writer.row(schema, self._group, new)
+            except (PublishNotAccepted, StatementFailed) as error:
+                row, rejection = NewRow(), error  # reported after the earlier messages, which may fail first
+            row_shape = (*row, *map(type, row.values())) if row and index not in singly else index
+            row_size = len(new.message.body) + 250
+            if rows and (row_shape != shape or len(rows) == _MAX_ROWS or size + row_size > max_bytes):
+                self._current = range(index - len(rows), index)
+                yield rows
+                rows, size = [], 0
+            if rejection is not None:
+                self._current = range(index, index + 1)
+                raise rejection
+            rows.append(row)
+            shape, size = row_shape, size + row_size
+        self._current = range(len(self._messages) - len(rows), len(self._messages))
+        yield rows
+
+
+def _is_rejection(error: Exception) -> bool:
+    return not isinstance(error, StatementFailed) or bool(error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED))
+
+
+class TableWriter:
+    """Builds the rows for one table. Raises `PublishNotAccepted` if the table cannot store a message."""
+
+    def __init__(self, catalog: Catalog[Any, Any], inserter: Inserter, table: Table[Any]) -> None:
+        self.catalog, self.inserter, self.table = catalog, inserter, table
+        self.cache = SchemaCache(catalog, table.name, PublishNotAccepted)
+        self._checked: TableSchema[Column] | None = None
+
+    def check(self, schema: TableSchema[Column]) -> None:
+        """Check what does not depend on the message."""
+        if schema is self._checked:
+            return
+        if schema.write_hazard:
+            raise PublishNotAccepted(f"table {schema.name!r}: {schema.write_hazard}")
+        for name in self.table.roles.values():
+            if name not in schema:
+                raise PublishNotAccepted(f"table {schema.name!r} has no column {name!r}; {schema.listing}")
+        self._checked = schema
+
+    def row(self, schema: TableSchema[Column], group: str | None, new: NewMessage) -> NewRow:
+        """Build a row. Columns with defaults are omitted; a required due time, attempt or text id is supplied."""
+        table, message = self.table, new.message
+        row = self._content(schema, message.body)
+        if table.group:
+            row[table.group] = group
+        if message.headers:
+            row[column_for(table, "headers")] = dump_headers(message.headers)
+        if message.key is not None:
+            row[column_for(table, "partition_key")] = message.key
+        if new.when is not None:
+            codec = schema[name := column_for(table, "retry_after")].time
+            row[name] = codec.instant(new.when) if isinstance(new.when, datetime) else FromNow(codec.offset(new.when))
+        elif table.retry_after and table.retry_after not in row and schema[table.retry_after].required:
+            row[table.retry_after] = FromNow(schema[table.retry_after].time.offset(0.0))
+        if table.attempt and schema[table.attempt].required:
+            row.setdefault(table.attempt, 1)
+        for name in table.generated:
+            row.pop(name, None)
+        if new.id is not None:
+            row[table.id] = new.id
+        elif table.id not in row and not schema.fills(table.id):
+            row[table.id] = self._new_id(schema)
+        for name, value in row.items():
+            if schema.typed and isinstance(value, bytes) and schema[name].textual:
+                raise PublishNotAccepted(
+                    f"table {table.name!r}: column {name!r} is {schema[name].type}, but the value is not valid UTF-8; "
+                    "use a binary column or encode the value as text"
+                )
+        return row
+
+    def _content(self, schema: TableSchema[Column], body: bytes) -> NewRow:
+        if (name := self.table.payload) is None:
+            try:
+                return load_row(body)
+            except (ValueError, RecursionError) as error:
+                raise PublishNotAccepted(
+                    f"table {schema.name!r} has no payload column, so the body must be a JSON object of column values: "
+                    f"{error}"
+                ) from error
+        if schema[name].textual:
+            with contextlib.suppress(UnicodeDecodeError):
+                return {name: body.decode()}
+        return {name: body}
+
+    def _new_id(self, schema: TableSchema[Column]) -> str:
+        table = self.table
+        if table.id in table.generated:
+            raise PublishNotAccepted(
+                f"table {table.name!r}: column {table.id!r} (id) is listed in generated=(…), but the database does not "
+                f"generate it; declare it {self.catalog.advice['id']}"
+            )
+        if not schema[table.id].textual:
+            raise PublishNotAccepted(
+                f"table {table.name!r}: column {table.id!r} (id) needs a value; use publish_once(id, …), or let the "
+                "database generate it and list it in generated=(…)"
+            )
+        return uuid.uuid4().hex

@@ -1,0 +1,251 @@
+"""Run the engine's coroutines on a connection: in trio for an async driver, in a worker thread for a blocking one."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias, TypeVar, cast
+
+import trio
+
+from links.errors import ConnectionBroken, TransactionUsageError
+from links.sql.engine.session import Busy, Disconnected, Session, SessionError
+from links.sql.engine.timing import TIMING, jitter
+
+T = TypeVar("T")
+Work: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends, in the current thread."""
+    try:
+        coroutine.send(None)
+    except StopIteration as done:
+        return cast("T", done.value)
+    coroutine.close()
+    raise RuntimeError("an operation on a blocking session must not suspend")
+
+
+def busy_pause() -> float:
+    """Return the pause between two attempts to lock a database."""
+    return jitter(0.0275, 0.8)
+
+
+async def while_busy(attempt: Callable[[], Awaitable[None]]) -> None:
+    """Repeat an attempt until the database is not locked, or raise `Busy`. Cancellation: as for the attempt."""
+    deadline = trio.current_time() + TIMING.locked_database
+    while True:
+        with contextlib.suppress(Busy):
+            return await attempt()
+        if trio.current_time() >= deadline:
+            raise Busy(f"another connection has kept the database locked for {TIMING.locked_database:g} s")
+        await trio.sleep(busy_pause())
+
+
+class Mutex:
+    """A lock that yields only if it has to wait. `trio.Lock` would add a checkpoint to every statement."""
+
+    def __init__(self) -> None:
+        self._locked = False
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    async def __aenter__(self) -> None:
+        """Cancellation: the lock was not acquired."""
+        while self._locked:
+            await self._waiting.park()
+        self._locked = True
+
+    async def __aexit__(self, *_: object) -> None:
+        self._locked = False
+        self._waiting.unpark()
+
+
+class Runner:
+    """Owns a session whose driver is async."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+
+    async def run(self, work: Work[T], *, abandon: bool = False) -> T:
+        """Run work that uses the session.
+
+        Cancellation: the running statement is interrupted, which takes at most `TIMING.cancellation`. It may or may not
+        have taken effect, and the connection may have been closed. With `abandon`, a thread is not waited for.
+        """
+        return await work()
+
+    def start(self, nursery: trio.Nursery, work: Work[None], done: Callable[[BaseException | None], None]) -> None:
+        """Start work in the background. `done` is called in trio with its exception, or None."""
+
+        async def task() -> None:
+            failure: Exception | None = None
+            try:
+                with trio.fail_after(TIMING.statement):  # a blocking driver has its own timeout
+                    await work()
+            except Exception as error:  # noqa: BLE001 -- passed on
+                failure = error
+            done(failure)
+
+        nursery.start_soon(task)
+
+    def close(self) -> None:
+        """Interrupt any work and close the connection, without waiting."""
+        self.session.close()
+
+    async def aclose(self) -> None:
+        """Close the connection and wait for that, unless work is running. Cancellation: it is closed anyway."""
+        self.close()
+
+
+class ThreadRunner(Runner):
+    """Owns a blocking session. Each piece of work costs one thread switch, however many statements it runs.
+
+    `trio.to_thread` cannot interrupt a statement, and its task switches would cost more than the statements do.
+    """
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session)
+        self._token = trio.lowlevel.current_trio_token()
+        self._mutex = Mutex()
+        self._flags = threading.Lock()
+        self._in_use = self._closing = False
+
+    def _in_thread(self, function: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        def deliver(outcome: Any) -> None:
+            with contextlib.suppress(trio.RunFinishedError):  # the thread was abandoned
+                self._token.run_sync_soon(done, outcome)
+
+        trio.lowlevel.start_thread_soon(function, deliver)
+
+    def _call(self, work: Work[T]) -> T:
+        with self._flags:
+            if self._closing:
+                raise Disconnected("the connection was closed")
+            self._in_use = True
+        try:
+            return run_blocking(work())
+        finally:
+            with self._flags:
+                self._in_use, closing = False, self._closing
+            if closing:
+                self.session.close()
+
+    async def run(self, work: Work[T], *, abandon: bool = False) -> T:
+        finished, outcomes = trio.Event(), list[Any]()
+
+        def done(outcome: Any) -> None:
+            outcomes.append(outcome)
+            finished.set()
+
+        async with self._mutex:
+            self._in_thread(partial(self._call, work), done)
+            try:
+                await finished.wait()
+            except trio.Cancelled:
+                running = not finished.is_set()
+                self.session.interrupt()
+                with trio.move_on_after(0 if abandon else TIMING.cancellation, shield=True):
+                    await finished.wait()
+                    if running and not abandon:
+                        await self._wait_for(lambda: run_blocking(self.session.stop_on_server()))
+                if self.session.closed or not finished.is_set():
+                    self.close()
+                raise
+        return cast("T", outcomes[0].unwrap())
+
+    async def _wait_for(self, function: Callable[[], None]) -> None:
+        """Cancellation: the function still runs."""
+        finished = trio.Event()
+        self._in_thread(function, lambda _: finished.set())
+        await finished.wait()
+
+    def start(self, nursery: trio.Nursery, work: Work[None], done: Callable[[BaseException | None], None]) -> None:
+        self._in_thread(partial(self._call, work), lambda outcome: done(getattr(outcome, "error", None)))
+
+    def _begin_closing(self) -> bool:
+        """Return whether the caller must close the session. A thread that is using it does so when it finishes."""
+        with self._flags:
+            if self._closing:
+                return False
+            self._closing = True
+            self.session.interrupt()
+            return not self._in_use
+
+    def close(self) -> None:
+        if self._begin_closing():
+            trio.lowlevel.start_thread_soon(self.session.close, lambda _: None)
+
+    async def aclose(self) -> None:
+        if self._begin_closing():
+            await self._wait_for(self.session.close)
+
+
+async def connect(session: Session, name: str) -> Runner:
+    """Open a session of the database `name`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: it is closed."""
+    runner = ThreadRunner(session) if session.blocking else Runner(session)
+    try:
+        await while_busy(partial(runner.run, session.open, abandon=True))
+    except SessionError as error:
+        runner.close()
+        raise ConnectionBroken(f"{name}: {error}") from error.__cause__
+    except BaseException:
+        runner.close()
+        raise
+    return runner
+
+
+class HandlerConnection:
+    """The connection that `links.sql.transaction` yields on SQLite, MySQL and MariaDB.
+
+    It runs one statement at a time, in a worker thread. On MySQL and MariaDB, the session has the server's default time
+    zone, SQL mode and lock wait timeout, and uses READ COMMITTED unless `RowLock(isolation)` specifies another level.
+    """
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
+        self._ended = False
+
+    def end(self) -> None:
+        """Invalidate this object. The library calls this when the `transaction` block ends."""
+        self._ended = True
+
+    async def execute(
+        self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()
+    ) -> list[tuple[Any, ...]]:
+        """Execute one statement in the handler transaction.
+
+        On MySQL and MariaDB, avoid DDL: it commits implicitly, so the settlement fails with `TransactionEnded`.
+
+        Args:
+            statement: SQL with the driver's placeholders: `?` or `:name` for sqlite3, `%s` or `%(name)s` for PyMySQL.
+            parameters: The values for the placeholders.
+
+        Returns:
+            All result rows, as tuples of the driver's values. On SQLite, text that is not valid UTF-8 is bytes.
+
+        Raises:
+            Exception: The driver's error, if the statement failed. The transaction continues unless the database rolled
+                it back, as after a deadlock.
+            TransactionUsageError: The `transaction` block has ended, or the statement begins or ends a transaction.
+
+        Cancellation:
+            The statement is interrupted. On MySQL and MariaDB, or if the statement writes, that rolls back the
+            transaction.
+        """
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if self._ended:
+            raise used_outside_block()
+        session = self._runner.session
+        try:
+            return await self._runner.run(partial(session.execute_for_handler, statement, parameters))
+        except Disconnected as error:
+            raise session.driver_error(str(error)) from None
+
+
+def used_outside_block() -> TransactionUsageError:
+    """Return the error for a handler connection that has been invalidated."""
+    return TransactionUsageError(
+        "connection used outside its `async with transaction(delivery)` block, or after the delivery ended"
+    )

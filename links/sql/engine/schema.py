@@ -1,0 +1,212 @@
+"""The engine's model of a table. Each dialect subclasses it to supply the SQL that refers to a table or column."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Iterable, Mapping
+from datetime import datetime
+from typing import Any, ClassVar, Generic, TypeVar
+
+import attrs
+
+from links.sql.engine.session import Failure, StatementFailed
+
+C = TypeVar("C", bound="Column")
+
+
+class TimeCodec(ABC):
+    """Converts between times and the values of one column. All SQL that involves a time is built from these parts."""
+
+    now: str
+    """SQL for the current time, as the column stores it."""
+    precise = True
+    """Whether the column keeps microseconds."""
+
+    @abstractmethod
+    def from_now(self, placeholder: str) -> str:
+        """Return SQL for a time relative to now. Bind the result of `offset` to the placeholder."""
+
+    @abstractmethod
+    def offset(self, duration: float) -> Any:
+        """Encode seconds, negative for the past. A delay is rounded up, and limited to the column's range."""
+
+    @abstractmethod
+    def instant(self, due: datetime) -> Any:
+        """Encode an aware `datetime`, rounded up. Raises `PublishNotAccepted` if the column cannot store it."""
+
+    def exact(self, expression: str) -> str:
+        """Return SQL that reads a time so that it compares equal when it is bound again, in any session."""
+        return expression
+
+    def malformed(self, expression: str) -> str:
+        """Return a condition that holds for a value that is neither NULL nor a time."""
+        return "1 = 0"
+
+
+@attrs.frozen(kw_only=True)
+class Column:
+    """One column.
+
+    Attributes:
+        name: As the database spells it.
+        sql: The quoted name, with percent signs doubled.
+        type: The type's name, for messages.
+        storage: Equal for two columns if a value can be copied between them unchanged.
+        nullable: Whether it accepts NULL.
+        default: The default as a SQL expression, or None.
+        computed: Whether it is generated from an expression, and so cannot be written.
+        filled: Whether it has a default or is numbered automatically.
+        textual: Whether it holds text, including JSON.
+        binary: Whether it holds bytes.
+        integer: Whether it holds integers.
+        temporal: Whether its type is accepted for a time role.
+        time: How it stores times.
+    """
+
+    name: str
+    sql: str
+    type: str
+    storage: Hashable
+    nullable: bool
+    default: str | None
+    computed: bool
+    filled: bool
+    textual: bool
+    binary: bool
+    integer: bool
+    temporal: bool
+    time: TimeCodec
+
+    @property
+    def required(self) -> bool:
+        """Whether an insert must supply a value."""
+        return not (self.nullable or self.filled or self.computed)
+
+    @property
+    def ref(self) -> str:
+        """The column in a SELECT or UPDATE, whose table always has the alias `j`."""
+        return f"j.{self.sql}"
+
+    @property
+    def as_id(self) -> str:
+        """SQL that selects the column as a value that identifies its row when it is bound again."""
+        return self.ref
+
+    @property
+    def as_content(self) -> str:
+        """SQL that selects the column as bytes or text, without parsing JSON."""
+        return self.ref
+
+    def bound(self, name: str) -> str:
+        """Return a placeholder for a value of this column."""
+        return f"%({name})s"
+
+    def equals(self, name: str) -> str:
+        """Return a condition that compares the column with a parameter, as its unique index would."""
+        return f"{self.sql} = {self.bound(name)}"
+
+    def among(self, name: str) -> str:
+        """Return a condition that holds if the column's value is in a list parameter."""
+        return f"{self.sql} IN %({name})s"
+
+    def unchanged(self, name: str) -> str:
+        """Return a condition that holds if the column's text equals a parameter, or both are NULL."""
+        raise NotImplementedError
+
+
+@attrs.frozen(kw_only=True)
+class TableSchema(Generic[C]):
+    """One table. Index it by column name.
+
+    Attributes:
+        name: As the user spells it.
+        sql: The quoted name, with percent signs doubled.
+        columns: In the table's order, keyed by `fold(name)`.
+        triggers: Whether a trigger or rule can change what is written.
+    """
+
+    name: str
+    sql: str
+    columns: Mapping[str, C]
+    triggers: bool
+
+    typed: ClassVar[bool] = True
+    """Whether a column accepts only values of its type."""
+    for_update: ClassVar[str] = " FOR UPDATE"
+    skip_locked: ClassVar[str] = " FOR UPDATE SKIP LOCKED"
+
+    @staticmethod
+    def fold(name: str) -> str:
+        """Normalize a column name as the database does when it compares names."""
+        return name.lower()
+
+    def __getitem__(self, name: str) -> C:
+        try:
+            return self.columns[self.fold(name)]
+        except KeyError:
+            message = f"there is no column {name!r}; {self.listing}"
+            raise StatementFailed(message, Failure.SCHEMA_CHANGED | Failure.BAD_ROW) from None
+
+    def __contains__(self, name: str) -> bool:
+        return self.fold(name) in self.columns
+
+    def get(self, name: str | None) -> C | None:
+        """Return the column for an optional role."""
+        return None if name is None else self[name]
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all columns."""
+        return [column.name for column in self.columns.values()]
+
+    @property
+    def listing(self) -> str:
+        """The names of all columns, for a message."""
+        return f"existing columns: {', '.join(self.names)}"
+
+    @property
+    def writable(self) -> list[C]:
+        """The columns that an insert can set."""
+        return [column for column in self.columns.values() if not column.computed]
+
+    @property
+    def suppresses_writes(self) -> bool:
+        """Whether a write to an existing row can succeed without affecting it."""
+        return self.triggers
+
+    @property
+    def write_hazard(self) -> str | None:
+        """Why writing to this table could destroy other rows, if it could."""
+        return None
+
+    def fills(self, name: str) -> bool:
+        """Return whether anything may give this column a value when an insert omits it."""
+        return self[name].filled or self[name].computed or self.triggers
+
+    def update(self, assignments: str, condition: str) -> str:
+        """Return an UPDATE."""
+        return f"UPDATE {self.sql} AS j SET {assignments} WHERE {condition}"  # noqa: S608 -- built from quoted names
+
+    def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
+        """Return an INSERT of a VALUES list or a SELECT. `returning` names a column for `Catalog.inserted_id`."""
+        return f"INSERT INTO {self.sql} ({', '.join(self[name].sql for name in columns)}) {source}"
+
+
+@attrs.frozen
+class ForeignKey:
+    """A foreign key that refers to a queue table.
+
+    Attributes:
+        table: The referring table, which may be the queue table itself.
+        on_delete: CASCADE, SET NULL, SET DEFAULT, RESTRICT or NO ACTION; "unknown" counts as destructive.
+        enforced: Whether the database applies the key on the library's connections; True by default.
+    """
+
+    table: str
+    on_delete: str
+    enforced: bool = True
+
+    @property
+    def restricts(self) -> bool:
+        """Whether the key forbids deleting a referenced row, instead of changing the referring rows."""
+        return self.on_delete in {"RESTRICT", "NO ACTION"}

@@ -1,0 +1,309 @@
+"""The interface to one database connection, and the errors into which a dialect translates those of its driver."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import math
+import time
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from types import MappingProxyType
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias, TypeVar
+
+from links.sql.engine.timing import TIMING
+
+E = TypeVar("E", bound=BaseException)
+Parameters: TypeAlias = Mapping[str, Any]
+Statement: TypeAlias = str | tuple[str, Parameters]
+"""SQL to send verbatim, or SQL with `%(name)s` placeholders and doubled percent signs, and its parameters."""
+NO_PARAMETERS: Final[Parameters] = MappingProxyType({})
+HANDLER_SAVEPOINT: Final = "SAVEPOINT handling"
+EXPLICIT_TRANSACTION: Final = (
+    "a handler connection cannot begin or end a transaction; return Ack() to commit, or another outcome to roll back"
+)
+
+
+class Failure(enum.Flag):
+    """What a statement's failure means. The categories overlap.
+
+    Attributes:
+        CONFLICT: It collided with another transaction, and may succeed if repeated at once.
+        TX_ABORTED: The whole transaction is lost; rolling back to a savepoint does not help.
+        SCHEMA_CHANGED: The table may have been altered.
+        BAD_ROW: One row may be the cause, through its values, a constraint or a trigger.
+        DUPLICATE: A unique key is already in use.
+        TRANSIENT: A lock, timeout or resource limit was the cause.
+        DENIED: The user lacks a privilege.
+        READ_ONLY: The server accepts no writes.
+    """
+
+    CONFLICT = enum.auto()
+    TX_ABORTED = enum.auto()
+    SCHEMA_CHANGED = enum.auto()
+    BAD_ROW = enum.auto()
+    DUPLICATE = enum.auto()
+    TRANSIENT = enum.auto()
+    DENIED = enum.auto()
+    READ_ONLY = enum.auto()
+
+
+class SessionError(Exception):
+    """An internal error. Its `__cause__` is the driver's error, if there is one."""
+
+
+class StatementFailed(SessionError):
+    """A statement failed and had no effect. The connection is still usable."""
+
+    def __init__(self, message: str, failure: Failure = Failure.BAD_ROW) -> None:
+        super().__init__(message)
+        self.failure = failure
+
+
+class NoRowsAffected(StatementFailed):
+    """A statement succeeded without changing its row, for example because a trigger suppressed it."""
+
+
+class Disconnected(SessionError):
+    """The connection is unusable. A statement that was running may or may not have taken effect."""
+
+
+class Busy(SessionError):
+    """Another connection has locked the whole database, so the transaction did not begin."""
+
+
+def caused_by(error: E, cause: BaseException | None) -> E:
+    """Chain an error that users will see to the driver's error, leaving out the internal wrapper."""
+    error.__cause__ = cause.__cause__ if isinstance(cause, SessionError) else cause
+    return error
+
+
+class Result(NamedTuple):
+    """The result of one statement. `rowcount` includes rows that matched but already had the new values."""
+
+    rows: Sequence[tuple[Any, ...]]
+    rowcount: int
+    columns: Sequence[str] = ()
+    last_id: Any = None
+
+    @property
+    def value(self) -> Any:
+        """The first column of the first row, or None if there are no rows."""
+        return self.rows[0][0] if self.rows else None
+
+
+class Session(ABC):
+    """One connection, in autocommit mode. One task or thread uses it at a time, through a `Runner`.
+
+    Unless stated otherwise, the async methods raise `StatementFailed`, `Disconnected` or `Busy`. Cancellation (async
+    drivers only): the running statement may or may not have taken effect.
+    """
+
+    blocking: ClassVar[bool] = True
+    """Whether the async methods block their thread instead of suspending."""
+    errors_abort_transaction: ClassVar[bool] = False
+    """Whether a failed statement makes its transaction unusable until it is rolled back to a savepoint."""
+    savepoints_release_locks: ClassVar[bool] = False
+    """Whether rolling back to a savepoint releases the locks taken after it."""
+    reusable: ClassVar[bool] = True
+    """Whether the connection can serve another handler after `reset`."""
+    driver_error: ClassVar[type[Exception]]
+    """What `HandlerConnection` raises if the connection is closed."""
+    begin: ClassVar[str]
+    """The statement that begins a transaction in which each statement sees what others have committed."""
+
+    completed = 0
+    """How many statements of the latest `batch` are known to have succeeded."""
+    committed = False
+    """Whether the latest `commit` is known to have succeeded, even if a later statement in its round trip failed."""
+    in_handler = False
+    """Whether `enter_handler` has been called, and `leave_handler` has not."""
+    modified = False
+    """Whether a handler may have changed settings, which `commit` and `rollback` must restore."""
+    _depth = 0
+
+    @abstractmethod
+    async def open(self) -> None:
+        """Connect. Raises `LinkRefused` for a permanent failure, otherwise `ConnectionBroken` or `Busy`."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connection, which rolls back its transaction and releases its locks. Idempotent."""
+
+    @property
+    @abstractmethod
+    def closed(self) -> bool:
+        """Whether the connection is known to be unusable."""
+
+    def is_lost(self) -> bool:
+        """Check, without a round trip, whether either side has closed the idle connection."""
+        return self.closed
+
+    async def until_lost(self) -> str:
+        """Wait until the server closes the idle connection, and return the reason. Always runs in trio.
+
+        Only lock strategies with dedicated connections need this. Cancellation: no effect.
+        """
+        raise NotImplementedError
+
+    def interrupt(self) -> None:
+        """Make the running statement fail. Always called in trio, so it must not block."""
+        self.close()
+
+    async def stop_on_server(self) -> None:  # noqa: B027 -- optional
+        """After `interrupt`, stop a statement that the server would otherwise keep running. Never raises."""
+
+    async def sleep(self, duration: float) -> None:
+        """Pause between two statements."""
+        time.sleep(duration)  # noqa: ASYNC251 -- a blocking session runs in a thread
+
+    @abstractmethod
+    async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS) -> Result:
+        """Run one statement that has `%(name)s` placeholders."""
+
+    async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
+        """Run a user's statement. Unlike `execute`, this must fill in `Result.columns`."""
+        return await self.execute(sql, parameters)
+
+    @abstractmethod
+    async def batch(self, *statements: Statement) -> list[Result]:
+        """Run statements in one round trip, stopping at the first failure, and update `completed`."""
+
+    def forget_prepared(self) -> None:  # noqa: B027 -- optional
+        """Discard prepared statements, which a schema change can make fail forever."""
+
+    @property
+    @abstractmethod
+    def in_transaction(self) -> bool:
+        """Whether a transaction is open."""
+
+    @property
+    def transaction_failed(self) -> bool:
+        """Whether an error has made the open transaction unusable. See `errors_abort_transaction`."""
+        return False
+
+    def atomic(self, *, discard: bool = False) -> AbstractAsyncContextManager[None]:
+        """Run the block in a transaction, or in a savepoint if one is open. An exception or `discard` rolls it back."""
+        return self._atomic(discard=discard)
+
+    @asynccontextmanager
+    async def _atomic(self, *, discard: bool) -> AsyncGenerator[None, None]:
+        # Savepoints need distinct names: MySQL replaces one that has the same name.
+        savepoint = f"SAVEPOINT level_{self._depth}" if self.in_transaction else None
+        await self.batch(savepoint or self.begin)
+        self._depth += 1
+        done = False
+        try:
+            yield
+            if not discard:
+                await self.batch(f"RELEASE {savepoint}" if savepoint else "COMMIT")
+                done = True
+        finally:
+            self._depth -= 1
+            if not done and self.in_transaction:
+                undo = [f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}"] if savepoint else ["ROLLBACK"]
+                await self._undo(undo)  # noqa: ASYNC102 -- a session that can be cancelled overrides this
+
+    async def _undo(self, statements: Sequence[str]) -> None:
+        try:
+            await self.batch(*statements)
+        except StatementFailed as error:
+            self.close()
+            raise Disconnected(f"ROLLBACK failed: {error}") from error.__cause__
+
+    async def commit(
+        self, before: Sequence[Statement] = (), after: Sequence[Statement] = ()
+    ) -> tuple[Sequence[Result], Sequence[Result]]:
+        """Run `before` in the open transaction or a new one, commit, and run `after`, all in one round trip.
+
+        Returns the results of both. After an error or a cancellation, check `committed`.
+        """
+        opening, closing = self._boundaries(len(before))
+        writes = [*opening, *before, *closing]
+        restore = self._restore_settings() if self.modified else ()
+        self.completed = 0
+        try:
+            results = await self.batch(*writes, *restore, *after)
+        finally:
+            self.committed = self.completed >= len(writes)
+            if self.completed >= len(writes) + len(restore):
+                self.modified = False
+        return results[len(opening) : len(opening) + len(before)], results[len(writes) + len(restore) :]
+
+    def _boundaries(self, count: int) -> tuple[Sequence[str], Sequence[str]]:
+        """Return what must precede and follow `count` statements so that they commit together."""
+        if self.in_transaction:
+            return (), ("COMMIT",)
+        return ((self.begin,), ("COMMIT",)) if count else ((), ())
+
+    async def rollback(self, *after: Statement) -> None:
+        """Roll back any open transaction, then run `after`. Never raises: on failure the connection is closed."""
+        restore = self._restore_settings() if self.modified else ()
+        statements = [*(["ROLLBACK"] if self.in_transaction else []), *restore, *after]
+        self.in_handler = self.modified = False
+        try:
+            if statements:
+                await self.batch(*statements)
+        except SessionError:
+            self.close()
+
+    def _restore_settings(self) -> Sequence[str]:
+        """Return the statements that undo a handler's settings once its transaction has ended."""
+        return ()
+
+    async def reset(self) -> None:  # noqa: B027 -- optional
+        """Discard the session state that an earlier handler left on a pooled connection."""
+
+    @abstractmethod
+    async def enter_handler(self) -> None:
+        """Begin a transaction unless one is open, and mark the point where a handler's writes start."""
+
+    @abstractmethod
+    async def leave_handler(self, *after: str, keep: bool) -> bool:
+        """Keep or undo the handler's writes, make the session fit for a settlement, and run `after`.
+
+        Returns False if the handler ended the transaction. Raises `StatementFailed` if an error has aborted it.
+        """
+
+    async def undo_handler(self) -> None:
+        """Undo the handler's writes so far, on a dedicated connection. The settlement reports any failure."""
+        with contextlib.suppress(SessionError):
+            await self.batch(f"ROLLBACK TO {HANDLER_SAVEPOINT}")
+
+    @property
+    def statement_running(self) -> bool:
+        """Whether a handler has left a statement unfinished."""
+        return False
+
+    @property
+    def refused_ack_timeout(self) -> float:
+        """For how many seconds a handler's writes stay uncommitted while its failing ack is retried."""
+        return math.inf if self.savepoints_release_locks else TIMING.refused_ack
+
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+        """Run a statement for `HandlerConnection`, with the driver's own placeholders and errors."""
+        raise NotImplementedError
+
+    async def run_combined(self, operation: Callable[[], Awaitable[None]]) -> bool:
+        """Optionally run all the transactions of `operation` as one, to save commits.
+
+        Returns False if nothing was written, because that is unsupported or any statement failed. The caller then runs
+        the operation again in the usual way.
+        """
+        return False
+
+
+class Operation(ABC):
+    """A unit of work for an `Executor`. It stores its results in its own attributes, and changes nothing else."""
+
+    @abstractmethod
+    async def run(self, session: Session) -> None:
+        """Do the work that remains. Raises `SessionError` or `LinkError`; any other exception is a bug."""
+
+    def reset(self) -> None:  # noqa: B027 -- optional
+        """Discard all progress, because it has been rolled back."""
+
+    def resume(self) -> bool:
+        """Note that the connection was lost during `run`, and return whether to continue on a new one."""
+        return False

@@ -1,0 +1,415 @@
+"""The parts of the SQL and DDL that are the same in every dialect. Each dialect's `statements` module adds the rest.
+
+Statements have `%(name)s` placeholders. A SELECT or UPDATE calls the queue table `j`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property
+from operator import itemgetter
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
+
+import attrs
+
+from links.sql.engine.codec import ClaimedRow
+from links.sql.engine.schema import Column, TableSchema
+from links.sql.engine.session import Parameters, StatementFailed
+from links.sql.table import Table
+from settlement.sql import AdvisoryLock, ClaimStrategy, Delay, Finish, MoveToGroup, PutBack, RowLock, SettlementAction
+
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+S = TypeVar("S", bound=TableSchema[Any])
+
+
+@attrs.frozen
+class QueueSpec:
+    """What a subscription consumes, and how.
+
+    Attributes:
+        table: The table's definition.
+        group: The group, if the table has groups.
+        strategy: How rows are claimed.
+        subscription: The subscription's name, for messages.
+        dead_letter: The table that dead letters move to, if any.
+        custom: The user's statements, by event.
+    """
+
+    table: Table[Any]
+    group: str | None
+    strategy: ClaimStrategy
+    subscription: str
+    dead_letter: str | None
+    custom: Mapping[str, str]
+
+    def __str__(self) -> str:
+        return f"subscription {self.subscription!r}, table {self.table.name!r}"
+
+
+def all_of(*conditions: str | None) -> str:
+    """Join the non-empty conditions with AND."""
+    return " AND ".join(filter(None, conditions)) or "1 = 1"
+
+
+def null_or_past(column: Column) -> str:
+    """Return a condition that holds unless the column has a future time."""
+    past = f"{column.sql} <= {column.time.now}"
+    return f"({column.sql} IS NULL OR {past})" if column.nullable else past
+
+
+class Statements(ABC, Generic[S]):
+    """The SQL for one queue, valid until its schema changes. A statement is empty if the table lacks its column."""
+
+    def __init__(self, spec: QueueSpec, schema: S) -> None:
+        table = self.table = spec.table
+        self.spec, self.schema = spec, schema
+        self.id: Column = schema[table.id]
+        self.attempt: Column | None = schema.get(table.attempt)
+        self.retry_after: Column | None = schema.get(table.retry_after)
+        self.locked_until: Column | None = schema.get(table.locked_until)
+        self.processed_at: Column | None = schema.get(table.processed_at)
+        self.group: Column | None = schema.get(table.group)
+        self.counts_on_claim = not isinstance(spec.strategy, RowLock)
+        """Under a row lock, the settlement increments the attempt instead."""
+        ordering = (table.priority, table.retry_after)
+        self.order = (*(name for name in ordering if name and not schema[name].nullable), table.id)
+
+        self.order_by = "ORDER BY " + ", ".join(schema[name].ref for name in self.order)
+        self.unfinished = all_of(
+            f"{self.group.sql} = %(group)s" if self.group else None,
+            f"{self.processed_at.sql} IS NULL" if self.processed_at else None,
+            f"{self.id.sql} IS NOT NULL" if self.id.nullable else None,
+        )
+        self.due = all_of(self.unfinished, null_or_past(self.retry_after) if self.retry_after else None)
+        self.claimable = all_of(self.due, null_or_past(self.locked_until) if self.locked_until else None)
+        self.by_ids = self.id.among("ids")
+        self.next_attempt = f"COALESCE({self.attempt.ref}, 1) + 1" if self.attempt else "NULL"
+        self.stored_attempt = self.attempt.ref if self.attempt else "NULL"
+        self.increment = f"{self.attempt.sql} = {self.next_attempt}" if self.attempt else ""
+
+        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key)
+        present = [name for name in roles if name]
+        self._fields = itemgetter(*(present.index(name) if name else -1 for name in roles))
+        self._width, self._names = len(present), schema.names
+
+    # --- reading
+
+    index_hint = ""
+    claim_lock = " FOR UPDATE SKIP LOCKED"
+
+    def selected(self, *, counted: bool = False) -> list[str]:
+        """Return the select list for `row`. `counted` means that the claim has already incremented the attempt.
+
+        Missing roles are left out instead of selected as NULL, because drivers spend more on a column than on a value.
+        """
+        table = self.table
+        attempt = [self.stored_attempt if counted else self.next_attempt] if self.attempt else []
+        content = [self.schema[name].as_content for name in (table.payload, table.headers, table.partition_key) if name]
+        whole = [] if table.payload else [column.ref for column in self.schema.columns.values()]
+        return [self.id.as_id, *attempt, *content, *whole]
+
+    def row(self, values: Sequence[Any], until: Any = None, *, counted: bool = False) -> ClaimedRow:
+        """Parse the values of `selected`."""
+        row = ClaimedRow(until, *self._fields((*values, None)))
+        if self.table.payload is None:
+            row.payload = columns = dict(zip(self._names, values[self._width :], strict=True))
+            if self.locked_until:
+                columns[self.locked_until.name] = None
+            if counted and self.attempt and isinstance(row.attempt, int):
+                columns[self.attempt.name] = row.attempt - 1
+        return row
+
+    not_skipped: str
+    """A condition that excludes the ids in the list parameter `skip`, which may be empty."""
+
+    def next_rows(self, *conditions: str) -> str:
+        """Return the clauses from FROM to LIMIT for the next claimable rows. Binds `group`, `skip` and `limit`."""
+        source, where = f"FROM {self.schema.sql} AS j", all_of(self.claimable, self.not_skipped, *conditions)
+        if not self.table.fifo:
+            return f"{source}{self.index_hint} WHERE {where} {self.order_by} LIMIT %(limit)s"
+        # Select the head by id: skipping a locked head would return the row after it.
+        head = f"SELECT {self.id.ref} {source}{self.index_hint} WHERE {self.unfinished} {self.order_by} LIMIT 1"
+        return f"{source} WHERE {self.id.ref} = ({head}) AND {where} LIMIT %(limit)s"
+
+    @cached_property
+    def candidates(self) -> str:
+        """Select the ids of `next_rows`, without locking them."""
+        return f"SELECT {self.id.as_id} {self.next_rows()}"
+
+    guarded = ""
+    """A condition that holds if the transaction has the FIFO group's guard, unless that is checked separately."""
+
+    @cached_property
+    def lock_next(self) -> str:
+        """Lock `next_rows`, and select them for `row`."""
+        return f"SELECT {', '.join(self.selected())} {self.next_rows(self.guarded)}{self.claim_lock}"
+
+    @cached_property
+    def relock(self) -> str:
+        """Lock the rows `ids` that are still claimable, and select each id with its next attempt."""
+        where = all_of(self.by_ids, self.claimable, self.guarded)
+        return f"SELECT {self.id.as_id}, {self.next_attempt} FROM {self.schema.sql} AS j WHERE {where}{self.claim_lock}"
+
+    @property
+    def lease(self) -> Column:
+        """The `locked_until` column of a queue that uses leases."""
+        assert self.locked_until is not None  # noqa: S101 -- checked when the strategy was chosen
+        return self.locked_until
+
+    @cached_property
+    def token(self) -> str:
+        """The select list of a row's `Token`."""
+        return f"{self.id.as_id}, {self.lease.time.exact(self.lease.ref)}, {self.stored_attempt}"
+
+    @cached_property
+    def unexpired(self) -> str:
+        """A condition that holds while a row is leased."""
+        return f"{self.lease.sql} > {self.lease.time.now}"
+
+    @cached_property
+    def read_leases(self) -> str:
+        """Select `token` and `unexpired` for the rows `ids`."""
+        return f"SELECT {self.token}, {self.unexpired} FROM {self.schema.sql} AS j WHERE {self.by_ids}"
+
+    given_order = ""
+    """An ORDER BY that follows the list `ids`, for ids that Python cannot match with those of a custom claim."""
+
+    @cached_property
+    def verify_claim(self) -> str:
+        """Select the rows `ids` of a custom claim that this transaction holds: whether each is due, then `selected`."""
+        columns = ", ".join(self.selected(counted=self.counts_on_claim))
+        query = f"SELECT {self.due}, {columns} FROM {self.schema.sql} AS j WHERE {self.by_ids}"
+        if self.locked_until:
+            return f"{query} AND {self.locked_until.equals('until')}{self.given_order}"
+        return f"{query} AND {self.due}{self.given_order}{self.claim_lock}"
+
+    def literal(self, text: str) -> str:
+        """Quote a string."""
+        return "'" + text.replace("'", "''").replace("%", "%%") + "'"
+
+    def key_parts(self, as_text: Callable[[Any], str]) -> list[str]:
+        """Return the expressions that make up an advisory key. `as_text` converts a column."""
+        parts = cast("AdvisoryLock", self.spec.strategy).parts
+        return [self.literal(part) if isinstance(part, str) else as_text(self.schema[part.name]) for part in parts]
+
+    # --- writing
+
+    def update(self, assignments: str, written: Column | None = None) -> str:
+        """Return an UPDATE of claimed rows, by default the rows `ids`. It sets `written` to a value other than NULL."""
+        return self.schema.update(assignments, self.by_ids)
+
+    @property
+    def delete(self) -> str:
+        """Delete claimed rows, identified as for `update`."""
+        return self.delete_by_ids
+
+    @property
+    def delete_by_ids(self) -> str:
+        """Delete the rows `ids`."""
+        return f"DELETE FROM {self.schema.sql} WHERE {self.by_ids}"
+
+    def _end_claim(self, column: Column | None = None, value: str = "", *, retried: bool = False) -> str:
+        parts = (
+            f"{self.locked_until.sql} = NULL" if self.locked_until else "",
+            f"{column.sql} = {value}" if column else "",
+            self.increment if retried and not self.counts_on_claim else "",
+        )
+        return self.update(", ".join(filter(None, parts)), column) if any(parts) else ""
+
+    @cached_property
+    def finish(self) -> str:
+        """Mark rows as processed, or delete them."""
+        return self._end_claim(self.processed_at, self.processed_at.time.now) if self.processed_at else self.delete
+
+    @cached_property
+    def put_back(self) -> str:
+        """Make rows claimable again, with this attempt counted."""
+        return self._end_claim(retried=True)
+
+    @cached_property
+    def refund(self) -> str:
+        """Make rows claimable again, with the attempt that they had before the claim."""
+        if self.attempt and self.counts_on_claim:
+            return self._end_claim(self.attempt, f"{self.attempt.ref} - 1")
+        return self._end_claim()
+
+    delay_placeholder = "%(delay)s"
+
+    @cached_property
+    def delay(self) -> str:
+        """Put rows back, to be due after `delay`."""
+        column = self.retry_after
+        return self._end_claim(column, column.time.from_now(self.delay_placeholder), retried=True) if column else ""
+
+    @cached_property
+    def regroup(self) -> str:
+        """Move rows to the group `to`."""
+        return self._end_claim(self.group, "%(to)s") if self.group else ""
+
+    def settlement(self, action: SettlementAction) -> tuple[str, dict[str, Any]]:
+        """Return the statement and parameters for a single-statement action. The caller identifies the rows."""
+        match action:
+            case Finish():
+                return self.finish, {}
+            case PutBack(count):
+                return self.put_back if count or self.locked_until else "", {}
+            case Delay(duration) if self.retry_after:
+                return self.delay, {"delay": self.retry_after.time.offset(duration)}
+            case MoveToGroup(group) if self.group:
+                return self.regroup, {"to": group}
+            case _:
+                raise StatementFailed(f"table {self.table.name!r} lacks the column that this settlement action needs")
+
+    def settlements(self, actions: Iterable[tuple[Any, SettlementAction]]) -> list[tuple[str, dict[str, Any]]]:
+        """Return one statement for each distinct action that writes, given pairs of an id and an action."""
+        grouped: dict[SettlementAction, list[Any]] = {}
+        for row_id, action in actions:
+            grouped.setdefault(action, []).append(row_id)
+        statements = ((*self.settlement(action), ids) for action, ids in grouped.items())
+        return [(sql, {**parameters, "ids": ids}) for sql, parameters, ids in statements if sql]
+
+    def copy(self, target: TableSchema[Any], *, new_id: bool = False) -> str:
+        """Return an INSERT that copies the rows `ids` to another table, without their leases."""
+        columns = [column for column in self.schema.writable if not (new_id and column is self.id)]
+        values = ", ".join("NULL" if column is self.locked_until else column.sql for column in columns)
+        source = f"SELECT {values} FROM {self.schema.sql} WHERE {self.by_ids}{self.schema.for_update}"
+        return target.insert([column.name for column in columns], source, returning=self.table.id if new_id else None)
+
+    @abstractmethod
+    def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
+        """Translate a user's statement, which has `:name` parameters, for `Session.execute_custom`. Supplies `:now`."""
+
+    # --- validation
+
+    checked: Sequence[str] = ()
+    """The names of the subclass's statements. Validation tries them, to report missing privileges at start-up."""
+
+    def built_in(self) -> dict[str, str]:
+        """Return the statements that this queue can run, by name."""
+        names = (*self.checked, "candidates", "finish", "put_back", "refund", "delay", "regroup")
+        return {name: sql for name in names if (sql := getattr(self, name))}
+
+    def sample_parameters(self) -> dict[str, Any]:
+        """Return parameters with which any of the statements affects no rows."""
+        nulls = dict.fromkeys(("id", "group", "to", "token", "until", "attempt", "delay", "key"))
+        return {**nulls, "ids": [], "skip": [], "held": [], "limit": 0, "room": 0, "lease": 1}
+
+
+# --- DDL
+
+Name: TypeAlias = Sequence[str]
+"""The schema, if any, and the table."""
+
+_COMMENTS: Final = {
+    "id": "generated by the database",
+    "group": "queue name, so that several queues can share the table",
+    "name": "the name passed to Outbox.register",
+    "priority": "lower values are claimed first (must be NOT NULL to affect the order)",
+    "retry_after": "earliest delivery time{unit} (must be NOT NULL to affect the order)",
+    "sent_at": "when the record was written or last republished{unit}",
+    "attempt": "number of the next delivery attempt, starting at 1",
+    "locked_until": "lease expiry{unit} (NULL or in the past if the row is not leased)",
+    "processed_at": "when the message was processed{unit} (NULL until then)",
+    "partition_key": "message key",
+    "headers": "message headers, as a JSON object",
+    "payload": "the message body",
+}
+"""In the order of the columns. The payload is last, so that the other columns can be read without it."""
+_SAME_TYPE_AS: Final = {"name": "group", "sent_at": "retry_after"}
+
+
+class IndexSpec(NamedTuple):
+    """An index for queries that compare `equal`, test `tested` for NULL and sort by `order`."""
+
+    suffix: str
+    comment: str
+    equal: Sequence[str]
+    tested: str | None
+    order: Sequence[str]
+    test: str = "IS NULL"
+
+
+def claim_index(roles: Mapping[str, str], order: Sequence[str]) -> IndexSpec:
+    """Return the index that claims scan."""
+    comment = "index in claim order (omits the lease and attempt columns, which every claim updates)"
+    if "processed_at" in roles:
+        comment += "\n-- it keeps finished rows from slowing down claims"
+    return IndexSpec("due", comment, [roles["group"]] if "group" in roles else [], roles.get("processed_at"), order)
+
+
+def lease_index(roles: Mapping[str, str]) -> IndexSpec:
+    """Return the index that finds the leased rows of a FIFO group."""
+    comment = "lets a FIFO claim check whether a row of its group is in flight"
+    return IndexSpec("in_work", comment, [roles["group"]], roles["locked_until"], (), "IS NOT NULL")
+
+
+class Ddl(ABC):
+    """Builds scripts that leave existing tables unchanged. It must be usable without the dialect's driver."""
+
+    types: ClassVar[Mapping[str, str]]
+    """The declaration of each role of a `Table`."""
+    time_unit = ""
+    queue_options = ""
+    """What follows the column list of a queue table."""
+    table_options = ""
+    """What follows the column list of every table."""
+
+    @staticmethod
+    @abstractmethod
+    def quote(name: str) -> str:
+        """Quote an identifier."""
+
+    def qualified(self, name: Name) -> str:
+        """Quote a table name."""
+        return ".".join(map(self.quote, name))
+
+    def queue(self, name: Name, roles: Mapping[str, str], *, fifo: bool) -> list[str]:
+        """Return the statements for a queue table, its indexes and, unless it has groups, its dead-letter table."""
+        index = claim_index(roles, [roles[role] for role in ("priority", "retry_after", "id") if role in roles])
+        indexes = [index] if index.equal or index.tested or len(index.order) > 1 else []
+        if fifo and "locked_until" in roles:
+            indexes.append(lease_index(roles))
+        comment = "queue table"
+        if "payload" not in roles:
+            comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
+        statements = self._table(comment, name, self._columns(roles), indexes, self.queue_options)
+        if "group" not in roles:
+            comment = "dead-letter table with the same columns (needs an index only if it is consumed as a queue)"
+            statements += self._table(comment, (*name[:-1], f"dead_{name[-1]}"), self._columns(roles), ())
+        return statements
+
+    def outbox(self, name: Name, roles: Mapping[str, str]) -> list[str]:
+        """Return the statements for an outbox table and its index."""
+        comment = "index for finding the records to republish"
+        index = IndexSpec("waiting", comment, (), roles.get("processed_at"), [roles["id"]])
+        return self._table("outbox table", name, self._columns(roles), [index] if index.tested else [])
+
+    def _columns(self, roles: Mapping[str, str]) -> list[str]:
+        return [
+            f"-- {comment.format(unit=self.time_unit)}\n    "
+            f"{self.quote(roles[role])} {self.types[_SAME_TYPE_AS.get(role, role)]}"
+            for role, comment in _COMMENTS.items()
+            if role in roles
+        ]
+
+    def _table(
+        self, comment: str, name: Name, columns: Sequence[str], indexes: Sequence[IndexSpec], options: str = ""
+    ) -> list[str]:
+        body = ",\n    ".join(columns)
+        table = f"CREATE TABLE IF NOT EXISTS {self.qualified(name)} (\n    {body}\n){options}{self.table_options};"
+        return [f"-- {comment}\n{table}"] + [
+            f"-- {index.comment}\n{self.create_index(name, index, 'IF NOT EXISTS ')}" for index in indexes
+        ]
+
+    def create_index(self, name: Name, index: IndexSpec, option: str = "") -> str:
+        """Return a CREATE INDEX."""
+        return f"CREATE INDEX {option}{self._index_target(name, index)} {self._index_definition(index)};"
+
+    def _index_target(self, name: Name, index: IndexSpec) -> str:
+        return f"{self.quote(f'{name[-1]}_{index.suffix}')} ON {self.qualified(name)}"
+
+    def _index_definition(self, index: IndexSpec) -> str:
+        where = f" WHERE {self.quote(index.tested)} {index.test}" if index.tested else ""
+        return f"({', '.join(map(self.quote, (*index.equal, *index.order)))}){where}"

@@ -1,0 +1,332 @@
+"""Operations on a table that do not depend on the claim strategy: schema refresh, retries, dead-letter moves, purge."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any, ClassVar, Final, Generic, TypeVar
+
+from links.abc import log, log_fields
+from links.errors import LinkRefused
+from links.sql.engine.catalog import GRANT, Catalog
+from links.sql.engine.schema import Column, ForeignKey, TableSchema
+from links.sql.engine.session import Failure, NoRowsAffected, Result, Session, StatementFailed
+from links.sql.engine.statements import QueueSpec, Statements, all_of, null_or_past
+from links.sql.engine.timing import TIMING
+from links.sql.engine.validate import CREATE_TABLE, Validator, blocked_move, destructive_move, listed
+from links.sql.table import Table
+from settlement.sql import RowLock
+
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+T = TypeVar("T")
+Q = TypeVar("Q", bound=Statements[Any])
+
+ROW_DELETED: Final = "the settlement affected no rows: the row was deleted"
+SUPPRESSED: Final = "the settlement affected no rows: a trigger suppressed the statement"
+_TRIES: Final = 8
+_SCHEMA_TRIES: Final = 5
+_CONFLICT_PAUSE: Final = 0.002
+
+
+async def retrying(
+    session: Session, operation: Callable[[], Awaitable[T]], queue: PreparedQueue[Any] | None = None
+) -> T:
+    """Run a transaction, and repeat it after a deadlock or similar conflict, or after the queue's schema changed."""
+    for tries in range(1, _TRIES):
+        try:
+            return await operation()
+        except StatementFailed as error:
+            altered = queue is not None and Failure.SCHEMA_CHANGED in error.failure and tries < _SCHEMA_TRIES
+            # Within an outer transaction, a conflict concerns all of it.
+            if not altered and (Failure.CONFLICT not in error.failure or session.in_transaction):
+                raise
+        if altered and queue is not None:
+            await queue.reload(session)
+        else:
+            await session.sleep(_CONFLICT_PAUSE * tries)
+    return await operation()
+
+
+async def row_exists(session: Session, schema: TableSchema[Column], column: str, value: Any) -> bool:
+    """Return whether a row has this value in its id column."""
+    query = f"SELECT 1 FROM {schema.sql} WHERE {schema[column].equals('id')}"
+    return bool((await session.execute(query, {"id": value})).rows)
+
+
+class ClaimFilter:
+    """The rows that one claim skips, and those that it fails to claim.
+
+    Args:
+        held: The ids that this link holds. Their leases may look expired if the clock was set forward.
+        skipped: The ids that failed recently, or that are left to other processes.
+    """
+
+    MAX_FAILURES: ClassVar[int] = 500
+
+    def __init__(self, held: Collection[Any], skipped: Collection[Any]) -> None:
+        self.held, self.skipped = held, skipped
+        self.failed: dict[Any, BaseException] = {}
+        self.complete = False
+        """Whether the claim has seen every row that is due."""
+
+    def __contains__(self, row_id: Any) -> bool:
+        return row_id in self.held or row_id in self.skipped or row_id in self.failed
+
+    def ids(self) -> list[Any]:
+        """Return all the ids to skip."""
+        return [*self.held, *self.skipped, *self.failed]
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether so many rows have failed that the claim should end with what it has."""
+        return len(self.failed) >= self.MAX_FAILURES
+
+    @contextmanager
+    def isolating(self, row_id: Any) -> Generator[None, None, None]:
+        """Record and suppress an error in the block if this row may be its cause."""
+        try:
+            yield
+        except StatementFailed as error:
+            if Failure.BAD_ROW not in error.failure:
+                raise
+            self.failed[row_id] = error
+
+
+class PreparedQueue(Generic[Q]):
+    """A validated queue and its statements, which follow changes to the schema.
+
+    While the table is unsuitable, each refresh raises `LinkRefused`.
+    """
+
+    statements: Q
+
+    def __init__(self, spec: QueueSpec, catalog: Catalog[Any, Any], build: Callable[[QueueSpec, Any], Q]) -> None:
+        self.spec, self.table, self.group = spec, spec.table, spec.group
+        self.catalog, self._build = catalog, build
+        self.foreign_keys: Sequence[ForeignKey] = ()
+        self._tables = [spec.table.name, *filter(None, [spec.dead_letter])]
+        self._dead: TableSchema[Column] | None = None
+        self._fingerprint: object = None
+        self._checked_at = self._data_checked_at = -math.inf
+        self._warned: set[str] = set()
+
+    @property
+    def fresh(self) -> bool:
+        """Whether the schema was checked recently."""
+        return time.monotonic() < self._checked_at + TIMING.schema_cache
+
+    async def refresh(self, session: Session) -> None:
+        """Validate the tables again if they have changed. Unless checking is cheap, a recent check is trusted."""
+        if not self.catalog.cheap_fingerprint and self.fresh:
+            return
+        try:
+            fingerprint = await self.catalog.fingerprint(session, self._tables)
+        except StatementFailed as error:
+            if Failure.DENIED not in error.failure:
+                raise
+            raise LinkRefused(f"{self.spec}: {error}; {GRANT}") from error.__cause__
+        if fingerprint != self._fingerprint:
+            await self._inspect(session)
+            self._fingerprint = fingerprint
+        self._checked_at = time.monotonic()
+
+    async def reload(self, session: Session) -> None:
+        """Refresh at once, after an error that suggests a schema change. An open transaction stays usable."""
+        session.forget_prepared()
+        self._checked_at = -math.inf
+        async with session.atomic() if session.in_transaction else nullcontext():
+            await self.refresh(session)
+
+    async def _inspect(self, session: Session) -> None:
+        spec = self.spec
+        validator = Validator(session, self.catalog, str(spec))
+        statements = self._build(spec, await validator.queue(spec))
+        warnings = await validator.statements(statements)
+        if spec.dead_letter is not None:
+            validator = Validator(session, self.catalog, f"{spec}: dead-letter table {spec.dead_letter!r}")
+            self._dead, more = await validator.dead_letter(spec.dead_letter, statements)
+            warnings += more
+        if spec.dead_letter is not None or spec.table.processed_at is None:  # otherwise no row is deleted
+            self.foreign_keys = await self.catalog.foreign_keys(session, statements.schema)
+        self.statements, self._data_checked_at = statements, -math.inf
+        for line in warnings:
+            self._warn_once(line, line)
+        await self.check_data(session)
+
+    async def check_data(self, session: Session) -> None:
+        """Occasionally look for malformed rows, which may never become due. Called when the queue is idle."""
+        if time.monotonic() >= self._data_checked_at + TIMING.data_check:
+            self._data_checked_at = time.monotonic()
+            for subject, line in (await self.catalog.warnings(session, self.statements)).items():
+                self._warn_once(subject, f"{self.spec}: {line}")
+
+    def _warn_once(self, subject: str, line: str) -> None:
+        if subject not in self._warned:
+            self._warned.add(subject)
+            self.warn("%s", line)
+
+    def warn(self, message: str, *arguments: object) -> None:
+        """Log a warning about this queue's subscription."""
+        log.warning(message, *arguments, extra=log_fields(self.spec.subscription))
+
+    async def move(self, session: Session, row_id: Any, to: str) -> None:
+        """Move a claimed row to a dead-letter table, within the open transaction. On failure nothing is written.
+
+        The row keeps its id. If that is in use and the table generates ids, it gets a new one.
+        """
+        for _ in range(_SCHEMA_TRIES - 1):
+            try:
+                return await self._move_with_any_id(session, row_id, to)
+            except StatementFailed as error:
+                if Failure.SCHEMA_CHANGED not in error.failure or not session.in_transaction:
+                    raise
+            await self.reload(session)
+        return await self._move_with_any_id(session, row_id, to)
+
+    async def _move_with_any_id(self, session: Session, row_id: Any, to: str) -> None:
+        dead = self._dead if to == self.spec.dead_letter else await self.catalog.describe(session, to)
+        if dead is None:
+            raise StatementFailed(f"dead-letter table {to!r}: there is no such table; {CREATE_TABLE}")
+        column = self.table.id
+        try:
+            await self._move(session, row_id, dead, new_id=False)
+            return
+        except StatementFailed as error:
+            if Failure.DUPLICATE not in error.failure or not session.in_transaction or not dead[column].filled:
+                raise
+            duplicate = error
+        if not await row_exists(session, dead, column, row_id):
+            raise duplicate
+        result = await self._move(session, row_id, dead, new_id=True)
+        self.warn(
+            "%s: row %s was given the new id %s in the dead-letter table %r, because its id was already in use there; "
+            "declare the queue table's id %s to avoid reusing ids",
+            self.spec,
+            row_id,
+            await self.catalog.inserted_id(session, dead, column, result),
+            to,
+            self.catalog.advice["id"],
+        )
+
+    async def _move(self, session: Session, row_id: Any, dead: TableSchema[Column], *, new_id: bool) -> Result:
+        fingerprint, statements, ids = self._fingerprint, self.statements, {"ids": [row_id]}
+        catalog, schema, strategy = self.catalog, statements.schema, self.spec.strategy
+        async with session.atomic():
+            copied = await session.execute(statements.copy(dead, new_id=new_id), ids)
+            # Both tables are now locked against ALTER TABLE, so this proves that no column was left behind.
+            if await catalog.fingerprint(session, self._tables) != fingerprint:
+                raise StatementFailed(
+                    f"table {schema.name!r} or {dead.name!r} was altered during the move, so the dead letter stays in "
+                    "the queue table for now",
+                    Failure.SCHEMA_CHANGED,
+                )
+            restricting = await catalog.unenforced_references(session, schema, self.table.id, [row_id])
+            deleted = await session.execute(statements.delete_by_ids, ids)
+            # Read after the DELETE, whose locks keep new keys out. The rollback undoes any cascade.
+            snapshot = isinstance(strategy, RowLock) and strategy != RowLock()
+            if refusal := destructive_move(await catalog.foreign_keys(session, schema, snapshot=snapshot)):
+                raise StatementFailed(refusal)
+            if restricting:
+                raise StatementFailed(blocked_move(restricting))
+            if deleted.rowcount and not copied.rowcount:
+                raise NoRowsAffected(
+                    f"a trigger on table {dead.name!r} suppressed the INSERT, so the dead letter stays in the queue "
+                    "table"
+                )
+            if copied.rowcount and not deleted.rowcount:
+                raise NoRowsAffected(
+                    "a trigger suppressed the row's DELETE, so its move to the dead-letter table was rolled back; "
+                    "change the trigger to allow the DELETE"
+                )
+            if not copied.rowcount:
+                raise NoRowsAffected(ROW_DELETED)
+        return copied
+
+
+class Purge:
+    """Deletes old rows in batches, in id order. Leased and locked rows are kept. See `SqlBroker.purge`."""
+
+    BATCH: ClassVar[int] = 1000
+
+    def __init__(
+        self, catalog: Catalog[Any, Any], table: Table[Any], age: float, group: str | None, dead_since: str | None
+    ) -> None:
+        self._catalog, self._table, self._age, self._group = catalog, table, age, group
+        self._column = _age_column(table, group, dead_since)
+
+    async def batch(self, after: Any, session: Session) -> tuple[int, Any]:
+        """Delete one batch of rows beyond the id `after`. Returns their number, and where to continue or None."""
+        table, schema = self._table, await self._validate(session)
+        key, age, lease = schema[table.id], schema[self._column], schema.get(table.locked_until)
+        old = all_of(
+            f"{age.sql} < (SELECT {age.time.from_now('%(age)s')}) AND NOT ({age.time.malformed(age.sql)})",
+            f"{schema[table.group].sql} = %(group)s" if table.group and self._group is not None else None,
+            null_or_past(lease) if lease else None,
+        )
+        start = "IS NOT NULL" if after is None else f"> {key.bound('after')}"
+        query = f"SELECT {key.as_id} FROM {schema.sql} AS j WHERE {old} AND {key.ref} {start} ORDER BY {key.ref}"
+        parameters = {"age": age.time.offset(-self._age), "group": self._group, "after": after}
+        async with session.atomic():
+            found = await session.execute(f"{query} LIMIT {self.BATCH}{schema.skip_locked}", parameters)
+            if not (ids := [row_id for (row_id,) in found.rows]):
+                return 0, None
+            await self._check_references(session, schema, ids, first=after is None)
+            delete = f"DELETE FROM {schema.sql} WHERE {key.among('ids')} AND {old}"
+            deleted = await session.execute(delete, {**parameters, "ids": ids})
+        return deleted.rowcount, ids[-1] if len(ids) == self.BATCH else None
+
+    async def _validate(self, session: Session) -> TableSchema[Column]:
+        catalog, table = self._catalog, self._table
+        schema: TableSchema[Column] | None = await catalog.describe(session, table.name)
+        if schema is None:
+            raise LinkRefused("there is no such table")
+        for name in (*table.roles.values(), self._column):
+            if name not in schema:
+                raise LinkRefused(f"there is no column {name!r}; {schema.listing}")
+        for name in filter(None, (self._column, table.locked_until)):
+            if not schema[name].temporal:
+                raise LinkRefused(f"column {name!r} is {schema[name].type}, but must be {catalog.time_types}")
+            if problem := catalog.column_problem(schema, "dead_since", name):
+                raise LinkRefused(f"column {name!r} {problem}")
+        return schema
+
+    async def _check_references(
+        self, session: Session, schema: TableSchema[Any], ids: list[Any], *, first: bool
+    ) -> None:
+        if restricting := await self._catalog.unenforced_references(session, schema, self._table.id, set(ids)):
+            raise StatementFailed(
+                f"rows refer to this batch by foreign key in {listed(restricting)}, so none of it was deleted; delete "
+                "the referring rows first"
+            )
+        keys = await self._catalog.foreign_keys(session, schema) if first else ()
+        if names := listed(key for key in keys if not key.enforced and not key.restricts):
+            log.warning(
+                "purge of table %r orphans any rows that refer to the deleted ones in %s, because foreign keys are not "
+                "enforced on the library's connections; PRAGMA foreign_key_check lists the rows to clean up",
+                schema.name,
+                names,
+            )
+
+
+def _age_column(table: Table[Any], group: str | None, dead_since: str | None) -> str:
+    """Return the column that gives a row's age. Raises `ValueError`."""
+    if group is not None or (dead_since is not None and table.group is not None):
+        table.check_group(group)
+    if dead_since is None:
+        if table.processed_at is None:
+            raise ValueError(
+                f"table {table.name!r} has no processed_at column, so it keeps no finished rows to purge; to purge "
+                "dead letters, name a timestamp column with dead_since=…"
+            )
+        return table.processed_at
+    if not isinstance(dead_since, str) or not dead_since or "\0" in dead_since:
+        raise ValueError(f"dead_since must be a non-empty column name, not {dead_since!r}")
+    if role := next((role for role, column in table.roles.items() if column == dead_since), None):
+        raise ValueError(
+            f"dead_since must name a column that records when the row was dead-lettered, not {dead_since!r}, which "
+            f"is the {role} column"
+        )
+    return dead_since

@@ -1,0 +1,57 @@
+"""The engine's timeouts and retry intervals."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Final
+
+
+class Timing:
+    """Durations in seconds. They are read at each use, so a test can replace them on `TIMING`."""
+
+    locked_database = 10.0
+    """How long to wait for a database that another connection keeps locked."""
+    statement = 30.0
+    """How long a server may take to respond."""
+    claim = 30.0
+    """How long a claim on a dedicated connection may take."""
+    cancellation = 5.0
+    """How long to wait, shielded, for an interrupted statement or the end of a transaction."""
+    reconnect = 5.0
+    """How long to keep trying to replace a lost connection."""
+    reconnect_interval = 1.0
+    """The minimum time between two connections, in case the server closes each one at once."""
+    schema_cache = 1.0
+    """How long a table's schema is assumed to be unchanged."""
+    data_check = 60.0
+    """The time between an idle queue's checks for malformed values."""
+    refused_ack = 5.0
+    """How long a failing ack keeps its handler's writes if its locks would stop anyone from fixing the cause."""
+    skip_first = 1.0
+    """How long a row that cannot be claimed is skipped. The time doubles after each failure."""
+    unsettled_first = 1.0
+    """The same, for a locked row that could not be settled."""
+    skip_longest = 60.0
+    """The limit of both."""
+    watch = 0.05
+    """How long a lock is held before its connection is monitored. For a quick handler, monitoring would cost most."""
+    locked_row: Sequence[float] = (0.001, 0.004, 0.016)
+    """Pauses between attempts to write a leased row. Another consumer's claim briefly locks the rows that it visits."""
+    fifo_guard: Sequence[float] = (0.001, 0.002, 0.004, 0.008, 0.016)
+    """Pauses between attempts to take a FIFO group's guard, which another consumer holds while it takes a lease."""
+    fifo_row_lock: Sequence[float] = (0.005,)
+    """The same under row locks, where the guard is usually held for as long as a handler runs."""
+
+
+TIMING: Final = Timing()
+
+
+def backoff(previous: float, first: float, longest: float) -> float:
+    """Return the pause that follows `previous`, which is 0 before the first failure."""
+    return min(2 * previous, longest) if previous else first
+
+
+def jitter(duration: float, spread: float = 0.2) -> float:
+    """Vary a duration at random, so that processes do not act in step."""
+    return duration * random.uniform(1 - spread, 1 + spread)  # noqa: S311 -- not cryptography

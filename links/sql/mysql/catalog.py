@@ -1,0 +1,237 @@
+"""Read the catalog of MySQL and MariaDB (https://dev.mysql.com/doc/refman/en/information-schema.html).
+
+It shows only what the user has privileges for. In particular, a table may have triggers that are not seen.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final, cast
+
+from links.errors import LinkRefused
+from links.sql.engine.catalog import GRANT, NOT_UNIQUE, Catalog
+from links.sql.engine.schema import Column, ForeignKey
+from links.sql.engine.session import Failure, Parameters, StatementFailed
+from links.sql.engine.statements import Name, Statements, claim_index
+from links.sql.mysql.session import NO_SUCH_TABLE, MysqlSession, code_of, literal
+from links.sql.mysql.statements import DDL, MAX_NAME, Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime
+from links.sql.table import Table, split_name
+
+_INTEGER_TYPES: Final = {"tinyint", "smallint", "mediumint", "int", "bigint"}
+_TEXT_TYPES: Final = {"char", "varchar", "tinytext", "text", "mediumtext", "longtext", "enum", "set", "json", "uuid"}
+_BINARY_TYPES: Final = {"binary", "varbinary", "tinyblob", "blob", "mediumblob", "longblob"}
+_TIME_TYPES: Final = {"datetime", "timestamp"}
+_ID_TYPES: Final = {
+    *_INTEGER_TYPES, *_TIME_TYPES, "decimal", "char", "varchar", "binary", "varbinary", "uuid", "inet4", "inet6",
+    "date", "enum",
+}  # fmt: skip
+"""The types whose values compare equal after being read and bound again."""
+_LOCAL_TIME: Final = re.compile(r"current_timestamp|now\(|localtime|sysdate", re.IGNORECASE)
+
+_COLUMNS = """SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA, DATETIME_PRECISION,
+COLLATION_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %(schema)s AND TABLE_NAME = %(table)s
+ORDER BY ORDINAL_POSITION"""
+_INDEXES = """SELECT * FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = %(schema)s
+AND TABLE_NAME = %(table)s ORDER BY INDEX_NAME, SEQ_IN_INDEX"""
+_TABLE = """SELECT ENGINE, TABLE_TYPE, (SELECT COUNT(*) FROM information_schema.TRIGGERS
+WHERE EVENT_OBJECT_SCHEMA = %(schema)s AND EVENT_OBJECT_TABLE = %(table)s) FROM information_schema.TABLES
+WHERE TABLE_SCHEMA = %(schema)s AND TABLE_NAME = %(table)s"""
+_TRIGGERS = """SELECT TRIGGER_NAME, CREATED FROM information_schema.TRIGGERS
+WHERE EVENT_OBJECT_SCHEMA = %(schema)s AND EVENT_OBJECT_TABLE = %(table)s ORDER BY TRIGGER_NAME"""
+# MariaDB opens each table of each database that is not excluded here, and compares names without regard to case.
+_FOREIGN_KEYS = """SELECT DISTINCT TABLE_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FROM information_schema.KEY_COLUMN_USAGE
+WHERE TABLE_SCHEMA NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')
+AND REFERENCED_TABLE_SCHEMA = %(schema)s AND REFERENCED_TABLE_NAME = %(table)s AND (@@lower_case_table_names > 0
+OR (CAST(REFERENCED_TABLE_SCHEMA AS BINARY) = %(schema)s AND CAST(REFERENCED_TABLE_NAME AS BINARY) = %(table)s))"""
+_ON_DELETE = re.compile(r"\) ON DELETE (CASCADE|SET NULL|SET DEFAULT|NO ACTION)")
+_COUNTER = re.compile(r" AUTO_INCREMENT=\d+")
+
+
+def _locate(session: MysqlSession, table: str) -> dict[str, str]:
+    schema, name = (session.database, *split_name(table))[-2:]
+    return {"schema": schema, "table": name}
+
+
+def _column(row: Sequence[Any]) -> MysqlColumn:
+    name, base, declared, nullable, default, extra, decimals, collation = row
+    base, declared, extra = base.lower(), declared.lower(), extra.lower()
+    default = None if default is None or default == "NULL" else str(default)
+    if default is not None and "default_generated" not in extra and base in _TEXT_TYPES and not default.startswith("'"):
+        default = literal(default)  # MySQL shows a string without its quotes
+    return MysqlColumn(
+        name=name,
+        sql=DDL.quote(name).replace("%", "%%"),
+        type=declared,
+        storage=declared,
+        nullable=nullable == "YES",
+        default=default,
+        computed=" generated" in extra,
+        filled="auto_increment" in extra or default is not None,
+        textual=base in _TEXT_TYPES,
+        binary=base in _BINARY_TYPES,
+        integer=base in _INTEGER_TYPES,
+        temporal=base in _TIME_TYPES,
+        time=MysqlTime(f"column {name!r} is {declared}, which", decimals or 0, timestamp=base == "timestamp"),
+        base_type=base,
+        on_update="on update" in extra,
+        folds=collation is not None and not collation.endswith(("_bin", "_cs")),
+    )
+
+
+def _indexes(rows: Sequence[Mapping[str, Any]]) -> list[Index]:
+    found: dict[str, list[Mapping[str, Any]]] = {}
+    for row in rows:
+        unused = row.get("IS_VISIBLE") == "NO" or row.get("IGNORED") == "YES"  # MySQL; MariaDB
+        if row["INDEX_TYPE"] == "BTREE" and not unused:
+            found.setdefault(row["INDEX_NAME"], []).append(row)
+    indexes: list[Index] = []
+    for name, parts in found.items():
+        columns: list[str] = []
+        for part in parts:
+            if part["COLUMN_NAME"] is None or part["SUB_PART"] is not None or part["COLLATION"] != "A":
+                break
+            columns.append(part["COLUMN_NAME"].lower())
+        indexes.append(Index(name, not parts[0]["NON_UNIQUE"], tuple(columns), len(columns) == len(parts)))
+    return indexes
+
+
+class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
+    """The catalog of MySQL and MariaDB."""
+
+    ddl = DDL
+    advice: ClassVar[Mapping[str, str]] = {
+        **DDL.types,
+        "id": "BIGINT AUTO_INCREMENT PRIMARY KEY",
+        "sent_at": DDL.types["retry_after"],
+        "dead_since": DDL.types["retry_after"],
+        "payload": "LONGBLOB, LONGTEXT or JSON",
+        "headers": "JSON or LONGTEXT",
+    }
+    time_types = "DATETIME (in UTC) or TIMESTAMP"
+
+    async def describe(self, session: MysqlSession, table: str) -> MysqlSchema | None:
+        where = _locate(session, table)
+        tables, columns, indexes = await session.batch((_TABLE, where), (_COLUMNS, where), (_INDEXES, where))
+        for engine, kind, triggers in tables.rows:
+            if kind in ("BASE TABLE", "SYSTEM VERSIONED"):
+                return MysqlSchema(
+                    name=table,
+                    sql=DDL.qualified(split_name(table)).replace("%", "%%"),
+                    columns={column.name.lower(): column for column in map(_column, columns.rows)},
+                    triggers=bool(triggers),
+                    indexes=_indexes([dict(zip(indexes.columns, row, strict=True)) for row in indexes.rows]),
+                    engine=engine or "",
+                )
+        return None
+
+    async def fingerprint(self, session: MysqlSession, tables: Sequence[str]) -> object:
+        found: dict[str, object] = {}
+        for table in tables:
+            show = f"SHOW CREATE TABLE {DDL.qualified(split_name(table))}"
+            try:
+                definition, triggers = await session.batch(show, (_TRIGGERS, _locate(session, table)))
+                found[table] = _COUNTER.sub("", str(definition.rows)), triggers.rows
+            except StatementFailed as error:
+                if code_of(error.__cause__) not in NO_SUCH_TABLE:
+                    raise
+        return found
+
+    async def foreign_keys(
+        self, session: MysqlSession, schema: MysqlSchema, *, snapshot: bool = False
+    ) -> list[ForeignKey]:
+        keys = await session.execute(_FOREIGN_KEYS, _locate(session, schema.name))
+        return [ForeignKey(".".join(table), await self._on_delete(session, table, key)) for *table, key in keys.rows]
+
+    @staticmethod
+    async def _on_delete(session: MysqlSession, table: Name, key: str) -> str:
+        """Read a key's action from its table's definition, or return "unknown".
+
+        MariaDB hides REFERENTIAL_CONSTRAINTS from a user whose privileges were granted table by table.
+        """
+        try:
+            ((_, definition),) = (await session.batch(f"SHOW CREATE TABLE {DDL.qualified(table)}"))[0].rows
+        except StatementFailed as error:
+            if Failure.DENIED not in error.failure and code_of(error.__cause__) not in NO_SUCH_TABLE:
+                raise
+            return "unknown"
+        spellings = [key, *(mark + key.replace(mark, 2 * mark) + mark for mark in '`"')]
+        line = re.search(rf"\n  CONSTRAINT (?:{'|'.join(map(re.escape, spellings))}) FOREIGN KEY .*", definition)
+        if line is None:
+            return "unknown"
+        return action[1] if (action := _ON_DELETE.search(line[0])) else "RESTRICT"
+
+    def identity(self, session: MysqlSession, schema: MysqlSchema) -> tuple[str, Parameters]:
+        """Use only names, since server ids differ between the nodes of a cluster."""
+        return "%(origin)s", {"origin": "{schema}/{table}".format(**_locate(session, schema.name)).lower()}
+
+    async def connection_limit(self, session: MysqlSession) -> tuple[int, str]:
+        ((total, per_user),) = (await session.execute("SELECT @@max_connections, @@max_user_connections")).rows
+        return min(total, per_user or total), "max_connections, max_user_connections"
+
+    async def dry_run(self, session: MysqlSession, sql: str, parameters: Parameters, *, custom: bool) -> None:
+        """Run a built-in statement for no rows, which also detects a read-only server."""
+        await session.execute(f"EXPLAIN {sql}" if custom else sql, parameters)
+
+    async def default_value(self, session: MysqlSession, column: Column) -> Any:
+        return (await session.batch(f"SELECT ({column.default}) + 0"))[0].value
+
+    def name_problem(self, name: str) -> str | None:
+        return f"{name!r} is longer than {MAX_NAME} characters; use a shorter name" if len(name) > MAX_NAME else None
+
+    def table_problem(self, schema: MysqlSchema) -> str | None:
+        if not schema.columns:
+            return f"this user has no privileges on the table's columns; {GRANT}"
+        if schema.engine.lower() != "innodb":
+            return (
+                f"the storage engine is {schema.engine}, but InnoDB is required for transactions; run ALTER TABLE … "
+                "ENGINE=InnoDB"
+            )
+        return None
+
+    async def id_problem(self, session: MysqlSession, schema: MysqlSchema, table: Table[Any]) -> str | None:
+        if (column := schema[table.id]).base_type not in _ID_TYPES:
+            return f"is {column.type}, which is not supported for ids; use a type such as BIGINT or VARCHAR(190)"
+        unique = (index.columns for index in schema.indexes if index.unique and index.complete)
+        return None if (table.id.lower(),) in unique else NOT_UNIQUE
+
+    def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
+        found, remedy = schema[column], f"declare it {self.advice.get(role)}"
+        if role == "group" and fifo and found.folds:
+            return (
+                "has a collation that can treat different names as equal, but FIFO groups need exact comparison; "
+                f"{remedy}"
+            )
+        if role in ("locked_until", "retry_after", "processed_at", "sent_at") and found.on_update:
+            return f"has ON UPDATE CURRENT_TIMESTAMP, so every write to the row would overwrite it; {remedy}"
+        local = found.base_type == "datetime" and _LOCAL_TIME.search(found.default or "")
+        if role in ("retry_after", "sent_at", "dead_since") and local:
+            return (
+                f"is {found.type} with the default {found.default}, which uses the session's time zone, but the "
+                f"library reads DATETIME values as UTC; {remedy}, or TIMESTAMP(6)"
+            )
+        return None
+
+    async def claim_scan(self, session: MysqlSession, statements: Statements[MysqlSchema]) -> str | None:
+        table = statements.table
+        if not statements.index_hint:
+            create = DDL.create_index(split_name(table.name), claim_index(table.roles, statements.order))
+            raise LinkRefused(
+                f"{statements.spec}: no index matches the claim order ({', '.join(statements.order)}), so every claim "
+                f"would sort and lock all rows that are due; create it: {create}"
+            )
+        if cast("MysqlStatements", statements).index_is_selective:
+            return None
+        return "scans the rows of other groups" if table.group else "scans finished rows"
+
+    async def has_lease_index(self, session: MysqlSession, statements: Statements[MysqlSchema]) -> bool:
+        wanted = ((statements.table.group or "").lower(), statements.lease.name.lower())
+        return any(index.columns[:2] == wanted for index in statements.schema.indexes)
+
+    async def warnings(self, session: MysqlSession, statements: Statements[MysqlSchema]) -> dict[str, str]:
+        if (group := statements.schema.get(statements.table.group)) is None or not group.folds:
+            return {}
+        return {
+            "group": f"the collation of column {group.name!r} (group) treats names such as 'a' and 'A' as equal, so "
+            f"those groups share one queue; declare it {self.advice['group']}"
+        }

@@ -1,0 +1,266 @@
+"""Lease, row lock and advisory lock primitives for MySQL and MariaDB."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, Final, NamedTuple, Self
+
+from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.lease import LeaseStore
+from links.sql.engine.locks import AdvisoryStore, RowLockStore
+from links.sql.engine.session import NoRowsAffected, Parameters, Result, Statement
+from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.mysql.session import MysqlSession, literal
+from links.sql.mysql.statements import AdvisoryStatements, LeaseStatements, MysqlStatements
+from settlement.sql import SettlementAction
+
+_LOOKAHEAD: Final = 31
+"""How many extra candidates an advisory claim reads, for later claims and in case others take the first ones."""
+_CANDIDATE_LIFETIME: Final = 0.05
+"""For how many seconds they serve later claims. A more urgent row can be overtaken for that long."""
+_MAX_CANDIDATES: Final = 1000
+
+
+class _TwoTrips:
+    """A transaction of two round trips, one that locks and reads and one that writes. It joins one that is open."""
+
+    def __init__(self, session: MysqlSession) -> None:
+        self._session, self._own = session, not session.in_transaction
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._own and self._session.in_transaction:
+            await self._session.rollback()  # noqa: ASYNC102 -- runs in a thread
+
+    async def read(self, *statements: Statement) -> list[Result]:
+        begin = () if self._session.in_transaction else (self._session.begin,)
+        return (await self._session.batch(*begin, *statements))[len(begin) :]
+
+    async def write(self, statements: list[Statement], check: Statement | None = None) -> dict[Any, _Stored]:
+        """Write and commit. Returns the rows of `check`, by id."""
+        statements = [*statements, *([check] if check else []), *(["COMMIT"] if self._own else [])]
+        results = await self._session.batch(*statements) if statements else []
+        rows = results[-2 if self._own else -1].rows if check else ()
+        return {row.id: row for row in map(_Stored._make, rows)}
+
+
+class _Stored(NamedTuple):
+    """A row of `read_leases`."""
+
+    id: Any
+    until: Any
+    attempt: Any
+    unexpired: Any
+
+
+def _matching(locked: Result, tokens: Sequence[Token]) -> list[int]:
+    found = set(locked.rows)
+    return [index for index, token in enumerate(tokens) if token in found]
+
+
+class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
+    """Leases. A settlement and the next claim share both round trips."""
+
+    def _parameters(self, **more: Any) -> Parameters:
+        return {"group": self.queue.group, "lease": self.queue.statements.lease.time.offset(self.duration), **more}
+
+    def _lock(self, tokens: Sequence[Token]) -> Statement:
+        return self.queue.statements.lock, {"ids": [token.id for token in tokens]}
+
+    def _check(self, ids: list[Any]) -> Statement | None:
+        """Return a query for what was stored, if a trigger may have changed it."""
+        statements = self.queue.statements
+        return (statements.read_leases, {"ids": ids}) if ids and statements.schema.triggers else None
+
+    async def _commit(
+        self, trips: _TwoTrips, writes: list[Statement], settled: dict[int, Any], claim: Result | None
+    ) -> tuple[Collection[int], list[ClaimedRow] | None]:
+        """Run the writes that settle rows, given as ids by index, and lease the rows that `claim` has locked."""
+        statements = self.queue.statements
+        rows = [statements.row(values, until) for until, *values in claim.rows] if claim else []
+        if ids := [row.id for row in rows]:
+            writes.append((statements.take, {"ids": ids, "until": rows[0].until}))
+        if stored := await trips.write(writes, self._check([*settled.values(), *ids])):
+            settled = {index: key for index, key in settled.items() if key not in stored or stored[key].until is None}
+            for row in rows:
+                state = stored.get(row.id)
+                row.until, row.attempt = (state.until, state.attempt) if state and state.unexpired else (None, None)
+        return settled, rows if claim else None
+
+    async def claim(
+        self, session: MysqlSession, limit: int, skip: ClaimFilter, only: Any = None
+    ) -> list[ClaimedRow] | None:
+        statements, fifo = self.queue.statements, self.queue.table.fifo
+        if fifo and (await session.execute(*statements.take_guard)).value != 1:
+            return None
+        try:
+            async with _TwoTrips(session) as trips:
+                if fifo:  # claim nothing while a row of the group is leased or held; lock expired ones against renewal
+                    group = self._parameters(held=[*skip.held])
+                    leased, expired = await trips.read(
+                        (statements.count_leased, group), (statements.lock_expired, group)
+                    )
+                    if leased.value != len(expired.rows):
+                        return []
+                sql = statements.claim if only is None else statements.claim_one
+                (found,) = await trips.read((sql, self._parameters(limit=limit, skip=skip.ids(), id=only)))
+                return (await self._commit(trips, [], {}, found))[1]
+        finally:
+            if fifo:
+                await session.rollback(statements.release_guard)  # noqa: ASYNC102 -- runs in a thread
+
+    async def settle(
+        self, session: MysqlSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> Collection[int]:
+        return (await self.settle_and_claim(session, actions, tokens, None))[0]
+
+    async def settle_and_claim(
+        self,
+        session: MysqlSession,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        skip: ClaimFilter | None,
+    ) -> tuple[Collection[int], list[ClaimedRow] | None]:
+        statements, reads = self.queue.statements, [self._lock(tokens)]
+        if skip is not None and not self.queue.table.fifo:
+            reads.append((statements.claim, self._parameters(limit=len(tokens), skip=skip.ids())))
+        async with _TwoTrips(session) as trips:
+            locked, *claim = await trips.read(*reads)
+            held = {index: tokens[index].id for index in _matching(locked, tokens)}
+            writes = statements.settlements((row_id, actions[index]) for index, row_id in held.items())
+            return await self._commit(trips, [*writes], held, claim[0] if claim else None)
+
+    async def refund(self, session: MysqlSession, tokens: Sequence[Token]) -> Collection[int]:
+        async with _TwoTrips(session) as trips:
+            if held := _matching((await trips.read(self._lock(tokens)))[0], tokens):
+                await trips.write([(self.queue.statements.refund, {"ids": [tokens[index].id for index in held]})])
+            return held
+
+    async def extend(self, session: MysqlSession, tokens: Sequence[Token]) -> dict[int, Token]:
+        statements, fifo = self.queue.statements, self.queue.table.fifo
+        async with _TwoTrips(session) as trips:
+            (locked,) = await trips.read(
+                (statements.lock_to_extend, self._parameters(ids=[each.id for each in tokens]))
+            )
+            expiries = {Token(*token): until for *token, unexpired, until in locked.rows if unexpired or not fifo}
+            renewed = {
+                index: token._replace(until=expiries[token]) for index, token in enumerate(tokens) if token in expiries
+            }
+            if not (ids := [token.id for token in renewed.values()]):
+                return {}
+            write = statements.extend, {"ids": ids, "until": next(iter(expiries.values()))}
+            if not (stored := await trips.write([write], self._check(ids))):
+                return renewed
+        live = {row.id: row.until for row in stored.values() if row.unexpired}
+        return {index: token._replace(until=live[token.id]) for index, token in renewed.items() if token.id in live}
+
+    async def lock(self, session: MysqlSession, tokens: Sequence[Token]) -> Collection[int]:
+        return _matching((await session.batch(self._lock(tokens)))[0], tokens)
+
+    async def expiry(self, session: MysqlSession) -> Any:
+        return (await session.execute(self.queue.statements.expiry, self._parameters())).value
+
+
+class MysqlRowLocks(RowLockStore[MysqlSession, MysqlStatements]):
+    """Row locks. The guard is a named lock, which outlasts the transaction."""
+
+    def begin(self) -> Sequence[Statement]:
+        level = [] if self.isolation == "READ COMMITTED" else [f"SET TRANSACTION ISOLATION LEVEL {self.isolation}"]
+        return [*level, MysqlSession.begin]
+
+    def end(self) -> Sequence[Statement]:
+        return [self.queue.statements.release_guard] if self.queue.table.fifo else ()
+
+    async def acquire(self, session: MysqlSession, limit: int, skip: ClaimFilter) -> Result | None:
+        if self.queue.table.fifo and (await session.execute(*self.queue.statements.take_guard)).value != 1:
+            return None
+        return (await session.batch(*self.begin(), self.select(session, limit, skip)))[-1]
+
+
+class _Candidate(NamedTuple):
+    id: Any
+    lock: str
+    attempt: Any
+
+
+class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
+    """Named locks. One query finds candidates for several claims, and each candidate takes one round trip.
+
+    The link's connections use this from their threads, so each change to its state is a single atomic operation.
+    """
+
+    claims_after_settling = True
+
+    def __init__(self, queue: PreparedQueue[AdvisoryStatements]) -> None:
+        super().__init__(queue)
+        self._reserved: dict[str, object] = {}
+        """The locks that this link holds or is trying, so that its connections do not compete."""
+        self._candidates, self._valid_until = deque[_Candidate](), 0.0
+
+    def forget(self, locks: Iterable[Any]) -> None:
+        for lock in locks:
+            self._reserved.pop(lock, None)
+
+    def _reserve(self, candidates: deque[_Candidate], skip: ClaimFilter) -> _Candidate | None:
+        with contextlib.suppress(IndexError):
+            while candidate := candidates.popleft():
+                wanted = candidate.id not in skip.skipped and candidate.id not in skip.failed
+                if wanted and self._reserved.setdefault(candidate.lock, candidate) is candidate:
+                    return candidate
+        return None
+
+    async def acquire(
+        self, session: MysqlSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
+    ) -> list[ClaimedRow]:
+        rows: list[ClaimedRow] = []
+        saw_all: bool | None = None
+        for _ in range(_MAX_CANDIDATES):
+            if len(rows) == limit or skip.exhausted:
+                break
+            valid = saw_all is not None or time.monotonic() < self._valid_until
+            if valid and (candidate := self._reserve(self._candidates, skip)):
+                rows += await self._take(session, keys, candidate, skip)
+            elif saw_all is not None:
+                skip.complete = saw_all
+                break
+            else:
+                parameters = {
+                    "group": self.queue.group,
+                    "skip": [*skip.skipped, *skip.failed],
+                    "limit": limit + _LOOKAHEAD,
+                }
+                found = (await session.execute(self.queue.statements.unlocked, parameters)).rows
+                self._candidates = deque(map(_Candidate._make, found))
+                self._valid_until, saw_all = time.monotonic() + _CANDIDATE_LIFETIME, len(found) < limit + _LOOKAHEAD
+        return rows
+
+    async def _take(
+        self, session: MysqlSession, keys: dict[Any, Any], candidate: _Candidate, skip: ClaimFilter
+    ) -> list[ClaimedRow]:
+        statements, name = self.queue.statements, literal(candidate.lock)
+        parameters = {"id": candidate.id, "key": candidate.lock.encode().hex().upper(), "group": self.queue.group}
+        keys[candidate.id] = candidate.lock  # so that it is released after an error
+        with skip.isolating(candidate.id):
+            take = [(sql, parameters) for sql in (statements.take, statements.read) if sql]
+            # A variable is cheaper than a result set.
+            _, *counted, found = await session.batch(f"SET @won = GET_LOCK({name}, 0)", *take)
+            if found.rows and all(result.rowcount for result in counted):  # the row may have become due in between
+                row = statements.row(found.rows[0], counted=True)
+                if counted and (row.attempt or 0) <= candidate.attempt:
+                    raise NoRowsAffected("the attempt column could not be incremented")
+                return [row]
+        await session.batch(f"DO IF(@won, RELEASE_LOCK({name}), 0)")
+        self.forget([keys.pop(candidate.id, None)])
+        return []
+
+    def unlock_statement(self, locks: Sequence[Any]) -> str:
+        return "DO " + ", ".join(f"RELEASE_LOCK({literal(lock)})" for lock in locks)
+
+    async def unlock(self, session: MysqlSession, locks: Sequence[Any]) -> bool:
+        """Check the result, since a handler may have had the connection."""
+        return not locks or all((await session.batch(f"SELECT {self.unlock_statement(locks)[3:]}"))[0].rows[0])

@@ -1,0 +1,233 @@
+"""Read PostgreSQL's catalog and query plans."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from typing import Any, ClassVar, Final
+
+from links.sql.engine.catalog import NOT_UNIQUE, Catalog
+from links.sql.engine.schema import Column, ForeignKey
+from links.sql.engine.session import Disconnected, Failure, Parameters, StatementFailed
+from links.sql.engine.statements import Statements
+from links.sql.postgres.session import PostgresSession, temporary_session
+from links.sql.postgres.statements import DDL, JSON_TYPES, PostgresColumn, PostgresSchema, PostgresTime
+from links.sql.table import Table, split_name
+
+MAX_NAME: Final = 63
+"""The length in bytes at which PostgreSQL silently truncates an identifier."""
+_EXACT_TEXT_TYPES: Final = frozenset({"name", "text", "varchar"})
+_TEXT_TYPES: Final = _EXACT_TEXT_TYPES | JSON_TYPES | {"bpchar", "citext"}
+
+_COLUMNS = """
+SELECT a.attname, COALESCE(b.typname, t.typname), n.nspname, t.typname, t.typcategory::text,
+       CASE WHEN a.attgenerated = '' THEN COALESCE(pg_get_expr(d.adbin, d.adrelid), t.typdefault) END,
+       NOT (a.attnotnull OR t.typnotnull), a.attgenerated <> '',
+       a.attidentity <> '' OR d.adbin IS NOT NULL OR t.typdefault IS NOT NULL,
+       CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END
+FROM pg_catalog.pg_attribute a
+JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
+JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
+LEFT JOIN pg_catalog.pg_type b ON b.oid = NULLIF(t.typbasetype, 0)
+LEFT JOIN pg_catalog.pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+WHERE a.attrelid = %(oid)s AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum"""
+# In tgtype, 2 is BEFORE and 16 is UPDATE.
+_TABLE = """
+SELECT c.oid,
+    c.relhasrules OR EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal),
+    EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 18 = 16),
+    c.relrowsecurity, c.relkind = 'r' AND EXISTS (SELECT FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid),
+    c.relpersistence = 'u'
+FROM pg_catalog.pg_class c WHERE c.oid = to_regclass(%(name)s) AND c.relkind IN ('r', 'p')"""
+_KIND = "SELECT relkind::text FROM pg_catalog.pg_class WHERE oid = to_regclass(%(name)s)"
+_KINDS = {"v": "a view", "m": "a materialized view", "f": "a foreign table", "S": "a sequence", "c": "a type"}
+_FINGERPRINT = """
+SELECT c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
+    SELECT string_agg(concat_ws('|', a.attnum, a.attname, a.atttypid, a.atttypmod, a.attnotnull, a.attidentity,
+        a.attgenerated, d.adbin), ',' ORDER BY a.attnum)
+    FROM pg_catalog.pg_attribute a
+    LEFT JOIN pg_catalog.pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+    WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
+), (SELECT string_agg(i.indexrelid::text, ',' ORDER BY i.indexrelid) FROM pg_catalog.pg_index i
+    WHERE i.indrelid = c.oid AND i.indisvalid
+), (SELECT count(*) FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal
+), (SELECT count(*) FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid)
+FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, position)
+LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name) ORDER BY n.position"""
+# A key may refer to a single partition. A key on a partitioned table is repeated for each partition: list it once.
+_FOREIGN_KEYS = """
+WITH keys AS (
+    SELECT oid, conparentid, conrelid, confdeltype FROM pg_catalog.pg_constraint
+    WHERE contype = 'f' AND confrelid IN (
+        SELECT %(oid)s::oid UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)
+    )
+)
+SELECT conrelid::regclass::text, confdeltype::text FROM keys WHERE conparentid NOT IN (SELECT oid FROM keys)"""
+_ON_DELETE = {"a": "NO ACTION", "r": "RESTRICT", "c": "CASCADE", "n": "SET NULL", "d": "SET DEFAULT"}
+_UNIQUE_INDEX = """
+SELECT 1 FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+WHERE i.indrelid = %(oid)s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indnkeyatts = 1
+  AND a.attname = %(name)s LIMIT 1"""
+_LEASE_INDEX = """
+SELECT 1 FROM pg_catalog.pg_index i
+JOIN pg_catalog.pg_attribute g ON g.attrelid = i.indrelid AND g.attnum = i.indkey[0] AND g.attname = %(group)s
+JOIN pg_catalog.pg_attribute l ON l.attrelid = i.indrelid AND l.attname = %(lock)s
+WHERE i.indrelid = %(oid)s AND i.indisvalid AND strpos(pg_get_expr(i.indpred, i.indrelid), quote_ident(l.attname)) > 0
+LIMIT 1"""
+_CONNECTION_LIMIT: Final = """SELECT least(
+    current_setting('max_connections')::int - CASE WHEN r.rolsuper THEN 0 ELSE
+        current_setting('superuser_reserved_connections')::int
+        + coalesce(nullif(current_setting('reserved_connections', true), '')::int, 0) END,
+    CASE WHEN r.rolsuper OR r.rolconnlimit < 0 THEN NULL ELSE r.rolconnlimit END,
+    CASE WHEN r.rolsuper OR d.datconnlimit < 0 THEN NULL ELSE d.datconnlimit END)
+    FROM pg_catalog.pg_roles r, pg_catalog.pg_database d
+    WHERE r.rolname = current_user AND d.datname = current_database()"""
+"""https://www.postgresql.org/docs/current/runtime-config-connection.html; -1 means no limit."""
+
+
+def regclass(table: str) -> str:
+    """Quote a table name for `to_regclass`."""
+    return DDL.qualified(split_name(table))
+
+
+def _column(row: Sequence[Any]) -> PostgresColumn:
+    name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier = row
+    qualified, temporal = DDL.qualified((type_schema, type_name)).replace("%", "%%"), base == "timestamptz"
+    return PostgresColumn(
+        name=name,
+        sql=DDL.quote(name).replace("%", "%%"),
+        type=f"{base}({modifier})" if temporal and modifier >= 0 else base,
+        storage=(qualified, modifier),
+        nullable=nullable,
+        default=default,
+        computed=computed,
+        filled=filled,
+        textual=base in _TEXT_TYPES,
+        binary=base == "bytea",
+        integer=base in ("int2", "int4", "int8"),
+        temporal=temporal,
+        time=PostgresTime(precise=modifier in (-1, 6)),
+        base_type=base,
+        cast=qualified,
+        category=category,
+    )
+
+
+class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
+    """PostgreSQL's catalog."""
+
+    ddl = DDL
+    advice: ClassVar[Mapping[str, str]] = {
+        **DDL.types,
+        "sent_at": DDL.types["retry_after"],
+        "payload": "bytea, text or jsonb",
+        "headers": "jsonb or text",
+    }
+    time_types = "timestamptz to be independent of the session's time zone"
+
+    async def describe(self, session: PostgresSession, table: str) -> PostgresSchema | None:
+        if any(map(self.name_problem, split_name(table))):
+            return None
+        for oid, triggers, after_update, secured, children, unlogged in (
+            await session.execute(_TABLE, {"name": regclass(table)})
+        ).rows:
+            columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
+            return PostgresSchema(
+                name=table,
+                sql=regclass(table).replace("%", "%%"),
+                columns={column.name: column for column in columns},
+                triggers=triggers,
+                oid=oid,
+                after_update_triggers=after_update,
+                row_security=secured,
+                children=children,
+                unlogged=unlogged,
+            )
+        return None
+
+    async def kind_of(self, session: PostgresSession, name: str) -> str | None:
+        kind = (await session.execute(_KIND, {"name": regclass(name)})).value
+        return None if kind is None else _KINDS.get(kind, "another kind of object")
+
+    async def fingerprint(self, session: PostgresSession, tables: Sequence[str]) -> object:
+        try:
+            return (await session.execute(_FINGERPRINT, {"names": [*map(regclass, tables)]})).rows
+        except StatementFailed as error:
+            if Failure.DENIED in error.failure:
+                error.args = (f"{error}; grant this user USAGE on the schema of {' and '.join(map(repr, tables))}",)
+            raise
+
+    async def foreign_keys(
+        self, session: PostgresSession, schema: PostgresSchema, *, snapshot: bool = False
+    ) -> list[ForeignKey]:
+        if snapshot:
+            try:
+                async with temporary_session(session.url) as current:
+                    return await self.foreign_keys(current, schema)
+            except Disconnected as error:  # the caller's connection is unaffected
+                raise StatementFailed(str(error), Failure.TRANSIENT) from error.__cause__
+        found = await session.execute(_FOREIGN_KEYS, {"oid": schema.oid})
+        return [ForeignKey(table, _ON_DELETE[action]) for table, action in found.rows]
+
+    def identity(self, session: PostgresSession, schema: PostgresSchema) -> tuple[str, Parameters]:
+        """Use the database's name and the table's OID, which a standby shares."""
+        return "current_database() || '/' || to_regclass(%(table)s)::oid", {"table": regclass(schema.name)}
+
+    async def connection_limit(self, session: PostgresSession) -> tuple[int, str] | None:
+        settings = "max_connections minus reserved connections, or the CONNECTION LIMIT of the role or database"
+        return None if session.pooled else ((await session.execute(_CONNECTION_LIMIT)).value, settings)
+
+    async def dry_run(self, session: PostgresSession, sql: str, parameters: Parameters, *, custom: bool) -> None:
+        await session.execute(f"EXPLAIN {sql}", parameters)
+
+    async def default_value(self, session: PostgresSession, column: Column) -> Any:
+        async with session.atomic() if session.in_transaction else nullcontext():
+            return (await session.batch(f"SELECT {column.default}"))[0].value
+
+    def name_problem(self, name: str) -> str | None:
+        too_long = len(name.encode(errors="replace")) > MAX_NAME
+        return f"PostgreSQL truncates {name!r} to {MAX_NAME} bytes; use a shorter name" if too_long else None
+
+    def durability_problem(self, schema: PostgresSchema) -> str | None:
+        problem = "the table is UNLOGGED, so a server crash deletes all its rows; run ALTER TABLE … SET LOGGED"
+        return problem if schema.unlogged else None
+
+    async def id_problem(self, session: PostgresSession, schema: PostgresSchema, table: Table[Any]) -> str | None:
+        column = schema[table.id]
+        if column.category in {"A", "C"} or column.base_type in JSON_TYPES:
+            return f"is {column.type}, which is not supported for ids; use a type such as bigint, uuid or text"
+        if schema.children:
+            return (
+                "is not unique across the tables that INHERIT from this one, so a settlement could affect more than "
+                "one row; use partitions, or a table without children"
+            )
+        if column.textual and session.connection.info.parameter_status("server_encoding") == "SQL_ASCII":
+            return (
+                f"is {column.type} in a database whose encoding is SQL_ASCII, so an id that is not valid UTF-8 would "
+                "block the queue; declare it bigint or uuid"
+            )
+        return (
+            None if (await session.execute(_UNIQUE_INDEX, {"oid": schema.oid, "name": table.id})).rows else NOT_UNIQUE
+        )
+
+    def column_problem(self, schema: PostgresSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
+        if role != "group" or not fifo or schema[column].base_type in _EXACT_TEXT_TYPES:
+            return None
+        return (
+            f"is {schema[column].type}, which can treat different names as equal, but FIFO groups need exact "
+            f"comparison; declare it {self.advice[role]}"
+        )
+
+    async def claim_scan(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> str | None:
+        """Plan as if the table were large. For a small one, a sequential scan is right."""
+        parameters = statements.sample_parameters() | {"group": statements.spec.group}
+        async with session.atomic(discard=True):
+            await session.batch(*(f"SET LOCAL enable_{method} = off" for method in ("seqscan", "sort", "bitmapscan")))
+            plan = await session.execute(f"EXPLAIN (COSTS OFF) {statements.candidates}", parameters)
+        if any("Sort" in step.strip().split("  ")[0] for (step,) in plan.rows):
+            return "reads and sorts every row that is due"
+        return "reads every row" if any("Seq Scan on" in step for (step,) in plan.rows) else None
+
+    async def has_lease_index(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> bool:
+        parameters = {"oid": statements.schema.oid, "group": statements.table.group, "lock": statements.lease.name}
+        return bool((await session.execute(_LEASE_INDEX, parameters)).rows)

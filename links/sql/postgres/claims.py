@@ -1,0 +1,259 @@
+"""Lease, row lock and advisory lock primitives for PostgreSQL."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+from links.errors import OperationFailed
+from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.custom import custom_lock
+from links.sql.engine.lease import LeaseStore
+from links.sql.engine.locks import ATTEMPT_SUPPRESSED, AdvisoryStore, RowLockStore
+from links.sql.engine.session import (
+    Disconnected,
+    Failure,
+    NoRowsAffected,
+    Parameters,
+    Result,
+    SessionError,
+    Statement,
+    StatementFailed,
+)
+from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.postgres.session import PostgresSession, array, temporary_session
+from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
+from links.sql.postgres.url import PostgresUrl
+from settlement.sql import SettlementAction
+
+_LOOKAHEAD: Final = 15
+"""How many extra rows an advisory claim examines, because others may hold the first ones."""
+
+
+def _token_arrays(tokens: Sequence[Token]) -> dict[str, Any]:
+    ids, expiries, attempts = zip(*tokens, strict=True)
+    texts = '{"' + '","'.join(expiries) + '"}'  # they come from `to_char`, and need no escaping
+    return {"ids": array(ids), "tokens": texts, "attempts": array(attempts), "delays": "{}"}
+
+
+def _changed(result: Result) -> dict[int, Any]:
+    return {position - 1: value for position, value in result.rows if value}
+
+
+class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
+    """Leases. A settlement and the next claim share one pipeline."""
+
+    def _claim(self, limit: int, skip: ClaimFilter, only: Any = None) -> list[tuple[str, Parameters]]:
+        statements = self.queue.statements
+        parameters = {"group": self.queue.group, "lease": self.duration, "skip": array(skip.ids()), "id": only}
+        claim = with_limit(statements.claim if only is None else statements.claim_one, limit)
+        if not statements.guard:
+            return [(claim, parameters)]
+        return [(statements.guard, parameters), (claim, {**parameters, "held": array([*skip.held])})]
+
+    async def _claimed(self, session: PostgresSession, results: Sequence[Result]) -> list[ClaimedRow] | None:
+        statements, (*guard, claim) = self.queue.statements, results
+        if guard and not guard[0].value:
+            return None
+        rows = [statements.row(values, until) for until, *values in claim.rows]
+        if rows and statements.schema.after_update_triggers:
+            stored = await self.stored(session, [row.id for row in rows])
+            for row in rows:
+                row.until = row.until if row.token in stored else None
+        return rows
+
+    async def claim(
+        self, session: PostgresSession, limit: int, skip: ClaimFilter, only: Any = None
+    ) -> list[ClaimedRow] | None:
+        return await self._claimed(session, await session.pipeline(*self._claim(limit, skip, only)))
+
+    def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
+        settlement = self.queue.statements.settlement
+        sql, parameters = settlement(actions[0])
+        if "delay" in parameters:
+            parameters["delays"] = [each["delay"] for _, each in map(settlement, actions)]
+        return sql, _token_arrays(tokens) | parameters
+
+    async def settle(
+        self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> Collection[int]:
+        return _changed(await session.execute(*self._settlement(actions, tokens)))
+
+    async def settle_and_claim(
+        self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token], skip: ClaimFilter
+    ) -> tuple[Collection[int], list[ClaimedRow] | None]:
+        settled, *claim = await session.pipeline(self._settlement(actions, tokens), *self._claim(len(tokens), skip))
+        with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
+            return _changed(settled), await self._claimed(session, claim)
+        return _changed(settled), None
+
+    async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
+        result = await session.execute(self.queue.statements.extend, _token_arrays(tokens) | {"lease": self.duration})
+        return {index: tokens[index]._replace(until=until) for index, until in _changed(result).items()}
+
+    async def refund(self, session: PostgresSession, tokens: Sequence[Token]) -> Collection[int]:
+        return _changed(await session.execute(self.queue.statements.refund, _token_arrays(tokens)))
+
+    async def lock(self, session: PostgresSession, tokens: Sequence[Token]) -> Collection[int]:
+        return _changed(await session.execute(self.queue.statements.lock, _token_arrays(tokens)))
+
+    async def expiry(self, session: PostgresSession) -> Any:
+        return (await session.execute(self.queue.statements.expiry, {"lease": self.duration})).value
+
+
+class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
+    """Row locks. The guard is a transaction-level advisory lock."""
+
+    def begin(self) -> Sequence[Statement]:
+        begin, guard = f"BEGIN ISOLATION LEVEL {self.isolation}", self.queue.statements.guard
+        return [begin, (guard, {"group": self.queue.group})] if guard else [begin]
+
+    def select(self, session: PostgresSession, limit: int, skip: ClaimFilter) -> Statement:
+        sql = session.prepared(with_limit(self.queue.statements.lock_next, limit))
+        return sql, {"group": self.queue.group, "skip": skip.ids()}
+
+    async def acquire(self, session: PostgresSession, limit: int, skip: ClaimFilter) -> Result | None:
+        await session.prepare(with_limit(self.queue.statements.lock_next, limit))
+        _, *guard, rows = await session.batch(*self.begin(), self.select(session, limit, skip))
+        return None if guard and not guard[0].value else rows
+
+
+class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
+    """Session-level advisory locks. One statement tries the locks and counts the attempts."""
+
+    ack_needs_row = False  # a handler may delete its own row
+
+    def __init__(self, queue: PreparedQueue[AdvisoryStatements], url: PostgresUrl) -> None:
+        super().__init__(queue)
+        self._url = url
+
+    async def open(self) -> None:
+        async with temporary_session(self._url, exclusive=True):
+            pass
+
+    def _parameters(self, limit: int, skip: ClaimFilter) -> dict[str, Any]:
+        return {"group": self.queue.group, "skip": [*skip.skipped, *skip.failed], "limit": limit}
+
+    async def acquire(
+        self, session: PostgresSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
+    ) -> list[ClaimedRow]:
+        statements = self.queue.statements
+        rows: list[ClaimedRow] = []
+
+        async def claim(sql: str, wanted: int, only: Any = None) -> None:
+            parameters = self._parameters(wanted + _LOOKAHEAD, skip) | {"wanted": wanted, "id": only}
+            (result,) = await session.batch((sql, parameters))
+            skip.complete = only is None and result.value < wanted + _LOOKAHEAD
+            unused: list[int] = []
+            for _, lock, claimable, counted, *values in result.rows:
+                if counted:
+                    rows.append(statements.row(values))
+                    keys[rows[-1].id] = lock
+                elif lock is not None:
+                    unused.append(lock)
+                    if claimable:
+                        skip.failed[statements.row(values).id] = NoRowsAffected(ATTEMPT_SUPPRESSED)
+            if not await self.unlock(session, unused):
+                session.close()
+                raise Disconnected("an advisory lock could not be released, so its connection was closed")
+
+        for sql in (statements.claim, *[statements.claim_unlocked] * 3):  # others may take the free locks first
+            try:
+                await claim(sql, limit)
+                bad_row = False
+            except StatementFailed as error:
+                if not (bad_row := Failure.BAD_ROW in error.failure):
+                    raise
+            if bad_row:
+                await self.unlock_all(session, ())
+                await self.queue.reload(session)
+                statements = self.queue.statements
+                for (row_id,) in (
+                    await session.execute(statements.candidates, self._parameters(skip.MAX_FAILURES, skip))
+                ).rows:
+                    with skip.isolating(row_id):
+                        await claim(statements.claim_one, 1, row_id)
+                    if rows:
+                        break
+                    await self.unlock_all(session, ())
+                return rows
+            if rows or skip.complete or skip.exhausted:
+                break
+        return rows
+
+    def unlock_statement(self, locks: Sequence[Any]) -> Statement:
+        return "SELECT " + ", ".join(f"pg_catalog.pg_advisory_unlock({lock})" for lock in locks)
+
+    async def unlock_all(self, session: PostgresSession, locks: Sequence[Any]) -> bool:
+        await session.batch("SELECT pg_catalog.pg_advisory_unlock_all()")
+        return True
+
+
+class PostgresCustomLocks(PostgresAdvisoryLocks):
+    """Advisory locks that the user's `lock` and `unlock` statements take and release."""
+
+    async def acquire(
+        self, session: PostgresSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
+    ) -> list[ClaimedRow]:
+        session.connection.prepare_threshold = None  # a stale plan must not be blamed on a row
+        rows: list[ClaimedRow] = []
+        tried: list[str] = []
+        skip.complete = False
+        while not skip.complete:  # each round adds to `tried`
+            parameters = self._parameters(limit + _LOOKAHEAD, skip) | {"tried": tried}
+            candidates = (await session.execute(self.queue.statements.keys, parameters)).rows
+            for row_id, key in candidates:
+                if key not in tried:
+                    tried.append(key)
+                    if await self._lock(session, keys, key):
+                        keys[row_id] = key
+                        rows += await self._take(session, keys, row_id, skip)
+                if len(rows) == limit or skip.exhausted:
+                    return rows
+            skip.complete = len(candidates) < limit + _LOOKAHEAD
+        return rows
+
+    async def _lock(self, session: PostgresSession, keys: dict[Any, Any], key: str) -> bool:
+        try:
+            return await custom_lock(session, self.queue, "lock", key)
+        except OperationFailed as error:
+            failure = error
+        await self.unlock(session, [keys.pop(row_id) for row_id in [*keys]])
+        session.close()  # the statement may have taken the lock before it failed
+        raise failure
+
+    async def _take(
+        self, session: PostgresSession, keys: dict[Any, Any], row_id: Any, skip: ClaimFilter
+    ) -> list[ClaimedRow]:
+        statements = self.queue.statements
+        with skip.isolating(row_id):
+            for counted, *values in (
+                await session.execute(statements.take, {"id": row_id, "group": self.queue.group})
+            ).rows:
+                if not counted:
+                    raise NoRowsAffected(ATTEMPT_SUPPRESSED)
+                return [statements.row(values)]
+        if not await self.unlock(session, [keys.pop(row_id)]):
+            session.close()
+            raise Disconnected(
+                "the custom 'unlock' statement did not release a key, so the connection was closed; check that 'lock' "
+                "and 'unlock' use the same key"
+            )
+        return []
+
+    async def unlock(self, session: PostgresSession, locks: Sequence[Any]) -> bool:
+        for key in locks:
+            why = "the custom 'unlock' statement returned false"
+            try:
+                if await custom_lock(session, self.queue, "unlock", key):
+                    continue
+            except (OperationFailed, SessionError) as error:
+                why = str(error)
+            message = "table %r: key %r could not be unlocked, so its connection was closed to release the lock: %s"
+            self.queue.warn(message, self.queue.table.name, key, why)
+            return False
+        return True
+
+    async def unlock_all(self, session: PostgresSession, locks: Sequence[Any]) -> bool:
+        return not session.closed and await self.unlock(session, locks)

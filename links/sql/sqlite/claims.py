@@ -1,0 +1,218 @@
+"""Lease and advisory lock primitives for SQLite."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator, Iterable, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from links.errors import LinkRefused
+from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.lease import LeaseStore
+from links.sql.engine.locks import ATTEMPT_SUPPRESSED, AdvisoryStore
+from links.sql.engine.session import Busy, NoRowsAffected, Parameters, StatementFailed
+from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.sqlite.catalog import canonical_name
+from links.sql.sqlite.files import HeldKeys
+from links.sql.sqlite.session import SqliteSession
+from links.sql.sqlite.statements import TIMES, AdvisoryStatements, LeaseStatements, from_now
+from settlement.sql import Delay, SettlementAction
+
+_TOKEN: Final = ("id", "token", "attempt")
+
+
+class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
+    """Leases. No row is ever locked by another transaction, so only a trigger can make a write miss a held row."""
+
+    _last_expiry = 0
+
+    async def expiry(self, session: SqliteSession) -> Any:
+        """Never repeat an expiry of the last second, even if the clock stands still or is set back a little."""
+        expiry = from_now(self.duration)
+        if self._last_expiry - 1_000_000 < expiry <= self._last_expiry:
+            expiry = self._last_expiry + 1
+        self._last_expiry = expiry
+        return TIMES[self.queue.statements.lease.type].encode(expiry)
+
+    async def _select(
+        self, session: SqliteSession, sql: str, limit: int, skip: ClaimFilter, only: Any = None
+    ) -> list[Any]:
+        """Run a query whose first column is the id, reading further if skipped rows come first."""
+        size = limit
+        while True:  # `skip` is finite
+            found = (await session.execute(sql, {"group": self.queue.group, "limit": size, "id": only})).rows
+            rows = [row for row in found if row[0] not in skip]
+            if len(found) < size or len(rows) >= limit:
+                return rows[:limit]
+            size *= 2
+
+    async def candidates(self, session: SqliteSession, limit: int, skip: ClaimFilter) -> list[Any]:
+        return [row_id for (row_id,) in await self._select(session, self.queue.statements.candidates, limit, skip)]
+
+    async def claim(self, session: SqliteSession, limit: int, skip: ClaimFilter, only: Any = None) -> list[ClaimedRow]:
+        statements = self.queue.statements
+        async with session.atomic():
+            if statements.table.fifo:
+                leased = await session.execute(statements.leased_in_group, {"group": self.queue.group})
+                if any(unexpired or row_id in skip.held for row_id, unexpired in leased.rows):
+                    return []
+            sql = statements.claim if only is None else statements.claim_one
+            if not (found := await self._select(session, sql, limit, skip, only)):
+                return []
+            until = await self.expiry(session)
+            rows = [statements.row(values, until) for values in found]
+            count = session.write_many(statements.take, {"until": until}, ("ids",), [(row.id,) for row in rows])
+            if statements.schema.triggers or count != len(rows):
+                live = await self._live(session, [row.id for row in rows])
+                for row in rows:
+                    _, row.until, row.attempt = live.get(row.id, (None, None, None))
+            return rows
+
+    async def _live(self, session: SqliteSession, ids: list[Any]) -> dict[Any, Token]:
+        return {token.id: token for token, unexpired in (await self.stored(session, ids)).items() if unexpired}
+
+    async def _write(
+        self, session: SqliteSession, statement: tuple[str, Parameters], tokens: Sequence[Token]
+    ) -> Collection[int]:
+        """Write all of the rows, or a single one unless its lease is lost. Anything else is rolled back."""
+        sql, parameters = statement
+        if session.write_many(sql, parameters, _TOKEN, tokens) == len(tokens):
+            return range(len(tokens))
+        if len(tokens) == 1 and not await self.held(session, tokens):
+            return ()
+        raise NoRowsAffected(
+            "the settlement affected no rows although the lease is still held: a trigger suppressed the statement"
+        )
+
+    async def settle(
+        self, session: SqliteSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> Collection[int]:
+        settlement = self.queue.statements.settlement
+        async with session.atomic():
+            if not isinstance(actions[0], Delay):
+                return await self._write(session, settlement(actions[0]), tokens)
+            pairs = enumerate(zip(actions, tokens, strict=True))
+            return [
+                index for index, (action, token) in pairs if await self._write(session, settlement(action), [token])
+            ]
+
+    async def refund(self, session: SqliteSession, tokens: Sequence[Token]) -> Collection[int]:
+        async with session.atomic():
+            return await self._write(session, (self.queue.statements.refund, {}), tokens)
+
+    async def extend(self, session: SqliteSession, tokens: Sequence[Token]) -> dict[int, Token]:
+        statements = self.queue.statements
+        async with session.atomic():
+            until = statements.lease.time.offset(self.duration)
+            changed = await self._write(session, (statements.extend, {"until": until}), tokens)
+            if not statements.schema.triggers:
+                return {index: tokens[index]._replace(until=until) for index in changed}
+            live = await self._live(session, [token.id for token in tokens])
+            return {index: live[tokens[index].id] for index in changed if tokens[index].id in live}
+
+    async def lock(self, session: SqliteSession, tokens: Sequence[Token]) -> Collection[int]:
+        stored = await self.stored(session, [token.id for token in tokens])
+        return [index for index, token in enumerate(tokens) if token in stored]
+
+
+class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
+    """Advisory locks in this process's `HeldKeys`.
+
+    A claim holds the row as well as its key, because a handler may change the columns that the key is made of.
+    """
+
+    _keys: HeldKeys | None = None
+    _closed = False
+
+    def __init__(self, queue: PreparedQueue[AdvisoryStatements], path: Path) -> None:
+        super().__init__(queue)
+        self._path, self._table = path, canonical_name(queue.table.name)
+
+    @contextmanager
+    def _joined(self) -> Generator[HeldKeys, None, None]:
+        try:
+            with HeldKeys.join(self._path) as keys:
+                yield keys
+        except LinkRefused as error:
+            raise LinkRefused(f"{self.queue.spec}: {error}, or use Lease(seconds)") from error.__cause__
+
+    async def open(self) -> None:
+        with self._joined() as self._keys:
+            self._keys.acquire([self])  # keeps the lock file until `close`
+        if self._closed:  # the link gave up while this thread was running
+            self.close()
+
+    def close(self) -> None:
+        self._closed = True
+        if self._keys is not None:
+            self._keys.release([self])
+
+    def forget(self, locks: Iterable[Any]) -> None:
+        for registry, names in locks:
+            registry.release(names)
+
+    async def acquire(
+        self, session: SqliteSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
+    ) -> list[ClaimedRow]:
+        rows: list[ClaimedRow] = []
+        with self._joined() as registry:
+            skip.complete = False
+            while len(rows) < limit and not skip.complete and not skip.exhausted:
+                wanted, failures = limit - len(rows), len(skip.failed)
+                candidates = self._candidates(session, registry, wanted, skip)
+                for row_id, key in candidates[: skip.MAX_FAILURES - failures]:
+                    if not registry.acquire(names := (key, (self._table, row_id))):
+                        continue
+                    keys[row_id], count = (registry, names), len(rows)
+                    try:
+                        with skip.isolating(row_id):
+                            rows += await self._take(session, row_id, key)
+                    except (Busy, StatementFailed):
+                        if rows:  # they are committed
+                            return rows
+                        raise
+                    finally:
+                        if len(rows) == count:
+                            self.forget([keys.pop(row_id)])
+                if len(skip.failed) == failures:  # otherwise there may be more rows with the keys that failed
+                    skip.complete = len(candidates) < wanted
+                    break
+        return rows
+
+    def _candidates(self, session: SqliteSession, registry: HeldKeys, limit: int, skip: ClaimFilter) -> list[Any]:
+        """Return the id and key of the first rows that can be locked, one per key."""
+        seen, held = set[bytes](), registry.held
+
+        def available(candidate: tuple[Any, bytes]) -> bool:
+            row_id, key = candidate
+            if key in held or key in seen or row_id in skip or (self._table, row_id) in held:
+                return False
+            seen.add(key)
+            return True
+
+        return session.scan(self.queue.statements.claim, {"group": self.queue.group, "limit": -1}, available, limit)
+
+    async def _take(self, session: SqliteSession, row_id: Any, key: bytes) -> list[ClaimedRow]:
+        statements, parameters = self.queue.statements, {"id": row_id, "key": key, "group": self.queue.group}
+        async with session.atomic():
+            rows = [statements.row(values) for values in (await session.execute(statements.read, parameters)).rows]
+            if rows and statements.take:
+                updated = await session.execute(statements.take, parameters)
+                if statements.schema.triggers:
+                    stored = await session.execute(statements.read_attempt, parameters)
+                    if not updated.rowcount or not stored.rows:
+                        raise NoRowsAffected(ATTEMPT_SUPPRESSED)
+                    rows[0].attempt = stored.value
+        return rows
+
+    async def _unchanged(self, session: SqliteSession, row: ClaimedRow) -> bool:
+        return (await session.execute(self.queue.statements.read_attempt, {"id": row.id})).rows == [(row.attempt,)]
+
+    async def verify(self, session: SqliteSession, row: ClaimedRow) -> None:
+        """Compare the attempt, since SQLite may give a deleted row's id to a new row."""
+        if not await self._unchanged(session, row):
+            raise NoRowsAffected("the row was deleted or changed by another connection")
+
+    async def refund(self, rows: Sequence[ClaimedRow], session: SqliteSession) -> None:
+        await super().refund([row for row in rows if await self._unchanged(session, row)], session)

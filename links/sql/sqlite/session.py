@@ -1,0 +1,360 @@
+"""A connection to a SQLite file in WAL mode.
+
+Transactions are always IMMEDIATE. One that reads first would fail at its first write if anyone else wrote meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sqlite3
+import stat
+from collections.abc import Awaitable, Callable, Container, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import lru_cache
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, Final, cast
+
+from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
+from links.sql.engine.codec import BadText
+from links.sql.engine.session import (
+    EXPLICIT_TRANSACTION,
+    NO_PARAMETERS,
+    Busy,
+    Disconnected,
+    Failure,
+    Parameters,
+    Result,
+    Session,
+    Statement,
+    StatementFailed,
+)
+from links.sql.sqlite.files import FileWatch
+from links.sql.sqlite.statements import NOT_A_TIME, TIMES, SqliteTime
+
+_BUSY_TIMEOUT: Final = 0.05
+"""How long the thread waits for a lock. Longer waits happen in trio, where they can be cancelled."""
+_BUSY = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL})
+_NO_SPACE = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_NOMEM})
+_FATAL = frozenset(
+    {
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_CORRUPT,
+        sqlite3.SQLITE_INTERRUPT,
+        sqlite3.SQLITE_IOERR,
+        sqlite3.SQLITE_NOTADB,
+        sqlite3.SQLITE_READONLY,
+    }
+)
+_DUPLICATE: Final = (sqlite3.SQLITE_CONSTRAINT_PRIMARYKEY, sqlite3.SQLITE_CONSTRAINT_UNIQUE)
+_ERRORS: Final = (sqlite3.Error, ValueError, OverflowError)
+"""Includes what binding a value can raise."""
+_PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
+_NOTHING: Final = Result((), 0)
+
+
+def _code(error: BaseException) -> int:
+    """Return the extended result code. Errors that the sqlite3 module raises itself have none."""
+    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
+
+
+def _decode(value: bytes) -> str | BadText:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return BadText(value)
+
+
+@lru_cache(maxsize=1024)
+def _compile(sql: str, bad_text: Container[str] = ()) -> tuple[str, Sequence[tuple[str, SqliteTime]]]:
+    """Convert placeholders to `:name`, and list those that stand for the current time."""
+
+    def convert(match: re.Match[str]) -> str:
+        return "%" if match[1] is None else f"CAST(:{match[1]} AS TEXT)" if match[1] in bad_text else f":{match[1]}"
+
+    clocks = [(f"now_{codec.declared}", codec) for codec in (*TIMES.values(), NOT_A_TIME) if codec.now in sql]
+    return _PLACEHOLDER.sub(convert, sql), clocks
+
+
+def _bind(sql: str, parameters: Parameters) -> tuple[str, dict[str, Any]]:
+    text, clocks = _compile(sql)
+    bound = {**parameters}
+    if BadText in map(type, bound.values()):  # it would be bound as a BLOB
+        text, _ = _compile(sql, tuple(name for name, value in bound.items() if type(value) is BadText))
+    for name, codec in clocks:
+        bound[name] = codec.offset(0)
+    return text, bound
+
+
+class _Replay(Exception):
+    """Unwinds `run_combined`. The engine does not catch it."""
+
+
+class SqliteSession(Session):
+    """One connection to a file that must exist."""
+
+    begin = "BEGIN IMMEDIATE"
+    reusable = False  # a handler's PRAGMAs cannot be reset
+    driver_error = sqlite3.OperationalError
+    _connection: sqlite3.Connection
+
+    def __init__(self, path: Path, name: str, *, durable: bool) -> None:
+        self.path, self._name, self._durable = path, name, durable
+        self._watch: FileWatch | None = None
+        self._closed = self._combining = False
+        self._version: int | None = None
+
+    async def open(self) -> None:
+        try:
+            file = self.path.stat()
+        except OSError as error:
+            raise LinkRefused(
+                f"{self._name}: {error.strerror}; create the database and its tables first, and check that this user "
+                "can access the path"
+            ) from error
+        if stat.S_ISDIR(file.st_mode):
+            raise LinkRefused(f"{self._name}: the path is a directory; the URL must name the database file")
+        if file.st_nlink > 1:
+            raise LinkRefused(
+                f"{self._name}: the file has {file.st_nlink} hard links; SQLite keeps a separate write-ahead log for "
+                "each path, so opening it through another link would corrupt it; remove the other links or replace "
+                "them with copies"
+            )
+        try:
+            with contextlib.ExitStack() as on_failure:
+                self._connection = sqlite3.connect(
+                    f"{self.path.as_uri()}?mode=rw",
+                    uri=True,
+                    timeout=_BUSY_TIMEOUT,
+                    isolation_level=None,
+                    check_same_thread=False,
+                    cached_statements=256,
+                )
+                on_failure.callback(self._connection.close)
+                self._configure(self._connection)
+                self._watch = FileWatch(self.path, (file.st_dev, file.st_ino))
+                on_failure.pop_all()
+        except sqlite3.Error as error:
+            raise self._open_error(error) from error
+        except OSError as error:
+            raise ConnectionBroken(
+                f"{self._name}: the database file became inaccessible while it was being opened: {error.strerror}"
+            ) from error
+
+    def _configure(self, connection: sqlite3.Connection) -> None:
+        connection.text_factory = _decode
+        connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        if connection.execute("PRAGMA journal_mode").fetchone() != ("wal",):
+            (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
+            if mode != "wal":
+                raise LinkRefused(
+                    f"{self._name}: cannot enable WAL mode (journal_mode is still {mode}); keep the database on a "
+                    "local file system"
+                )
+        connection.execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'NORMAL'}")
+        # On a read-only file, BEGIN IMMEDIATE silently starts a read transaction. Only a write reveals that.
+        connection.execute(self.begin)
+        (version,) = connection.execute("PRAGMA user_version").fetchone()
+        connection.execute(f"PRAGMA user_version = {version}")
+        connection.execute("ROLLBACK")
+
+    def _open_error(self, error: sqlite3.Error) -> Exception:
+        code = _code(error) & 0xFF
+        if code in _BUSY:
+            return Busy(str(error))
+        if code in _NO_SPACE or code == sqlite3.SQLITE_IOERR:
+            return ConnectionBroken(f"{self._name}: {error}")
+        remedy = "give this user read and write permission on the file and its directory"
+        if code in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
+            remedy = "the file is corrupt or not a SQLite database; check the path, or restore it from a backup"
+        elif code == sqlite3.SQLITE_READONLY:
+            remedy = "the database is read-only; give this user write permission on the file and its directory"
+        return LinkRefused(f"{self._name}: {error}; {remedy}")
+
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    def interrupt(self) -> None:
+        if self._watch is not None and not self._closed:
+            with contextlib.suppress(sqlite3.Error):  # closed meanwhile
+                self._connection.interrupt()
+
+    def close(self) -> None:
+        self._closed = True
+        if self._watch is not None:
+            with contextlib.suppress(sqlite3.Error):
+                self._connection.close()
+
+    def _translate(self, error: Exception) -> Exception:
+        code = _code(error) & 0xFF
+        if code in _BUSY:
+            return Busy(str(error))
+        if code in _FATAL or self._closed:
+            self.close()
+            return Disconnected(str(error))
+        if self._combining:
+            return _Replay()
+        failure = Failure.TRANSIENT if code in _NO_SPACE else Failure.BAD_ROW
+        return StatementFailed(str(error), failure | Failure.DUPLICATE if _code(error) in _DUPLICATE else failure)
+
+    # --- statements
+
+    def query(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
+        """Run a statement that has `?` placeholders, and return its rows."""
+        try:
+            return self._connection.execute(sql, values).fetchall()
+        except _ERRORS as error:
+            raise self._translate(error) from error
+
+    def scan(self, sql: str, parameters: Parameters, wanted: Callable[[Any], bool], limit: int) -> list[Any]:
+        """Return the first `limit` rows of a query that are `wanted`, without reading the rest."""
+        try:
+            with contextlib.closing(self._connection.execute(*_bind(sql, parameters))) as cursor:
+                return list(islice(filter(wanted, cursor), limit))
+        except _ERRORS as error:
+            raise self._translate(error) from error
+
+    def _run(self, sql: str, parameters: Parameters, *, describe: bool = False) -> Result:
+        try:
+            cursor = self._connection.execute(*_bind(sql, parameters))
+            if cursor.description is None:
+                return Result((), cursor.rowcount, (), cursor.lastrowid)
+            rows = cursor.fetchall()
+        except _ERRORS as error:
+            raise self._translate(error) from error
+        return Result(rows, len(rows), [name for name, *_ in cursor.description] if describe else ())
+
+    def write_many(self, sql: str, common: Parameters, names: Sequence[str], rows: Sequence[Sequence[Any]]) -> int:
+        """In the open transaction, run a statement for each row of values for `names`. Returns the rows affected."""
+        if BadText in map(type, chain.from_iterable(rows)):
+            return sum(self._run(sql, {**common, **dict(zip(names, row, strict=True))}).rowcount for row in rows)
+        _, shared = _bind(sql, common)
+        text, count = _numbered(sql, (*shared, *names))
+        prefix = tuple(shared.values())
+        try:
+            return self._connection.executemany(text, [(*prefix, *row)[:count] for row in rows]).rowcount
+        except _ERRORS as error:
+            raise self._translate(error) from error
+
+    async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS) -> Result:
+        """If `ids` is a list, run the statement once for each element."""
+        if not self._combining and not self.in_transaction and not sql.startswith(("SELECT", "EXPLAIN")):
+            async with self.atomic():
+                return await self.execute(sql, parameters)
+        if type(ids := parameters.get("ids")) is not list:
+            return self._run(sql, parameters)
+        results = [self._run(sql, {**parameters, "ids": row_id}) for row_id in cast("Sequence[Any]", ids)] or [_NOTHING]
+        rows = [row for result in results for row in result.rows]
+        return Result(rows, sum(result.rowcount for result in results), (), results[-1].last_id)
+
+    async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
+        return self._run(sql, parameters, describe=True)
+
+    async def batch(self, *statements: Statement) -> list[Result]:
+        self.completed, results = 0, list[Result]()
+        for statement in statements:
+            results.append(self._control(statement) if isinstance(statement, str) else await self.execute(*statement))
+            self.completed += 1
+        return results
+
+    def _control(self, statement: str) -> Result:
+        """Run a statement that begins or ends a transaction or savepoint."""
+        self._version = None
+        self.query(statement)
+        # Check after COMMIT: what went into deleted files must not be confirmed.
+        if statement == "COMMIT" and self._watch is not None and (problem := self._watch.check()):
+            self.close()
+            raise Disconnected(problem)
+        return _NOTHING
+
+    def schema_version(self) -> int:
+        """Return a number that changes with every CREATE, ALTER and DROP. It is read once per combined transaction."""
+        if self._version is None or not self._combining:
+            self._version = int(self.query("PRAGMA schema_version")[0][0])
+        return self._version
+
+    # --- transactions
+
+    @property
+    def in_transaction(self) -> bool:
+        return not self._closed and self._connection.in_transaction
+
+    async def run_combined(self, operation: Callable[[], Awaitable[None]]) -> bool:
+        self._combining = True
+        try:
+            self._control(self.begin)
+            await operation()
+            self._control("COMMIT")
+        except _Replay:
+            return False
+        finally:
+            self._combining = False
+            if self.in_transaction:
+                await self._undo(["ROLLBACK"])  # noqa: ASYNC102 -- runs in a thread
+        return True
+
+    def atomic(self, *, discard: bool = False) -> AbstractAsyncContextManager[None]:
+        return _REPLAY_ON_ERROR if self._combining and not discard else super().atomic(discard=discard)
+
+    async def sleep(self, duration: float) -> None:
+        if self._combining:  # everyone else would wait too
+            raise _Replay
+        await super().sleep(duration)
+
+    # --- handlers
+
+    @property
+    def refused_ack_timeout(self) -> float:
+        """Zero, because the transaction locks the whole database."""
+        return 0.0
+
+    async def enter_handler(self) -> None:
+        self._control(self.begin)
+
+    async def leave_handler(self, *after: str, keep: bool) -> bool:
+        if not self.in_transaction:
+            raise StatementFailed("an earlier error rolled back the handler's writes, so nothing could be committed")
+        await self.batch(*after)
+        return True
+
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+        if not self.in_transaction:
+            raise sqlite3.OperationalError(
+                "an earlier error rolled back the handler transaction; no further statements can run in it"
+            )
+        self._connection.set_authorizer(_deny_transactions)
+        try:
+            return self._connection.execute(sql, parameters).fetchall()
+        except sqlite3.DatabaseError as error:
+            if _code(error) == sqlite3.SQLITE_AUTH:
+                raise TransactionUsageError(EXPLICIT_TRANSACTION) from error
+            raise
+        finally:
+            self._connection.set_authorizer(None)
+
+
+@lru_cache(maxsize=1024)
+def _numbered(sql: str, names: tuple[str, ...]) -> tuple[str, int]:
+    """Convert placeholders to `?N`, which binds faster than names. Also returns the highest N."""
+    numbers = {name: names.index(name) + 1 for name in _PLACEHOLDER.findall(sql) if name}
+    return sql % {name: f"?{number}" for name, number in numbers.items()}, max(numbers.values(), default=0)
+
+
+def _deny_transactions(action: int, *_: object) -> int:
+    return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else sqlite3.SQLITE_OK
+
+
+class _ReplayOnError:
+    """Replaces savepoints in a combined transaction: a failure rolls back all of it."""
+
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+        if error is not None and isinstance(error, StatementFailed | LinkError):
+            raise _Replay
+
+
+_REPLAY_ON_ERROR: Final = _ReplayOnError()
