@@ -185,6 +185,8 @@ def check_inserted(job: Job[Insert], subject: str) -> None:
             f"{subject}: {job.error}; the insert may or may not have been committed, so publishing again can create a "
             "duplicate"
         ) from job.error.__cause__
+    if isinstance(job.error, PublishNotAccepted) and not job.operation.culprit:  # it names the table
+        raise job.error
     raise PublishNotAccepted(f"{subject}{job.operation.culprit}: {job.error}") from job.error.__cause__
 
 

@@ -53,15 +53,15 @@ class Service:
     def outbox(self) -> Outbox:
         """Return an outbox with a crash point before and after each statement."""
         outbox = self.tables.outbox(min_age=0)
-        ask: Any = outbox._ask
+        execute: Any = outbox.broker.database.execute
 
         async def with_crash_points(*args: Any, **kwargs: Any) -> Any:
             self.crash_point()
-            result = await ask(*args, **kwargs)
+            result = await execute(*args, **kwargs)
             self.crash_point()
             return result
 
-        outbox._ask = outbox._tracking._ask = with_crash_points
+        outbox.broker.database.execute = with_crash_points
         return outbox
 
     async def run_service(self) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 import trio
 
 from links.abc import Link, Received, Settlement, Verdict
-from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFailed, SettlementUnknown
+from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
 from links.sql.engine.database import LinkContext
 from links.sql.engine.executor import Job
 from links.sql.engine.handler_tx import (
@@ -408,7 +408,8 @@ class LeaseLink(Link[R]):
             else:
                 failed.append((received, result))
         if len(failed) == len(extend.deliveries):
-            job.error = failed[0][1]
+            _, error = failed[0]  # an unsuitable table ends the link at its next claim, not here
+            job.error = caused_by(OperationFailed(str(error)), error) if isinstance(error, LinkRefused) else error
         elif failed or self._extension_degraded:
             self._extension_degraded, problem = bool(failed), None
             for received, error in failed[:1]:

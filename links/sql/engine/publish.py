@@ -30,6 +30,7 @@ Style: TypeAlias = Literal["pyformat", "named", "text"]
 """A placeholder style: DB-API's `%(name)s` or `:name`, or `:name` in `sqlalchemy.text`."""
 T = TypeVar("T")
 
+_REJECTED: Final = Failure.BAD_ROW | Failure.SCHEMA_CHANGED
 _MAX_ROWS: Final = 1000
 """Rows per statement. More are no faster."""
 
@@ -154,21 +155,26 @@ class SchemaCache:
 
     def __init__(self, catalog: Catalog[Any, Any], table: str, missing: type[LinkError]) -> None:
         self._catalog, self._table, self._missing = catalog, table, missing
-        self._schema: TableSchema[Column] | None = None
+        self.schema: TableSchema[Column] | None = None
         self._fingerprint: object = None
 
-    async def run(self, session: Session, operation: Callable[[TableSchema[Column]], Awaitable[T]]) -> T:
-        """Run an atomic operation. If a stale schema may have made it fail, read the schema and run it again."""
+    async def run(
+        self,
+        session: Session,
+        operation: Callable[[TableSchema[Column]], Awaitable[T]],
+        suspect: Failure = Failure.SCHEMA_CHANGED,
+    ) -> T:
+        """Run an atomic operation. If it is rejected or fails in a `suspect` way, read the schema and run it again."""
         catalog = self._catalog
         fingerprint = await catalog.fingerprint(session, [self._table]) if catalog.cheap_fingerprint else None
-        if self._schema is not None and fingerprint == self._fingerprint:
+        if self.schema is not None and fingerprint == self._fingerprint:
             try:
-                return await operation(self._schema)
+                return await operation(self.schema)
             except (PublishNotAccepted, StatementFailed) as error:
-                if isinstance(error, StatementFailed) and Failure.SCHEMA_CHANGED not in error.failure:
+                if catalog.cheap_fingerprint or (isinstance(error, StatementFailed) and not error.failure & suspect):
                     raise
             session.forget_prepared()
-        schema = self._schema = await catalog.describe(session, self._table)
+        schema = self.schema = await catalog.describe(session, self._table)
         self._fingerprint = fingerprint
         if schema is None:
             raise self._missing(f"there is no table {self._table!r}; {CREATE_TABLE}")
@@ -199,11 +205,12 @@ class Insert(Operation):
         """Names the message that was rejected, if there are several."""
 
     async def run(self, session: Session) -> None:
-        write = self._insert_one if len(self._messages) == 1 else self._insert_many
+        single = len(self._messages) == 1
+        write, suspect = (self._insert_one, Failure.SCHEMA_CHANGED) if single else (self._insert_many, _REJECTED)
         try:
-            await retrying(session, partial(self._writer.cache.run, session, partial(write, session)))
+            await retrying(session, partial(self._writer.cache.run, session, partial(write, session), suspect))
         except (PublishNotAccepted, StatementFailed) as error:
-            if _is_rejection(error) and self._current:
+            if _is_rejection(error) and len(self._current) == 1 and self._writer.is_checked:
                 self.culprit = f", message {self._current[0] + 1} of {len(self._messages)}"
             if _is_rejection(error) and isinstance(error, StatementFailed):
                 raise PublishNotAccepted(f"table {self._table.name!r}: {error}") from error.__cause__
@@ -278,7 +285,7 @@ class Insert(Operation):
 
 
 def _is_rejection(error: Exception) -> bool:
-    return not isinstance(error, StatementFailed) or bool(error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED))
+    return not isinstance(error, StatementFailed) or bool(error.failure & _REJECTED)
 
 
 class TableWriter:
@@ -288,6 +295,11 @@ class TableWriter:
         self.catalog, self.inserter, self.table = catalog, inserter, table
         self.cache = SchemaCache(catalog, table.name, PublishNotAccepted)
         self._checked: TableSchema[Column] | None = None
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether the table exists and has passed `check`, so that a rejection is due to a message."""
+        return self._checked is not None and self._checked is self.cache.schema
 
     def check(self, schema: TableSchema[Column]) -> None:
         """Check what does not depend on the message."""

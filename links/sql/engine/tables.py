@@ -208,13 +208,17 @@ class PreparedQueue(Generic[Q]):
             row_id,
             await self.catalog.inserted_id(session, dead, column, result),
             to,
-            self.catalog.advice["id"],
+            self.catalog.ddl.types["id"],
         )
 
     async def _move(self, session: Session, row_id: Any, dead: TableSchema[Column], *, new_id: bool) -> Result:
         fingerprint, statements, ids = self._fingerprint, self.statements, {"ids": [row_id]}
         catalog, schema, strategy = self.catalog, statements.schema, self.spec.strategy
         async with session.atomic():
+            # A deferred constraint would report this only at COMMIT.
+            taken = not new_id and dead[self.table.id].filled and await row_exists(session, dead, self.table.id, row_id)
+            if taken and await catalog.id_problem(session, dead, self.table) is None:
+                raise StatementFailed(f"the id is already in use in table {dead.name!r}", Failure.DUPLICATE)
             copied = await session.execute(statements.copy(dead, new_id=new_id), ids)
             # Both tables are now locked against ALTER TABLE, so this proves that no column was left behind.
             if await catalog.fingerprint(session, self._tables) != fingerprint:
@@ -233,7 +237,7 @@ class PreparedQueue(Generic[Q]):
                 raise StatementFailed(blocked_move(restricting))
             if deleted.rowcount and not copied.rowcount:
                 raise NoRowsAffected(
-                    f"a trigger on table {dead.name!r} suppressed the INSERT, so the dead letter stays in the queue "
+                    f"a trigger suppressed the INSERT into table {dead.name!r}, so the dead letter stays in the queue "
                     "table"
                 )
             if copied.rowcount and not deleted.rowcount:

@@ -161,7 +161,7 @@ async def test_a_failed_settlement_in_a_batch_affects_only_its_row(backend: Back
     assert backend.run("SELECT payload, attempt FROM jobs") == [(b"bad", 2)]
 
 
-@backends("advisory", on=("mariadb", "mysql", "sqlite"))  # PostgreSQL reports success
+@backends("advisory")
 @pytest.mark.parametrize("outcome", [Ack(), RetryAfter(9)], ids=str)
 async def test_settling_a_deleted_row_reports_lease_lost(backend: Backend, outcome: Ending) -> None:
     add_keyed(backend, ("a", b"1"), ("b", b"2"))

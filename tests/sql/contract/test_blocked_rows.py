@@ -198,11 +198,10 @@ async def test_a_blocked_extension_does_not_affect_other_leases(backend: Backend
         assert [*await link.extend(received)] == []
         renewed = [new["locked_until"] > old["locked_until"] for new, old in zip(backend.rows(), before, strict=True)]
         assert renewed == [True, False, True]
-        if effect != "RETURN OLD":  # that UPDATE reports success, so the link takes it for a renewal
-            assert bad.expires == expires
-            assert "row 2" in str(reports["extending leases"])
-            with pytest.raises(OperationFailed):
-                await link.extend([bad])
+        assert bad.expires == expires
+        assert "row 2" in str(reports["extending leases"])
+        with pytest.raises(OperationFailed):
+            await link.extend([bad])
         await backend.drop_trigger()
         assert [*await link.extend(received)] == []
         assert reports["extending leases"] is None

@@ -94,7 +94,7 @@ def test_custom_claim_and_extend_are_rejected_for_a_fifo_table(custom: dict[str,
 def test_sqlite_rejects_custom_locks_and_a_claim_without_fetch() -> None:
     broker = SqlBroker("sqlite:///nowhere.db")
     with pytest.raises(
-        ValueError, match=r"custom\['lock'\] and custom\['unlock'\] are not supported on SQLite, because a crash"
+        ValueError, match=r"custom\['lock'\] and custom\['unlock'\] are not supported on SQLite; remove them"
     ):
         broker.queue(JOBS, claim=KEY, custom=LOCK | UNLOCK)
     with pytest.raises(ValueError, match=r"custom\['claim'\] needs custom\['fetch'\] as well on SQLite"):

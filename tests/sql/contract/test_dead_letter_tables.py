@@ -143,7 +143,7 @@ async def test_a_taken_id_is_replaced_by_the_database(
         "its id was already in use there"
     )
     if backend.sqlite:
-        assert message.endswith("; use AUTOINCREMENT in the queue table to avoid reusing ids")
+        assert message.endswith("AUTOINCREMENT to avoid reusing ids")
 
 
 @cases(

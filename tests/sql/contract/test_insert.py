@@ -93,12 +93,10 @@ def test_invalid_arguments_raise_value_error(
 
 @pytest.mark.parametrize("given", [{"headers": {"secret": b"token"}}, {"key": "secret"}, {"delay": 1.0}])
 def test_a_value_without_a_column_is_rejected_and_not_shown(given: dict[str, Any]) -> None:
-    with pytest.raises(
-        PublishNotAccepted, match=r"table 't' has no [a-z_]+ column, which this message needs"
-    ) as caught:
+    with pytest.raises(PublishNotAccepted, match=r"table 't' cannot store [a-z ]+: it has no [a-z_]+ column") as caught:
         insert_statement("postgresql", Table("t", id="id", payload="p"), b"", **given)
     assert "secret" not in str(caught.value)
-    with pytest.raises(PublishNotAccepted, match=r"column 'due' is listed in generated="):
+    with pytest.raises(PublishNotAccepted, match=r"column 'due'.* is listed in generated="):
         insert_statement("sqlite", Table("t", id="id", payload="p", retry_after="due", generated="due"), b"", delay=1)
 
 

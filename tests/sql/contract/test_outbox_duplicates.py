@@ -248,9 +248,11 @@ async def test_the_message_of_an_unreadable_or_deleted_record_is_handled(tables:
 
 @pytest.mark.parametrize("tables", BOTH[1:2], indirect=True)
 async def test_a_record_that_cannot_be_read_back_is_kept_and_not_sent(tables: RecordTables) -> None:
-    outbox, to = tables.outbox(attrs.evolve(RECORDS, processed_at="missing")), FakePublisher()
+    outbox, to = tables.outbox(), FakePublisher()
+    tables.run("CREATE FUNCTION spoil() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.headers = 7; RETURN NEW; END'")
+    tables.run("CREATE TRIGGER spoil BEFORE INSERT ON outbox FOR EACH ROW EXECUTE FUNCTION spoil()")
     async with outbox.broker.connect():
-        with pytest.raises(PublishNotAccepted, match="nothing was sent"):
+        with pytest.raises(PublishNotAccepted, match="cannot be read"):
             await outbox.register("orders", to).publish(b"a")
     assert (to.messages, len(tables.rows())) == ([], 1)
 

@@ -125,7 +125,7 @@ UNSUITABLE: list[tuple[str | None, str, str]] = [
     (
         "{id} {name} {payload} sent_at DATETIME DEFAULT CURRENT_TIMESTAMP)",
         "ALTER TABLE outbox ALTER sent_at TYPE timestamp",
-        r"\(sent_at\) is (declared DATETIME|timestamp,)",
+        r"\(sent_at\) is (DATETIME|timestamp,)",
     ),
     (
         "id TEXT PRIMARY KEY, {name} {payload} {sent_at})",
@@ -145,7 +145,7 @@ UNSUITABLE: list[tuple[str | None, str, str]] = [
     (
         "{id} {name} {payload} processed_at DATE, {sent_at})",
         "ALTER TABLE outbox ALTER processed_at TYPE date",
-        r"column 'processed_at' \(processed_at\) is (declared DATE|date)",
+        r"column 'processed_at' \(processed_at\) is (DATE|date)",
     ),
     (None, "ALTER TABLE outbox ALTER name TYPE integer USING 1", r"column 'name' \(name\) is int4"),
     (None, "ALTER TABLE outbox ALTER headers TYPE bytea USING NULL", r"column 'headers' \(headers\) is bytea"),

@@ -378,7 +378,7 @@ class TestMysql:
         tables.add(b"x")
         broker = tables.broker()
         async with broker.connect():
-            with pytest.raises(LinkRefused, match=r"column 'died_at' is DATETIME with the default .*UTC_TIMESTAMP"):
+            with pytest.raises(LinkRefused, match=r"column 'died_at' is datetime with the default .*UTC_TIMESTAMP"):
                 await broker.purge(table, older_than=0.0, dead_since="died_at")
             tables.run("ALTER TABLE jobs MODIFY died_at TIMESTAMP DEFAULT NOW()")
             tables.run("UPDATE jobs SET died_at = NOW() - INTERVAL 2 DAY")

@@ -119,7 +119,7 @@ async def test_a_settlement_is_not_applied_until_a_column_is_restored(
         (verdict,) = await settle(link, received, action)
         assert isinstance(verdict, NotApplied)
         assert f"there is no column '{column}'" in str(verdict)
-        with pytest.raises(LinkRefused if backend.sqlite else OperationFailed, match="there is no column"):
+        with pytest.raises(OperationFailed, match="there is no column"):
             await link.extend(received)
         assert (backend.rows(), backend.rows("dead")) == (before, [])
         await backend.alter(f"ALTER TABLE jobs RENAME COLUMN other TO {column}")
