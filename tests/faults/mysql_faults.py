@@ -121,34 +121,34 @@ def _with_disconnect(statements: Sequence[str], number: int, faults: Faults) -> 
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
     """Inject faults into the connections of `links.sql` to the named databases."""
-    send: Any = MysqlSession.say
-    execute: Any = MysqlSession.execute
+    send: Any = MysqlSession._send
+    execute: Any = MysqlSession.execute_for_handler
 
     def faults_of(session: MysqlSession) -> Faults | None:
-        return watched.get(session.server.database) if hasattr(session, "server") and not session.closed else None
+        return watched.get(session.database) if session.connection_id and not session.closed else None
 
     def lost(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
-        faults.broken.add(session.server.number)
+        faults.broken.add(session.connection_id)
         session.close()
-        session.done = 0  # no result was received
+        session.completed = 0  # no result was received
         return pymysql.OperationalError(2013, "the answer was lost (by the test)")
 
     def deadlock(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
         """Roll back as the server does for a deadlock victim."""
-        faults.broken.add(session.server.number)
-        send(session, "ROLLBACK")
-        session.done = 0
+        faults.broken.add(session.connection_id)
+        send(session, ["ROLLBACK"])
+        session.completed = 0
         return pymysql.OperationalError(1213, "deadlock (by the test)")
 
     def shut(session: MysqlSession, faults: Faults, how: int) -> None:
-        faults.broken.add(session.server.number)
-        session.socket.shutdown(how)
+        faults.broken.add(session.connection_id)
+        session._socket.shutdown(how)
 
-    def patched_send(session: MysqlSession, *statements: str) -> Any:
+    def patched_send(session: MysqlSession, statements: Sequence[str]) -> Any:
         faults = faults_of(session)
         if faults is None or statements[0].startswith("EXPLAIN") or not any(map(_WRITES.search, statements)):
-            return send(session, *statements)
-        number = session.server.number
+            return send(session, statements)
+        number = session.connection_id
         if faults.should_inject("sever"):
             shut(session, faults, socket.SHUT_RDWR)
         elif faults.should_inject("cut_amid"):  # the server receives the statements and may still be running them
@@ -158,19 +158,20 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         sql = _with_disconnect(statements, number, faults)
         if sql is not statements:
             faults.broken.add(number)
-        answers = send(session, *sql)
+        answers = send(session, sql)
         finishes = _commit(statements) is not None and any(map(_FINISHES.search, statements))
         if faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict")):
             raise lost(session, faults)
         return answers
 
-    def patched_execute(session: MysqlSession, *arguments: Any) -> Any:
+    async def patched_execute(session: MysqlSession, *arguments: Any) -> Any:
         faults = faults_of(session)
         if faults is not None and faults.should_inject("deadlock"):
-            raise deadlock(session, faults)
-        return execute(session, *arguments)
+            deadlock(session, faults)
+            arguments = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'deadlock (by the test)'", ()
+        return await execute(session, *arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(MysqlSession, "say", patched_send)
-        patch.setattr(MysqlSession, "execute", patched_execute)
+        patch.setattr(MysqlSession, "_send", patched_send)
+        patch.setattr(MysqlSession, "execute_for_handler", patched_execute)
         yield

@@ -15,6 +15,7 @@ import pymysql
 import pytest
 
 from links.errors import TransactionUsageError
+from links.sql.engine.handler_tx import handle_of
 from settlement import Delivery
 from settlement.sql import ClaimStrategy
 from tests.faults.each_fault import each_of
@@ -64,9 +65,8 @@ class World(MysqlWorld, ServerLockWorld):
 
     def holder_of(self, delivery: Delivery[bytes]) -> int | None:
         """Return the connection id."""
-        claimed: Any = delivery._handle  # pyright: ignore[reportPrivateUsage] -- no public accessor
-        connection = claimed.slot.pin._connection
-        return None if connection is None or connection.closed else connection.session.server.number
+        session = handle_of(delivery).owner.holder._runner.session
+        return None if session.closed else session.connection_id
 
     def is_excused(self, item: WorkItem) -> bool:
         """A failed statement keeps the claim, but a cancelled one ends it before the handler returns."""

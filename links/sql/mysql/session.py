@@ -19,7 +19,7 @@ from typing import Any, Final, cast
 
 import pymysql
 import trio
-from pymysql.constants import CLIENT
+from pymysql.constants import CLIENT, SERVER_STATUS
 from pymysql.converters import conversions, escape_item, escape_string
 
 from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
@@ -354,12 +354,31 @@ class MysqlSession(Session):
                     if statement in (self.begin, "COMMIT", "ROLLBACK"):
                         self._in_transaction = statement == self.begin
         except (pymysql.MySQLError, ValueError, OverflowError) as error:
-            if self._closed or code_of(error) in _LOST:
-                self.close()
-                raise Disconnected(_describe(error)) from error
+            raise self._translate(error) from error
+
+    def _translate(self, error: Exception) -> SessionError:
+        if not self._closed and code_of(error) not in _LOST:
             failure = classify(error)
-            self._in_transaction &= Failure.TX_ABORTED not in failure
-            raise StatementFailed(_describe(error), failure) from error
+            with contextlib.suppress(pymysql.MySQLError):
+                if self._in_transaction and not self._transaction_survived(failure):
+                    self._in_transaction, failure = False, failure | Failure.TX_ABORTED
+                return StatementFailed(_describe(error), failure)
+        self.close()
+        return Disconnected(_describe(error))
+
+    def _transaction_survived(self, failure: Failure) -> bool:
+        """Ask the server, because an error's code does not tell.
+
+        A lock timeout ends the transaction under innodb_rollback_on_timeout, and a trigger can signal a deadlock's code
+        without ending it.
+        """
+        completed = self.completed
+        try:
+            self._send(["ROLLBACK" if Failure.TX_ABORTED in failure else "DO 0"])
+        finally:
+            self.completed = completed
+        connection: Any = self._open_connection()  # the type stubs lack server_status
+        return bool(connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
 
     def _send(self, statements: Sequence[str]) -> list[Result]:
         """Make one round trip. Raises the driver's errors."""
@@ -424,6 +443,7 @@ class MysqlSession(Session):
             await self.batch(*undo, f"RELEASE {HANDLER_SAVEPOINT}", *self._our_settings, *after)
         except StatementFailed as error:
             if code_of(error.__cause__) == _NO_SUCH_SAVEPOINT:
+                self.close()  # ROLLBACK would not undo LOCK TABLES
                 return False
             raise
         return True

@@ -1,19 +1,14 @@
-"""`PinnedLink` with fake connections and virtual time, for timings that a real server cannot reproduce."""
+"""`LockLink` with fake connections and virtual time, for timings that a real server cannot reproduce."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 import attrs
 import pytest
 import trio
-from links.sql.jobs import Passing
-from links.sql.pin import Settled
-from links.sql.pinned_link import PinnedLink
-from links.sql.rows import Row, RowReader
-from links.sql.wakes import Wakes
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from links.abc import Received, Settlement, Verdict, in_background
@@ -25,12 +20,19 @@ from links.errors import (
     SettlementUnknown,
     TransactionUsageError,
 )
-from links.sql import Table
+from links.sql import RowLock, Table
+from links.sql.engine.codec import ClaimedRow, RowReader
+from links.sql.engine.database import LinkContext
+from links.sql.engine.lock_link import LockLink
+from links.sql.engine.locks import Actions, Settled
+from links.sql.engine.polling import PollSchedule
+from links.sql.engine.statements import QueueSpec
+from links.sql.engine.tables import ClaimFilter
 from links.sql.transaction import transaction
 from settlement import Policy
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
-from settlement.sql import Delay, Finish, SettlementAction
+from settlement.sql import Delay, Finish
 
 pytestmark = pytest.mark.sqlite  # it belongs to links.sql, and needs no server
 
@@ -44,9 +46,6 @@ class Server:
 
     rows: list[int]
     table: Table[bytes] = attrs.field(factory=lambda: Table("jobs", id="id", payload="p"))
-    warnings: list[str] = attrs.Factory(list[str])
-    schema: Any = None
-    """The link does not inspect the columns in these tests."""
     active_claims: int = 0
     most: int = 0
     claims: int = 0
@@ -59,7 +58,7 @@ class Server:
     """For each commit, the rows that were settled and the rows that were still held."""
     never: set[int] = attrs.Factory(set[int])
     """Rows that make every COMMIT that includes them fail."""
-    crossed: bool = False
+    transient: bool = False
     """Whether that failure is reported as a conflict with another transaction."""
     begin_delay: float = 0.0
     release_delay: float = 0.0
@@ -68,13 +67,13 @@ class Server:
     """Whether a claim sees only the rows that existed when it started."""
     connections: list[FakeConnection] = attrs.Factory(list["FakeConnection"])
 
-    def take(self, passing: Passing, room: int) -> Sequence[Row]:
-        found = [row for row in self.rows if row not in passing.over][:room]
+    def take(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
+        found = [row for row in self.rows if row not in skip.skipped][:limit]
         for row in found:
             self.rows.remove(row)
-        return [(row, None, 2, b"%d" % row, None, None) for row in found]
+        return [ClaimedRow(None, row, 2, b"%d" % row, None, None) for row in found]
 
-    def pin(self, writer: object, limit: int) -> FakeConnection:  # noqa: ARG002 -- required by the interface
+    def new_holder(self) -> FakeConnection:
         self.connections.append(FakeConnection(self))
         return self.connections[-1]
 
@@ -86,57 +85,57 @@ class FakeConnection:
         self.server = server
         self.ended = trio.Event()
         self.closed = 0
-        self.committed = False
+        self.verdicts: dict[ClaimedRow, Verdict] = {}
 
-    async def claim(self, passing: Passing, room: int) -> Sequence[Row]:
+    async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         server = self.server
         server.claims += 1
         server.active_claims += 1
         server.most = max(server.most, server.active_claims)
-        seen = server.take(passing, room) if server.early else None
+        seen = server.take(limit, skip) if server.early else None
         try:
             await trio.sleep(1)
         finally:
             server.active_claims -= 1
         if server.trouble:
             raise server.trouble.pop()
-        return server.take(passing, room) if seen is None else seen
+        return server.take(limit, skip) if seen is None else seen
 
-    async def lend(self) -> Any:
+    async def enter_block(self) -> Any:
         await trio.sleep(self.server.begin_delay)
         return self
 
-    def take_back(self) -> None:
-        self.server.actions.append((-1, "take back"))
+    def exit_block(self) -> None:
+        self.server.actions.append((-1, "exit block"))
 
     async def settle(
-        self, said: Sequence[tuple[Row, SettlementAction]], rest: Sequence[Row], *, keep: bool, then: Passing | None
+        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
     ) -> Settled:
-        assert keep is all(isinstance(action, Finish) for _, action in said)
+        assert keep is all(isinstance(action, Finish) for action in actions.values())
         if self.server.hangs:
             await trio.sleep_forever()
-        self.server.settled.append(({row[0] for row, _ in said}, {row[0] for row in rest}))
-        self.server.actions += [(row[0], str(action)) for row, action in said]
+        self.server.settled.append(({row.id for row in actions}, {row.id for row in rest}))
+        self.server.actions += [(row.id, str(action)) for row, action in actions.items()]
         await trio.lowlevel.checkpoint()
-        if keys := {row[0] for row, _ in said} & self.server.never:
-            self.server.rows = sorted([*self.server.rows, *(row[0] for row, _ in said)])
-            return Settled([LeaseLost(f"by {keys}")] * len(said), crossed=self.server.crossed)
-        verdicts = [self.server.verdicts.pop() if self.server.verdicts else None for _ in said]
-        lost, self.server.lost = [row for row in rest if row[0] in self.server.lost], []
-        if then is None or any(verdicts) or rest:
+        if keys := {row.id for row in actions} & self.server.never:
+            self.server.rows = sorted([*self.server.rows, *(row.id for row in actions)])
+            return Settled(dict.fromkeys(actions, LeaseLost(f"by {keys}")), transient=self.server.transient)
+        verdicts = {row: self.server.verdicts.pop() if self.server.verdicts else None for row in actions}
+        lost, self.server.lost = [row for row in rest if row.id in self.server.lost], []
+        if then is None or any(verdicts.values()) or rest:
             return Settled(verdicts, lost)
-        return Settled(verdicts, lost, self.server.take(then, len(said)))
+        return Settled(verdicts, lost, self.server.take(len(actions), then))
 
     async def undo(self) -> None:
         self.server.actions.append((-1, "undo"))
 
-    async def let_go(self, rows: Sequence[tuple[Row, bool]], *, whole: bool) -> None:
+    async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         assert rows
-        if whole:
+        if last:
             self.server.actions.append((-1, "release"))
         if self.server.release_delay:
             await trio.sleep(self.server.release_delay)
-            self.server.rows += [row[0] for row, _ in rows]
+            self.server.rows += [row.id for row in rows]
         await trio.lowlevel.checkpoint()
 
     async def until_lost(self) -> str:
@@ -148,41 +147,33 @@ class FakeConnection:
         self.closed += 1
 
 
-async def never() -> ConnectionBroken:
-    await trio.sleep_forever()
-    raise AssertionError
-
-
 @asynccontextmanager
 async def linked(
     server: Server, *, limit: int = 4, size: int = 1
-) -> AsyncGenerator[tuple[PinnedLink[Any], list[Any]], None]:
+) -> AsyncGenerator[tuple[LockLink[Any], list[Any]], None]:
     lost: list[Any] = []
 
     def lose(received: Received[Any], status: FinalStatus) -> None:
         lost.append((received, status))
 
-    link: PinnedLink[Any] = PinnedLink(
-        server,
-        never,
-        Wakes(POLL),
-        lambda *_: None,
-        lose,
-        writer=NotImplemented,
+    context = LinkContext(
+        spec=QueueSpec(server.table, None, RowLock(), "test", None, {}),
+        connections=NotImplemented,
+        schedule=PollSchedule(POLL),
+        wake=lambda *_: None,
         reader=RowReader(server.table, "jobs", Policy()),
-        subscription="test",
         close_timeout=5.0,
         limit=limit,
-        size=size,
     )
+    link = LockLink[Any](context, server.new_holder, lose, size)
     async with in_background(link.run):
         try:
             yield link, lost
         finally:
-            await link.say_goodbye()  # noqa: ASYNC102 -- it shields itself, with a deadline
+            await link.aclose()  # noqa: ASYNC102 -- it shields itself, with a deadline
 
 
-async def receive_exactly(link: PinnedLink[Any], count: int) -> list[Received[Any]]:
+async def receive_exactly(link: LockLink[Any], count: int) -> list[Received[Any]]:
     found: list[Received[Any]] = []
     while len(found) < count:
         found += await link.receive(count - len(found))
@@ -328,12 +319,12 @@ async def test_a_claim_that_hangs_times_out_and_is_retried(
     original = FakeConnection.claim
     hung = 0
 
-    async def hangs(pin: FakeConnection, passing: Passing, room: int) -> Sequence[Row]:
+    async def hangs(holder: FakeConnection, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         nonlocal hung
         hung += 1
         if hung == 1:
             await trio.sleep_forever()
-        return await original(pin, passing, room)
+        return await original(holder, limit, skip)
 
     monkeypatch.setattr(FakeConnection, "claim", hangs)
     reports: list[str | None] = []
@@ -384,12 +375,12 @@ async def test_settling_part_of_a_batch_keeps_the_rest_claimed(autojump_clock: M
     assert server.actions == [(0, "finish"), (3, "finish")]
 
 
-@pytest.mark.parametrize("crossed", [False, True])
+@pytest.mark.parametrize("transient", [False, True])
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_row_whose_commit_always_fails_backs_off_and_blocks_no_other(
-    size: int, crossed: bool, autojump_clock: MockClock
+    size: int, transient: bool, autojump_clock: MockClock
 ) -> None:
-    server = Server([*range(6)], never={0}, crossed=crossed)
+    server = Server([*range(6)], never={0}, transient=transient)
     async with linked(server, limit=size, size=size) as (link, _):
         with trio.move_on_after(120):
             while True:
@@ -421,8 +412,9 @@ async def test_undo_rolls_back_only_if_the_handler_used_a_transaction(autojump_c
     assert [action for action in server.actions if action[1] == "undo"] == [(-1, "undo")]
 
 
-def handle_of(received: Received[Any]) -> Any:
-    return received.delivery._handle  # pyright: ignore[reportPrivateUsage] -- set by the transport
+async def open_block(received: Received[Any]) -> Any:
+    async with transaction(received.delivery) as connection:
+        return connection
 
 
 async def test_opening_a_transaction_fails_if_the_row_is_released_meanwhile(autojump_clock: MockClock) -> None:
@@ -434,7 +426,7 @@ async def test_opening_a_transaction_fails_if_the_row_is_released_meanwhile(auto
 
         async def handler() -> None:
             try:
-                results.append(await handle_of(received).lend(received.delivery))
+                results.append(await open_block(received))
             except TransactionUsageError as error:
                 results.append(error)
 
@@ -457,7 +449,7 @@ async def test_opening_a_transaction_fails_if_the_connection_is_lost_meanwhile(a
             TransactionUsageError,
             match="'jobs': delivery 1 is no longer in flight",
         ):
-            await handle_of(received).lend(received.delivery)
+            await open_block(received)
         assert lost == [(received, FinalStatus.UNSETTLED)]
 
 
@@ -595,7 +587,7 @@ async def test_cancellation_at_any_step_closes_connections_and_gives_true_verdic
                             verdicts[int(received.delivery.id)] = verdict
                         batch = await receive_exactly(link, 2)
         assert scope.cancelled_caught
-        assert all(pin.closed for pin in server.connections)
+        assert all(holder.closed for holder in server.connections)
         finished = [row for row, action in server.actions if action == "finish"]
         assert len(finished) == len({*finished})
         assert {row for row, verdict in verdicts.items() if verdict is None} <= {*finished}
@@ -609,9 +601,9 @@ async def test_a_slot_that_finds_a_row_wakes_an_idle_slot(
     server = Server([0])
     durations = iter([1.0, 3.0])
 
-    async def claim(_: FakeConnection, passing: Passing, room: int) -> Sequence[Row]:
+    async def claim(_: FakeConnection, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         await trio.sleep(next(durations, 1.0))
-        return server.take(passing, room)
+        return server.take(limit, skip)
 
     monkeypatch.setattr(FakeConnection, "claim", claim)
     async with linked(server, limit=2) as (link, _):
@@ -630,9 +622,9 @@ async def test_a_lost_connection_is_noticed_after_a_settlement_was_not_applied(
     server = Server([1], verdicts=[NotApplied("no")])
     settle = FakeConnection.settle
 
-    async def slowly(pin: FakeConnection, *arguments: Any, **options: Any) -> Settled:
+    async def slowly(holder: FakeConnection, *arguments: Any, **options: Any) -> Settled:
         await trio.sleep(0.2)
-        return await settle(pin, *arguments, **options)
+        return await settle(holder, *arguments, **options)
 
     monkeypatch.setattr(FakeConnection, "settle", slowly)
     async with linked(server, limit=1) as (link, lost):

@@ -12,10 +12,15 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 import pytest
-from links.sql.row_class import fields_of, lacking, maker
 
 from links.sql import Table
+from links.sql.engine.codec import _row_factory
+from links.sql.table import fields_of
 from tests.support.row_classes import Attrs, Data, amounts, struct
+
+
+def required(kind: type[Any]) -> list[str]:
+    return [name for name, (_, needed) in fields_of(kind).items() if needed]
 
 
 def test_fields_of_supports_attrs_dataclasses_and_structs() -> None:
@@ -24,16 +29,15 @@ def test_fields_of_supports_attrs_dataclasses_and_structs() -> None:
     assert fields_of(Attrs) == expected
     assert fields_of(Data) == expected | {"_note": ("_note", False)}
     assert fields_of(amounts()) == {"id": ("id", True), "amount": ("amount", True), "note_of": ("noteOf", False)}
-    assert lacking(Attrs, ["id", "note"]) == ["amount"]
 
 
 @pytest.mark.parametrize("kind", [Attrs, Data])
 def test_a_row_becomes_an_instance(kind: type[Any]) -> None:
     """Extra columns are ignored, and a field without a column keeps its default."""
-    instance = maker(kind)({"id": 1, "amount": 2.5, "_note": "x", "locked_until": None, "seen": 9})
+    instance = _row_factory(kind)({"id": 1, "amount": 2.5, "_note": "x", "locked_until": None, "seen": 9})
     assert (instance, instance.seen) == (kind(1, 2.5, "x"), 0)
     with pytest.raises(ValueError, match="amount"):
-        maker(kind)({"id": 1, "amount": -1.0})
+        _row_factory(kind)({"id": 1, "amount": -1.0})
 
 
 def test_a_struct_converts_database_values() -> None:
@@ -42,10 +46,10 @@ def test_a_struct_converts_database_values() -> None:
     kind = struct("All", ("id", uuid.UUID), ("paid", bool), ("at", dt.datetime), ("sum_of", Decimal), rename="camel")
     row = {"id": str(one), "paid": 1, "at": "2026-11-30T12:00:00Z", "sum_of": "1.50", "other": object()}
     expected = kind(one, True, dt.datetime(2026, 11, 30, 12, tzinfo=dt.UTC), Decimal("1.50"))
-    assert maker(kind)(row) == expected
-    assert maker(kind)(row | {"id": one, "paid": True, "at": expected.at, "sum_of": Decimal("1.50")}) == expected
+    assert _row_factory(kind)(row) == expected
+    assert _row_factory(kind)(row | {"id": one, "paid": True, "at": expected.at, "sum_of": Decimal("1.50")}) == expected
     with pytest.raises(ValueError, match="null"):
-        maker(kind)(row | {"paid": None})
+        _row_factory(kind)(row | {"paid": None})
 
 
 @pytest.mark.parametrize("row", [dict, int, "Order", Attrs(1, 1.0), None.__class__], ids=str)
@@ -93,9 +97,9 @@ class CustomInit:
 
 
 def test_initvars_and_custom_init_arguments_are_read_from_columns() -> None:
-    assert lacking(Scaled, ["id", "amount"]) == ["scale"]
-    assert maker(Scaled)({"id": 1, "scale": 3, "amount": 2, "other": 0}) == Scaled(1, 3, 2)
-    assert (lacking(CustomInit, ["id"]), maker(CustomInit)({"id": 1, "unit": "g"}).unit) == (["unit"], "g")
+    assert required(Scaled) == ["id", "scale"]
+    assert _row_factory(Scaled)({"id": 1, "scale": 3, "amount": 2, "other": 0}) == Scaled(1, 3, 2)
+    assert (required(CustomInit), _row_factory(CustomInit)({"id": 1, "unit": "g"}).unit) == (["id", "unit"], "g")
 
 
 T = TypeVar("T")
@@ -113,13 +117,13 @@ class Triple(Pair[str]):
 
 
 def test_generic_aliased_and_inherited_fields_match_by_field_name() -> None:
-    assert lacking(Triple, ["id", "second"]) == ["_second"]
-    assert maker(Triple)({"id": 1, "_second": "x", "third": 4}) == Triple(id=1, other="x", third=4)
-    assert maker(Pair)({"id": 1, "_second": 2}) == Pair(1, 2)
+    assert required(Triple) == ["id", "_second"]
+    assert _row_factory(Triple)({"id": 1, "_second": "x", "third": 4}) == Triple(id=1, other="x", third=4)
+    assert _row_factory(Pair)({"id": 1, "_second": 2}) == Pair(1, 2)
     base: Any = struct("Base", ("id", int))
     module = import_module("msgspec")
     child = module.defstruct("Child", [("amount", float, 0.0)], bases=(base,), rename={"amount": "Betrag"})
-    assert maker(child)({"id": "1", "amount": "2.5", "Betrag": 9}) == child(1, 2.5)
+    assert _row_factory(child)({"id": "1", "amount": "2.5", "Betrag": 9}) == child(1, 2.5)
 
 
 def test_row_and_payload_are_mutually_exclusive() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 
 import pytest
@@ -11,8 +11,9 @@ import trio
 from actors import Subscription, open_runtime
 from links.abc import Link, Received, Verdict
 from links.sql import AdvisoryLock
-from links.sql.mysql import advisory
-from links.sql.mysql.session import Answer, MysqlSession
+from links.sql.engine.session import Result
+from links.sql.mysql import claims
+from links.sql.mysql.session import MysqlSession
 from settlement import Ack, Delivery
 from settlement.policy import Ending
 from tests.support.mysql_fixtures import connect
@@ -27,7 +28,7 @@ KEY = AdvisoryLock("order-{lane}")
 @pytest.fixture(autouse=True)
 def _candidates_never_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep polled candidates cached, so that a test can make them stale by changing the table."""
-    monkeypatch.setattr(advisory, "_FRESH", 3600.0)
+    monkeypatch.setattr(claims, "_CANDIDATE_LIFETIME", 3600.0)
 
 
 @asynccontextmanager
@@ -60,13 +61,13 @@ async def settle(tables: MysqlTables, link: Link[bytes], received: Received[byte
 async def test_one_poll_serves_many_claims(mysql_database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Sorting all due rows again for every claim would be slow."""
     polls: list[str] = []
-    execute = MysqlSession.say
+    execute = MysqlSession._send
 
-    def counted(self: MysqlSession, *statements: str) -> list[Answer]:
+    def counted(self: MysqlSession, statements: Sequence[str]) -> list[Result]:
         polls.extend(
-            statement for statement in statements if "IS_FREE_LOCK" in statement and "EXPLAIN" not in statement
+            statement for statement in statements if "IS_FREE_LOCK" in statement and "LIMIT 0" not in statement
         )
-        return execute(self, *statements)
+        return execute(self, statements)
 
     tables = create_tables(mysql_database, *(f"lane {number}" for number in range(40)))
     seen: list[bytes] = []
@@ -75,10 +76,10 @@ async def test_one_poll_serves_many_claims(mysql_database: str, monkeypatch: pyt
         seen.append(delivery.body)
 
     queue = tables.broker().queue(tables.table(), claim=KEY)
-    monkeypatch.setattr(MysqlSession, "say", counted)
+    monkeypatch.setattr(MysqlSession, "_send", counted)
     async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
         await until(lambda: runtime.ledger("jobs").acked == 40, 20)
-        assert len(polls) < 10
+        assert 2 <= len(polls) < 10
     assert seen == [b"lane %d" % number for number in range(40)]
 
 
@@ -135,16 +136,16 @@ async def test_rows_are_claimed_again_if_the_connection_breaks_during_a_batch_cl
     """The server has released the locks taken so far, so the library must forget them too."""
     tables = create_tables(mysql_database, *(["first"] if after_settlement else ["a", "b"]))
     queue = tables.broker().queue(tables.table(), claim=KEY)
-    execute, locks, found = MysqlSession.say, list[str](), list[bytes]()
+    execute, locks, found = MysqlSession._send, list[str](), list[bytes]()
 
-    def breaking(self: MysqlSession, *statements: str) -> list[Answer]:
+    def breaking(self: MysqlSession, statements: Sequence[str]) -> list[Result]:
         if statements[0].startswith("SET @won = GET_LOCK"):
             locks.append(statements[0])
             if len(locks) == 2 + after_settlement:
                 self.close()
-        return execute(self, *statements)
+        return execute(self, statements)
 
-    monkeypatch.setattr(MysqlSession, "say", breaking)
+    monkeypatch.setattr(MysqlSession, "_send", breaking)
     async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=2, size=2) as link:
         if after_settlement:
             first = await receive_one(link)
@@ -154,4 +155,5 @@ async def test_rows_are_claimed_again_if_the_connection_breaks_during_a_batch_cl
         with trio.fail_after(30):
             while len(found) < 2:
                 found += bodies(await link.receive(2))
+    assert len(locks) > 2 + after_settlement
     assert sorted(found) == [b"a", b"b"]

@@ -14,19 +14,20 @@ from typing import Any
 
 import pytest
 import trio
-from links.sql.mysql.lease import MysqlLease
-from links.sql.mysql.row_lock import RowLockPin
-from links.sql.rows import Token
 
 from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken, LeaseLost, NotApplied
 from links.sql import AdvisoryLock, Lease, RowLock
-from links.sql.mysql.session import _OURS, MysqlSession
+from links.sql.engine.codec import Token
+from links.sql.engine.runner import run_blocking
+from links.sql.mysql.claims import MysqlLeases
+from links.sql.mysql.session import _SETTINGS, MysqlSession
 from links.sql.mysql.url import parse
 from settlement import Delivery, Outcome, Policy, Retry
-from settlement.sql import ClaimStrategy, Finish
+from settlement.sql import ClaimStrategy, Finish, MoveToTable
 from tests.support.mysql_fixtures import Mysqls, connect
 from tests.support.mysql_tables import MysqlTables
+from tests.support.sql_variants import linked, receive, settle
 from tests.support.sqlite_fixtures import open_link, settlement_for, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
@@ -43,9 +44,9 @@ async def test_sessions_override_a_short_wait_timeout(
     timeouts: set[int] = set()
     original_open = MysqlSession.open
 
-    def recording(session: MysqlSession) -> None:
-        original_open(session)
-        timeouts.add(session.say("SELECT @@wait_timeout")[0].rows[0][0])
+    async def recording(session: MysqlSession) -> None:
+        await original_open(session)
+        timeouts.add((await session.execute("SELECT @@wait_timeout")).value)
 
     monkeypatch.setattr(MysqlSession, "open", recording)
     async with MysqlTables(mysql_database).broker().connect():
@@ -78,9 +79,9 @@ async def test_settle_and_extend_do_not_wait_for_a_locked_row(
     mysql_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The locked row gets `NotApplied` and keeps its lease. The other rows are settled immediately."""
-    endless = _OURS.replace("innodb_lock_wait_timeout = 1,", "innodb_lock_wait_timeout = 3600,")
-    assert endless != _OURS
-    monkeypatch.setattr("links.sql.mysql.session._OURS", endless)  # a statement that waits would never return
+    endless = _SETTINGS.replace("innodb_lock_wait_timeout = 1,", "innodb_lock_wait_timeout = 3600,")
+    assert endless != _SETTINGS
+    monkeypatch.setattr("links.sql.mysql.session._SETTINGS", endless)  # a statement that waits would never return
     tables = MysqlTables(mysql_database).create()
     tables.add(b"a", b"b", b"c")
     async with open_link(tables.broker().queue(tables.table())) as link:
@@ -210,7 +211,7 @@ def test_interrupt_before_the_tls_handshake_leaks_no_socket(mysqls: Mysqls, monk
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         with pytest.raises(ConnectionBroken):
-            session.open()
+            run_blocking(session.open())
         gc.collect()
     assert session.closed
     assert [str(each.message) for each in caught if each.category is ResourceWarning] == []
@@ -226,14 +227,14 @@ async def test_claim_is_lost_if_the_row_changes_before_it_is_locked_again(
         "CREATE TRIGGER no BEFORE DELETE ON jobs FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'"
     )
     between: list[str] = []
-    roll_back = RowLockPin._roll_back  # pyright: ignore[reportPrivateUsage]
+    rollback = MysqlSession.rollback
 
-    def rolled_back(self: RowLockPin, session: MysqlSession) -> None:
-        roll_back(self, session)
+    async def rolled_back(session: MysqlSession, *after: Any) -> None:
+        await rollback(session, *after)
         if between:
             tables.run(between.pop())
 
-    monkeypatch.setattr(RowLockPin, "_roll_back", rolled_back)
+    monkeypatch.setattr(MysqlSession, "rollback", rolled_back)
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         (verdict,) = await link.settle([settlement_for(received, Finish())])
@@ -253,28 +254,43 @@ async def test_row_claimed_for_a_slot_that_stays_occupied_is_released_uncounted(
     tables.add(b"a", b"b")
     seen: list[tuple[bytes, int]] = []
     missed: list[Sequence[Token]] = []
-    release = MysqlLease.let_go
+    refund = MysqlLeases.refund
 
-    def release_on_fourth_try(
-        self: MysqlLease, session: MysqlSession, tokens: Sequence[Token], *, counted: bool
-    ) -> set[int]:
-        if not counted and len(missed) < 3:  # simulate a lock held by another transaction
+    async def refund_on_sixth_try(self: MysqlLeases, session: MysqlSession, tokens: Sequence[Token]) -> Any:
+        if len(missed) < 5:  # simulate a lock that outlasts the retries within one operation
             missed.append(tokens)
-            return set()
-        return release(self, session, tokens, counted=counted)
+            return []
+        return await refund(self, session, tokens)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append((delivery.body, delivery.attempt))
         if delivery.body == b"a":
             cursor.execute("SELECT 1 FROM jobs WHERE id = 1 FOR UPDATE")  # makes the settlement fail
 
-    monkeypatch.setattr(MysqlLease, "let_go", release_on_fourth_try)
+    monkeypatch.setattr(MysqlLeases, "refund", refund_on_sixth_try)
     queue = tables.broker().queue(tables.table())
     with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
         async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
-            await until(lambda: len(missed) == 3)
+            await until(lambda: len(missed) == 5)
             row = "SELECT attempt, locked_until FROM jobs WHERE id = 2"
             await until(lambda: tables.run(row) == [(1, None)])
             other.rollback()
             await until(lambda: runtime.ledger("jobs").acked == 2, 20)
     assert seen == [(b"a", 1), (b"b", 1)]
+
+
+@pytest.mark.parametrize("claim", CLAIMS[:2], ids=["lease", "row lock"])
+async def test_refused_move_succeeds_once_the_dead_letter_table_generates_ids(
+    claim: ClaimStrategy, mysql_database: str
+) -> None:
+    """No claim refreshes the schema meanwhile, because the delivery occupies the only slot."""
+    tables = MysqlTables(mysql_database, leased=isinstance(claim, Lease)).create()
+    tables.add(b"new")
+    tables.add_to("dead", id=1, payload=b"old")
+    tables.run("ALTER TABLE dead MODIFY id BIGINT NOT NULL")
+    async with linked(tables.broker().queue(tables.table(), claim=claim), Policy(dead_letter="dead")) as link:
+        received = await receive(link)
+        assert [type(verdict) for verdict in await settle(link, received, MoveToTable("dead"))] == [NotApplied]
+        tables.run("ALTER TABLE dead MODIFY id BIGINT NOT NULL AUTO_INCREMENT")
+        assert await settle(link, received, MoveToTable("dead")) == [None]
+    assert [row["payload"] for row in tables.rows("dead")] == [b"old", b"new"]

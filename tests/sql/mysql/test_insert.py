@@ -111,7 +111,7 @@ def test_distant_past_is_due_now_and_distant_future_is_rejected(stamps: bool, my
     with connect(mysql_database) as connection:
         insert(connection, tables.table(), b"a", due=dt.datetime(1960, 1, 1, tzinfo=dt.UTC))
         insert(connection, tables.table(), b"b", due=early)
-        with pytest.raises(PublishNotAccepted, match="in UTC it is after the year 9999"):
+        with pytest.raises(PublishNotAccepted, match="cannot store a time as late as 9999"):
             insert(connection, tables.table(), b"c", due=far)
         with pytest.raises(pymysql.MySQLError):
             insert(connection, tables.table(), b"d", due=dt.datetime.max.replace(tzinfo=dt.UTC))

@@ -226,7 +226,8 @@ async def test_concurrency_that_needs_more_than_max_connections_is_refused(mysql
     queue = tables.broker().queue(tables.table())
     ((max_connections,),) = tables.run("SELECT @@max_connections")
     with pytest.raises(
-        LinkRefused, match=f"needs {max_connections} connections for concurrent claims.* allows {max_connections}"
+        LinkRefused,
+        match=f"needs {max_connections} connections for concurrent claims.* allows this user {max_connections}",
     ):
         async with queue.broker.connect(), queue.attach("test", nothing_lost, 5.0, limit=max_connections):
             pass
@@ -302,12 +303,12 @@ async def test_server_without_skip_locked_is_refused(
 ) -> None:
     from links.sql.mysql.session import MysqlSession  # noqa: PLC0415 -- only used here
 
-    execute = MysqlSession.say
+    execute = MysqlSession._send
 
-    def older(self: MysqlSession, *statements: str) -> Any:
-        return execute(self, *(statement.replace("VERSION()", f"'{version}'") for statement in statements))
+    def older(self: MysqlSession, statements: list[str]) -> Any:
+        return execute(self, [statement.replace("VERSION()", f"'{version}'") for statement in statements])
 
-    monkeypatch.setattr(MysqlSession, "say", older)
+    monkeypatch.setattr(MysqlSession, "_send", older)
     with pytest.raises(
         LinkRefused, match=f"{version}, but {oldest} or later is required for SKIP LOCKED; upgrade the server"
     ):

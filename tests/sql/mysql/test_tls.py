@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 import pytest
 import trio
 import trustme
-from links.sql.mysql.tls import peek_greeting
 
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql import SqlBroker
+from links.sql.mysql.url import peek_greeting
 from tests.servers.folders import temporary_folder
 from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import own_server, run

@@ -10,13 +10,15 @@ import pytest
 import trio
 
 from actors import Runtime, Subscription, open_runtime
+from links.errors import LeaseLost, NotApplied, TransactionEnded
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import MysqlSession
 from settlement import Ack, Delivery, Outcome, Policy, RetryAfter
-from settlement.sql import ClaimStrategy
-from tests.support.mysql_fixtures import a_database, connect
+from settlement.sql import ClaimStrategy, MoveToTable
+from tests.support.mysql_fixtures import a_database, connect, own_server
 from tests.support.mysql_tables import MysqlTables
+from tests.support.sql_variants import linked, receive, settle
 from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
@@ -59,21 +61,21 @@ async def test_delivery_is_acked_if_the_connection_is_killed_after_commit(
 ) -> None:
     """A failure of later statements in the same round trip does not affect the committed ack."""
     tables = create_tables(mysql_database, claim)
-    execute: Any = MysqlSession.say
-    killed: list[int] = []
+    execute: Any = MysqlSession._send
+    killed: list[int | None] = []
 
-    def kill_after_commit(session: MysqlSession, *statements: str) -> Any:
+    def kill_after_commit(session: MysqlSession, statements: Any) -> Any:
         at = statements.index("COMMIT") + 1 if "COMMIT" in statements[:-1] else 0
         if at and not killed:
-            killed.append(session.server.number)
+            killed.append(session.connection_id)
             statements = (*statements[:at], f"KILL {killed[0]}", *statements[at:])
-        return execute(session, *statements)
+        return execute(session, statements)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('written', 1)")
 
-    monkeypatch.setattr(MysqlSession, "say", kill_after_commit)
+    monkeypatch.setattr(MysqlSession, "_send", kill_after_commit)
     async with serving(tables, claim, handler) as runtime:
         await until(lambda: tables.rows() == [], 20)
         await until(lambda: runtime.ledger("billing").in_flight == 0, 20)
@@ -229,3 +231,48 @@ async def test_rejected_settlement_is_retried_without_duplicating_handler_writes
         if not isinstance(claim, AdvisoryLock) and outcome != Ack():
             assert len(calls) == 1
     assert tables.run("SELECT * FROM notes") == ([("n", len(calls))] if outcome == Ack() else [])
+
+
+@each_claim
+async def test_table_lock_of_a_handler_ends_with_its_delivery(claim: ClaimStrategy, mysql_database: str) -> None:
+    """LOCK TABLES commits implicitly, and ROLLBACK does not undo it."""
+    tables = create_tables(mysql_database, claim)
+    async with linked(tables.broker().queue(tables.table(), claim=claim)) as link:
+        (received,) = await receive(link)
+        link.stop()
+        async with transaction(received.delivery) as connection:
+            await connection.execute("LOCK TABLES notes WRITE")
+        assert [type(verdict) for verdict in await settle(link, [received])] == [TransactionEnded]
+        await until(lambda: not tables.run("SHOW OPEN TABLES WHERE `Database` = DATABASE() AND In_use"), 10)
+
+
+@pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.long)])
+async def test_ack_is_not_retried_after_a_lock_timeout_rolled_back_the_handlers_writes(
+    kind: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A retry would store the ack without them. The error is the same as when only the statement is rolled back."""
+    monkeypatch.setattr(TIMING, "refused_ack", 3600.0)
+    with own_server(kind, innodb_rollback_on_timeout="ON") as server:
+        for claim in CLAIMS:
+            with a_database(server.url) as url, connect(url, autocommit=False) as other:
+                tables = create_tables(url, claim)
+                tables.run("CREATE TABLE counter AS SELECT 0 AS n")
+                tables.run("CREATE TRIGGER counting BEFORE DELETE ON jobs FOR EACH ROW UPDATE counter SET n = n + 1")
+                async with linked(tables.broker().queue(tables.table(), claim=claim)) as link:
+                    (received,) = await receive(link)
+                    async with transaction(received.delivery) as connection:
+                        await connection.execute("INSERT INTO notes VALUES ('written', 1)")
+                    other.query("UPDATE counter SET n = 1")
+                    assert [type(verdict) for verdict in await settle(link, [received])] == [LeaseLost], claim
+                assert (len(tables.rows()), tables.run("SELECT * FROM notes")) == (1, [])
+
+
+async def test_deadlock_error_from_a_trigger_leaves_no_part_of_a_move(mysql_database: str) -> None:
+    """Unlike a real deadlock, it leaves the transaction open, and the retry's START TRANSACTION would commit that."""
+    tables = MysqlTables(mysql_database).create()
+    tables.add(b"a")
+    tables.run("CREATE TRIGGER no BEFORE DELETE ON jobs FOR EACH ROW SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213")
+    async with linked(tables.broker().queue(tables.table()), Policy(dead_letter="dead")) as link:
+        (verdict,) = await settle(link, await receive(link), MoveToTable("dead"))
+        assert type(verdict) is NotApplied
+    assert (len(tables.rows()), tables.rows("dead")) == (1, [])

@@ -6,30 +6,37 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
 
-import attrs
 import pymysql
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from links.sql.mysql.codes import is_again, is_lost, is_of_the_row, is_refusal, is_undone
-from links.sql.mysql.custom import values_of
-from links.sql.mysql.insert import as_stored
-from links.sql.mysql.plans import walk
-from links.sql.mysql.schema import Index, MysqlColumn, MysqlSchema, bound, quote
 
-from links.errors import PublishNotAccepted
+from links.errors import ConnectionBroken, LinkRefused, PublishNotAccepted
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
+from links.sql.engine.session import Failure
+from links.sql.engine.statements import QueueSpec
+from links.sql.mysql.catalog import _column
 from links.sql.mysql.dialect import MysqlDialect
-from links.sql.mysql.session import MysqlSession, Raw, Server, text_of
-from links.sql.mysql.statements import micros, none_of
+from links.sql.mysql.session import MysqlSession, _connect_error, _inline, classify, literal
+from links.sql.mysql.statements import Index, MysqlColumn, MysqlSchema, MysqlStatements, choose_index
+from links.sql.mysql.url import parse
+from links.sql.queue import _choose_strategy
 
 pytestmark = pytest.mark.mysql
 
-COLUMN = MysqlColumn("due", "datetime", "datetime(6)", False, None, False, False, False, 6, False)
+
+def column(name: str = "due", kind: str = "datetime", precision: int = 6) -> MysqlColumn:
+    return _column((name, kind, f"{kind}({precision})", "NO", None, "", precision, None))
 
 
-def schema(*indexes: Index) -> MysqlSchema:
-    return MysqlSchema({}, indexes, False, "InnoDB")
+def statements() -> MysqlStatements:
+    columns = {"id": column("id", "int")}
+    schema = MysqlSchema(name="t", sql="`t`", columns=columns, triggers=False, indexes=[], engine="InnoDB")
+    return MysqlStatements(QueueSpec(Table("t", id="id"), None, RowLock(), "test", None, {}), schema)
+
+
+def render_custom(sql: str, parameters: dict[str, Any]) -> str:
+    return _inline(*statements().custom(sql, parameters))
 
 
 PRIMARY = Index("PRIMARY", True, ("id",), True)
@@ -61,7 +68,7 @@ def test_broker_name_and_repr_omit_credentials() -> None:
 def test_notification_options_are_rejected(more: dict[str, Any]) -> None:
     """MySQL and MariaDB have no equivalent of LISTEN/NOTIFY."""
     with pytest.raises(ValueError, match="poll_interval"):
-        MysqlDialect("mysql://host/db", **more)
+        SqlBroker("mysql://host/db", **more)
 
 
 LEASED = Table("jobs", id="id", payload="body", locked_until="lease")
@@ -87,23 +94,23 @@ def test_claim_strategy_that_does_not_suit_the_table_is_rejected(claim: Any, tab
 def test_default_claim_strategy_depends_on_the_lease_column() -> None:
     """An explicit row lock may use any isolation level."""
     dialect = MysqlDialect("mysql://host/db")
-    assert dialect.form(None, LEASED) == Lease(30.0)
-    assert dialect.form(None, PLAIN) == RowLock()
+    assert _choose_strategy(dialect, None, LEASED) == Lease(30.0)
+    assert _choose_strategy(dialect, None, PLAIN) == RowLock()
     for level in ("read uncommitted", "read committed", "repeatable read", "serializable"):
-        assert dialect.form(RowLock(level), PLAIN) == RowLock(level)
+        assert _choose_strategy(dialect, RowLock(level), PLAIN) == RowLock(level)
 
 
 def test_comparing_databases_tolerates_a_lost_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """This transient failure must not stop the runtime while a link attaches."""
 
-    def fake_open(session: MysqlSession) -> None:
-        session.server = Server("MySQL", (8, 4, 0), 2**20, 7, "db", "")
+    async def fake_open(_: MysqlSession) -> None:
+        """Leave the session without a connection."""
 
-    monkeypatch.setattr(MysqlSession, "open", fake_open)  # leaves the session without a connection
-    assert not MysqlDialect("mysql://host/db").is_one_with(MysqlDialect("mysql://other/db"))
+    monkeypatch.setattr(MysqlSession, "open", fake_open)
+    assert not MysqlDialect("mysql://host/db").is_same_database(MysqlDialect("mysql://other/db"))
 
 
-# --- plans
+# --- indexes
 
 
 @pytest.mark.parametrize(
@@ -128,20 +135,18 @@ def test_index_is_chosen_only_if_it_matches_the_claim_order(
     columns: tuple[str, ...], same: tuple[str, ...], order: tuple[str, ...], found: tuple[str, int] | None
 ) -> None:
     """Every secondary index implicitly ends with the primary key."""
-    got = walk(schema(PRIMARY, *([Index("i", False, columns, True)] if columns else [])), same, order)
-    assert (None if got is None else (got.index, got.among)) == found
+    indexes = [PRIMARY, *([Index("i", False, columns, True)] if columns else [])]
+    assert choose_index(indexes, same, order) == (found or (None, 0))
 
 
 def test_partly_usable_index_is_not_chosen() -> None:
     """An index gives no usable order from its first prefix or descending column onwards."""
-    assert walk(schema(PRIMARY, Index("i", False, ("due",), False)), (), ("due", "id")) is None
+    assert choose_index([PRIMARY, Index("i", False, ("due",), False)], (), ("due", "id")) == (None, 0)
 
 
 def test_index_that_starts_with_the_group_is_preferred() -> None:
     wide, narrow = Index("wide", False, ("due", "id"), True), Index("narrow", False, ("grp", "due", "id"), True)
-    got = walk(schema(PRIMARY, wide, narrow), ("grp",), ("due", "id"))
-    assert got is not None
-    assert got.index == "narrow"
+    assert choose_index([PRIMARY, wide, narrow], ("grp",), ("due", "id")) == ("narrow", 1)
 
 
 # --- values
@@ -150,7 +155,7 @@ def test_index_that_starts_with_the_group_is_preferred() -> None:
 @given(st.floats(0, 1e15), st.integers(0, 6))
 def test_a_delay_is_never_short(seconds: float, precision: int) -> None:
     """This holds at every column precision, up to the maximum delay."""
-    microseconds = micros(seconds, attrs.evolve(COLUMN, precision=precision))
+    microseconds = column(precision=precision).time.offset(seconds)
     unit = 10 ** (6 - precision)
     for now in (0, 1, unit // 2, unit - 1):  # fractional part of the current time
         stored = (now + microseconds + unit // 2) // unit * unit  # as the server rounds
@@ -159,18 +164,18 @@ def test_a_delay_is_never_short(seconds: float, precision: int) -> None:
 
 @given(st.datetimes(datetime(2000, 1, 1), datetime(2037, 1, 1), timezones=st.just(UTC)), st.integers(0, 6))  # noqa: DTZ001 -- a time zone is added
 def test_an_instant_is_never_early(due: datetime, precision: int) -> None:
-    stored = as_stored(due, attrs.evolve(COLUMN, precision=precision))
+    stored = column(precision=precision).time.instant(due)
     assert timedelta(0) <= stored - due.replace(tzinfo=None) < timedelta(microseconds=10 ** (6 - precision))
 
 
 def test_an_instant_beyond_a_timestamp_is_refused() -> None:
     """TIMESTAMP ends in 2038. A time before its range is clamped instead, because it is due anyway."""
-    stamp = attrs.evolve(COLUMN, type="timestamp", declared="timestamp(6)")
+    stamp = column(kind="timestamp").time
     with pytest.raises(PublishNotAccepted, match=r"timestamp\(6\), which cannot store a time as late as"):
-        as_stored(datetime(2040, 1, 1, tzinfo=UTC), stamp)
-    assert as_stored(datetime(1950, 1, 1, tzinfo=UTC), stamp) == datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- stored without a time zone
+        stamp.instant(datetime(2040, 1, 1, tzinfo=UTC))
+    assert stamp.instant(datetime(1950, 1, 1, tzinfo=UTC)) == datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- stored without a time zone
     with pytest.raises(PublishNotAccepted, match="cannot store a time as late as"):
-        as_stored(datetime.max.replace(tzinfo=UTC), attrs.evolve(COLUMN, precision=0))
+        column(precision=0).time.instant(datetime.max.replace(tzinfo=UTC))
 
 
 @pytest.mark.parametrize(
@@ -184,38 +189,37 @@ def test_an_instant_beyond_a_timestamp_is_refused() -> None:
         ([], "(NULL)"),
         ([1, "a"], "(1, 'a')"),
         (Decimal("1.50"), "1.50"),
-        (Raw("NOW()"), "NOW()"),
     ],
 )
 def test_values_are_rendered_as_sql_literals(value: object, text: str) -> None:
     """Strings use single quotes, which delimit a string in every SQL mode."""
-    assert text_of(value) == text
+    assert literal(value) == text
 
 
 @pytest.mark.parametrize("value", ["\ud800", {"a": 1}, object(), {1}])
 def test_value_without_an_sql_literal_is_rejected(value: object) -> None:
     with pytest.raises(ValueError, match=r"surrogates|cannot convert a value of type"):
-        text_of(value)
+        literal(value)
 
 
 def test_backticks_and_percent_signs_are_escaped() -> None:
-    assert quote("a`b%c") == "`a``b%%c`"
-    assert bound(f"{quote('50%')} = %(v)s", {"v": "100%(x)s"}) == "`50%` = '100%(x)s'"
+    assert column("a`b%c").sql == "`a``b%%c`"
+    assert _inline(column("50%").equals("v"), {"v": "100%(x)s"}) == "`50%` = '100%(x)s'"
 
 
 def test_empty_exclusion_list_matches_every_row() -> None:
     """`NOT IN (NULL)` would match no rows."""
-    assert none_of([]) == "IS NOT NULL"
-    assert none_of([1, 2]) == "NOT IN (1, 2)"
+    assert _inline(statements().not_skipped, {"skip": []}) == "(`id` IN (NULL)) IS NOT TRUE"
+    assert _inline(statements().not_skipped, {"skip": [1, 2]}) == "(`id` IN (1, 2)) IS NOT TRUE"
 
 
 def test_custom_sql_parameters_are_not_bound_inside_quotes_or_comments() -> None:
     text = "UPDATE t SET a = :id, b = ':id', c = \"it\\\":id\", `:id` = :now -- :id\n, d = 'it''s :id' # :id\n/* :id */"
-    assert values_of(text, {"id": 7}) == (
+    assert render_custom(text, {"id": 7}) == (
         "UPDATE t SET a = 7, b = ':id', c = \"it\\\":id\", `:id` = UTC_TIMESTAMP(6) -- :id\n, d = 'it''s :id' # :id\n"
         "/* :id */"
     )
-    assert values_of("SET @x := :id, @y = 'a\\':id'", {"id": "q"}) == "SET @x := 'q', @y = 'a\\':id'"
+    assert render_custom("SET @x := :id, @y = 'a\\':id'", {"id": "q"}) == "SET @x := 'q', @y = 'a\\':id'"
 
 
 # --- errors
@@ -224,23 +228,24 @@ def test_custom_sql_parameters_are_not_bound_inside_quotes_or_comments() -> None
 @pytest.mark.parametrize(
     ("number", "expected"),
     [
-        (1213, {is_again, is_undone}),
-        (1205, {is_again}),
-        (1020, {is_again}),
-        (2013, {is_lost}),
-        (4031, {is_lost}),
-        (1045, {is_refusal}),
-        (1062, {is_of_the_row}),
-        (4025, {is_of_the_row}),
-        (1644, {is_of_the_row}),
-        (1153, {is_of_the_row}),
-        (1114, set[Any]()),
-        (1290, set[Any]()),
-        (1142, set[Any]()),
+        (1213, Failure.TRANSIENT | Failure.CONFLICT | Failure.TX_ABORTED),
+        (1205, Failure.TRANSIENT | Failure.CONFLICT),
+        (1020, Failure.TRANSIENT | Failure.CONFLICT),
+        (2013, Failure.TRANSIENT),
+        (4031, Failure.TRANSIENT),
+        (1045, Failure.DENIED),
+        (1062, Failure.BAD_ROW | Failure.DUPLICATE),
+        (4025, Failure.BAD_ROW),
+        (1644, Failure.BAD_ROW),
+        (1153, Failure.BAD_ROW),
+        (1114, Failure.TRANSIENT),
+        (1290, Failure.TRANSIENT | Failure.READ_ONLY),
+        (1142, Failure.DENIED),
     ],
 )
-def test_error_codes_are_classified(number: int, expected: set[Any]) -> None:
+def test_error_codes_are_classified(number: int, expected: Failure) -> None:
     """Trigger and constraint errors are attributed to the row. Deadlocks and a full disk are not."""
     error = pymysql.OperationalError(number, "…")
-    predicates = (is_again, is_undone, is_lost, is_refusal, is_of_the_row)
-    assert {predicate for predicate in predicates if predicate(error)} == expected
+    assert classify(error) == expected
+    while_connecting = _connect_error(error, parse("mysql://host/db"))
+    assert type(while_connecting) is (LinkRefused if number == 1045 else ConnectionBroken)

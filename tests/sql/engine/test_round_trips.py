@@ -1,0 +1,68 @@
+"""The round trips and thread switches that it takes to settle deliveries and claim the next ones from a backlog."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pymysql
+import pytest
+import trio
+
+from links.sql.engine.timing import TIMING
+from links.sql.postgres.session import PostgresSession
+from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.sqlite.session import SqliteSession
+from tests.support.sql_variants import Backend, cases, linked, receive, settle
+
+CYCLES = 6
+
+
+def record_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[tuple[Any, ...]]:
+    """Return a list that collects the positional arguments of each call."""
+    calls, original = list[tuple[Any, ...]](), getattr(owner, name)
+
+    def recording(*arguments: Any, **options: Any) -> Any:
+        calls.append(arguments)
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, recording)
+    return calls
+
+
+@cases(
+    "size, round_trips, thread_switches",
+    *(("postgres lease", size, 1, 0) for size in (1, 4)),
+    *(("postgres row lock", size, 1, 0) for size in (1, 4)),
+    *(("postgres advisory", size, 2, 0) for size in (1, 4)),
+    *(("sqlite lease", size, 1, 1) for size in (1, 4)),
+    *(("sqlite advisory", size, 2, 2) for size in (1, 4)),
+    *((f"{server} lease", size, 2, 1) for server in ("mariadb", "mysql") for size in (1, 4)),
+    *((f"{server} row lock", size, 1, 1) for server in ("mariadb", "mysql") for size in (1, 4)),
+    *((f"{server} advisory", size, 1 + size, 1) for server in ("mariadb", "mysql") for size in (1, 4)),
+)
+async def test_cost_of_a_settlement_and_the_next_claim(
+    variant: str, size: int, round_trips: int, thread_switches: int, request: pytest.FixtureRequest
+) -> None:
+    """On SQLite, commits stand for round trips. Schema checks and MySQL's shared advisory poll are left out."""
+    monkeypatch = request.getfixturevalue("monkeypatch")
+    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
+    monkeypatch.setattr("links.sql.mysql.claims._CANDIDATE_LIFETIME", 3600.0)
+    backend = Backend.of(variant, size, request).create()
+    backend.add(*[b"a"] * size * (CYCLES + 2))
+    async with linked(backend.queue(), limit=size, size=size) as link:
+        received = await receive(link, size)
+        threads = record_calls(monkeypatch, trio.lowlevel, "start_thread_soon")
+        sqlite = record_calls(monkeypatch, SqliteSession, "query")
+        servers = [
+            record_calls(monkeypatch, pymysql.Connection, "query"),
+            record_calls(monkeypatch, PostgresSession, "execute"),
+            record_calls(monkeypatch, PostgresSession, "batch"),
+            record_calls(monkeypatch, TrioConnection, "pipeline"),
+            record_calls(monkeypatch, TrioConnection, "transaction"),
+        ]
+        for _ in range(CYCLES):
+            assert await settle(link, received) == [None] * size
+            received = await receive(link, size)
+        sent = sum(map(len, servers)) + sum("COMMIT" in call for call in sqlite)
+        assert (sent / CYCLES, len(threads) / CYCLES) == (round_trips, thread_switches)
+    assert len(backend.rows()) == 2 * size
