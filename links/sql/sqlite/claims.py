@@ -64,13 +64,15 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
             rows = [statements.row(values, until) for values in found]
             count = session.write_many(statements.take, {"until": until}, ("ids",), [(row.id,) for row in rows])
             if statements.schema.triggers or count != len(rows):
-                live = await self._live(session, [row.id for row in rows])
+                live = await self._live(session, [row.id for row in rows], until)
                 for row in rows:
                     _, row.until, row.attempt = live.get(row.id, (None, None, None))
             return rows
 
-    async def _live(self, session: SqliteSession, ids: list[Any]) -> dict[Any, Token]:
-        return {token.id: token for token, unexpired in (await self.stored(session, ids)).items() if unexpired}
+    async def _live(self, session: SqliteSession, ids: list[Any], until: Any) -> dict[Any, Token]:
+        """Read back leases that were set to `until`. One that a trigger has changed counts only if it is unexpired."""
+        stored = await self.stored(session, ids)
+        return {token.id: token for token, unexpired in stored.items() if unexpired or token.until == until}
 
     async def _write(
         self, session: SqliteSession, statement: tuple[str, Parameters], tokens: Sequence[Token]
@@ -82,7 +84,7 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         if len(tokens) == 1 and not await self.held(session, tokens):
             return ()
         raise NoRowsAffected(
-            "the settlement affected no rows although the lease is still held: a trigger suppressed the statement"
+            "the write affected no rows although the lease is still held: a trigger suppressed the statement"
         )
 
     async def settle(
@@ -108,7 +110,7 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
             changed = await self._write(session, (statements.extend, {"until": until}), tokens)
             if not statements.schema.triggers:
                 return {index: tokens[index]._replace(until=until) for index in changed}
-            live = await self._live(session, [token.id for token in tokens])
+            live = await self._live(session, [token.id for token in tokens], until)
             return {index: live[tokens[index].id] for index in changed if tokens[index].id in live}
 
     async def lock(self, session: SqliteSession, tokens: Sequence[Token]) -> Collection[int]:
@@ -149,8 +151,9 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
             self._keys.release([self])
 
     def forget(self, locks: Iterable[Any]) -> None:
-        for registry, names in locks:
+        for registry, names in [*locks]:
             registry.release(names)
+            names.clear()  # an abandoned thread forgets them again, when another claim may hold them
 
     async def acquire(
         self, session: SqliteSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
@@ -159,10 +162,13 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
         with self._joined() as registry:
             skip.complete = False
             while len(rows) < limit and not skip.complete and not skip.exhausted:
-                wanted, failures = limit - len(rows), len(skip.failed)
+                failures = len(skip.failed)
+                wanted = limit - len(rows) + failures  # read ahead, since each scan starts from the first row
                 candidates = self._candidates(session, registry, wanted, skip)
                 for row_id, key in candidates[: skip.MAX_FAILURES - failures]:
-                    if not registry.acquire(names := (key, (self._table, row_id))):
+                    if len(rows) == limit:
+                        return rows
+                    if not registry.acquire(names := [key, (self._table, row_id)]):
                         continue
                     keys[row_id], count = (registry, names), len(rows)
                     try:

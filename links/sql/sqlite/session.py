@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import lru_cache
 from itertools import chain, islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -48,15 +49,17 @@ _FATAL = frozenset(
     }
 )
 _DUPLICATE: Final = (sqlite3.SQLITE_CONSTRAINT_PRIMARYKEY, sqlite3.SQLITE_CONSTRAINT_UNIQUE)
-_ERRORS: Final = (sqlite3.Error, ValueError, OverflowError)
-"""Includes what binding a value can raise."""
+_ERRORS: Final = (sqlite3.Error, ValueError, OverflowError, MemoryError)
+"""Includes what binding a value can raise, and SQLITE_NOMEM."""
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
 _NOTHING: Final = Result((), 0)
 
 
 def _code(error: BaseException) -> int:
     """Return the extended result code. Errors that the sqlite3 module raises itself have none."""
-    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
+    return getattr(
+        error, "sqlite_errorcode", sqlite3.SQLITE_NOMEM if isinstance(error, MemoryError) else sqlite3.SQLITE_OK
+    )
 
 
 def _decode(value: bytes) -> str | BadText:
@@ -102,7 +105,7 @@ class SqliteSession(Session):
     def __init__(self, path: Path, name: str, *, durable: bool) -> None:
         self.path, self._name, self._durable = path, name, durable
         self._watch: FileWatch | None = None
-        self._closed = self._combining = False
+        self._closed = self._combining = self._interrupted = False
         self._version: int | None = None
 
     async def open(self) -> None:
@@ -177,6 +180,8 @@ class SqliteSession(Session):
         return self._closed
 
     def interrupt(self) -> None:
+        """Also prevent any later COMMIT, because SQLite ignores an interrupt between statements."""
+        self._interrupted |= not self.in_handler  # a handler may continue after a cancelled statement
         if self._watch is not None and not self._closed:
             with contextlib.suppress(sqlite3.Error):  # closed meanwhile
                 self._connection.interrupt()
@@ -189,15 +194,17 @@ class SqliteSession(Session):
 
     def _translate(self, error: Exception) -> Exception:
         code = _code(error) & 0xFF
-        if code in _BUSY:
+        if code in _BUSY and not self.in_transaction:
             return Busy(str(error))
         if code in _FATAL or self._closed:
             self.close()
             return Disconnected(str(error))
         if self._combining:
             return _Replay()
-        failure = Failure.TRANSIENT if code in _NO_SPACE else Failure.BAD_ROW
-        return StatementFailed(str(error), failure | Failure.DUPLICATE if _code(error) in _DUPLICATE else failure)
+        failure = Failure.TRANSIENT if code in _NO_SPACE or code in _BUSY else Failure.BAD_ROW
+        return StatementFailed(
+            str(error) or "out of memory", failure | Failure.DUPLICATE if _code(error) in _DUPLICATE else failure
+        )
 
     # --- statements
 
@@ -231,10 +238,10 @@ class SqliteSession(Session):
         if BadText in map(type, chain.from_iterable(rows)):
             return sum(self._run(sql, {**common, **dict(zip(names, row, strict=True))}).rowcount for row in rows)
         _, shared = _bind(sql, common)
-        text, count = _numbered(sql, (*shared, *names))
+        text, arrange = _positional(sql, (*shared, *names))
         prefix = tuple(shared.values())
         try:
-            return self._connection.executemany(text, [(*prefix, *row)[:count] for row in rows]).rowcount
+            return self._connection.executemany(text, [arrange((*prefix, *row)) for row in rows]).rowcount
         except _ERRORS as error:
             raise self._translate(error) from error
 
@@ -262,6 +269,9 @@ class SqliteSession(Session):
     def _control(self, statement: str) -> Result:
         """Run a statement that begins or ends a transaction or savepoint."""
         self._version = None
+        if self._interrupted and statement == "COMMIT":
+            self.close()
+            raise Disconnected("interrupted")
         self.query(statement)
         # Check after COMMIT: what went into deleted files must not be confirmed.
         if statement == "COMMIT" and self._watch is not None and (problem := self._watch.check()):
@@ -312,8 +322,10 @@ class SqliteSession(Session):
 
     async def enter_handler(self) -> None:
         self._control(self.begin)
+        self.in_handler = True
 
     async def leave_handler(self, *after: str, keep: bool) -> bool:
+        self.in_handler = False
         if not self.in_transaction:
             raise StatementFailed("an earlier error rolled back the handler's writes, so nothing could be committed")
         await self.batch(*after)
@@ -336,10 +348,13 @@ class SqliteSession(Session):
 
 
 @lru_cache(maxsize=1024)
-def _numbered(sql: str, names: tuple[str, ...]) -> tuple[str, int]:
-    """Convert placeholders to `?N`, which binds faster than names. Also returns the highest N."""
-    numbers = {name: names.index(name) + 1 for name in _PLACEHOLDER.findall(sql) if name}
-    return sql % {name: f"?{number}" for name, number in numbers.items()}, max(numbers.values(), default=0)
+def _positional(sql: str, names: tuple[str, ...]) -> tuple[str, Callable[[tuple[Any, ...]], Any]]:
+    """Convert placeholders to `?`, which binds faster than names. The function puts the values of `names` in order.
+
+    Python 3.12.0 to 3.12.3 issue a `DeprecationWarning` for `?N`.
+    """
+    text, order = sql % dict.fromkeys(names, "?"), [names.index(name) for name in _PLACEHOLDER.findall(sql) if name]
+    return text, itemgetter(*order) if len(order) > 1 else lambda values: [values[index] for index in order]
 
 
 def _deny_transactions(action: int, *_: object) -> int:

@@ -97,7 +97,11 @@ def quote(name: str) -> str:
 
 @attrs.frozen(kw_only=True)
 class SqliteColumn(Column):
-    """A column. `rowid` tells whether it is an alias of the rowid, which SQLite numbers automatically."""
+    """A column.
+
+    Attributes:
+        rowid: Whether it is an alias of the rowid, which SQLite numbers automatically.
+    """
 
     rowid: bool
 
@@ -111,7 +115,11 @@ class SqliteColumn(Column):
 
 @attrs.frozen(kw_only=True)
 class SqliteSchema(TableSchema[SqliteColumn]):
-    """A table. `replaces` tells whether one of its constraints has ON CONFLICT REPLACE."""
+    """A table.
+
+    Attributes:
+        replaces: Whether one of its constraints has ON CONFLICT REPLACE.
+    """
 
     replaces: bool
 
