@@ -137,11 +137,19 @@ def test_a_package_has_no_import_cycles(package: str) -> None:
     assert not waiting
 
 
+DRIVERS = {"links.sql.sqlite": "sqlite3", "links.sql.postgres": "psycopg", "links.sql.mysql": "pymysql"}
+DIALECT_MODULES = {"catalog", "claims", "dialect", "inserting", "session", "statements"}
+
+
 @for_each([path for path in PATHS if within(name_of(path), "links.sql")])
-def test_only_the_sqlite_dialect_imports_its_driver_and_modules(path: Path) -> None:
-    """The one exception is `Table.ddl`, which imports the dialect's DDL module."""
-    inside = within(name_of(path), "links.sql.sqlite")
-    driver = [module for module in imports(path) if module.split(".")[0] == "sqlite3"]
-    modules = {module for module in imported(path) if within(module, "links.sql.sqlite")} - {"links.sql.sqlite.ddl"}
-    assert inside or not (driver or modules)
-    assert inside or name_of(path) == "links.sql.table" or "links.sql.sqlite.ddl" not in imported(path)
+def test_only_a_dialect_imports_its_driver_and_modules(path: Path) -> None:
+    """This excludes the engine, the public modules and the other dialects."""
+    for dialect, driver in DRIVERS.items():
+        if not within(name_of(path), dialect):
+            assert not [module for module in imports(path) if within(module, dialect) or within(module, driver)]
+
+
+def test_each_dialect_has_the_common_modules() -> None:
+    packages = {name_of(path) for path in PATHS if path.stem == "__init__" and name_of(path).startswith("links.sql.")}
+    assert packages == {"links.sql.engine", *DRIVERS}
+    assert not {f"{dialect}.{module}" for dialect in DRIVERS for module in DIALECT_MODULES} - NAMES

@@ -19,18 +19,8 @@ from actors.events import Disconnected, Event
 from actors.testing import make_delivery, run_once
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
-from links.sql import (
-    AdvisoryLock,
-    Lease,
-    RowLock,
-    SqlBroker,
-    Table,
-    lease_link,
-    patience,
-    publisher,
-    queue,
-    thread_writer,
-)
+from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Hold, Outcome, Policy, Retry, RetryAfter, Scheduled
 
 SECRET = "hunter2"  # noqa: S105 -- must not appear in any error
@@ -434,8 +424,7 @@ async def test_damaged_pages_fail_the_publish_and_the_connection_with_the_file_n
 @pytest.fixture
 def short_lock_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait 0.3 s for a locked database instead of 10 s."""
-    for module in (thread_writer, queue, lease_link, patience, publisher):
-        monkeypatch.setattr(module, "PATIENCE", 0.3)
+    monkeypatch.setattr(TIMING, "locked_database", 0.3)
 
 
 @pytest.mark.sqlite

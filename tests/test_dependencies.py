@@ -51,7 +51,8 @@ def test_importing_a_transport_without_its_extra(extra, driver, monkeypatch):
 @pytest.mark.parametrize(("extra", "driver"), [("postgres", "psycopg"), ("mysql", "pymysql")])
 def test_a_database_url_without_its_extra(extra, driver, monkeypatch):
     monkeypatch.setitem(sys.modules, driver, None)
-    monkeypatch.delitem(sys.modules, f"links.sql.{extra}.dialect", raising=False)
+    for module in ("dialect", "session"):
+        monkeypatch.delitem(sys.modules, f"links.sql.{extra}.{module}", raising=False)
     with pytest.raises(ModuleNotFoundError) as caught:
         SqlBroker(f"{extra}://127.0.0.1/shop")
     assert caught.value.name == driver

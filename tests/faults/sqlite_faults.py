@@ -2,6 +2,9 @@
 
 Each connection has a number that its temporary triggers log with every claim, so a test can query which connection
 holds a row.
+
+The library replays a failed batch of jobs in separate transactions, which absorbs `full_once`. The faults `full` and
+`refuse_claim` last until the next batch, so that they reach the caller.
 """
 
 from __future__ import annotations
@@ -15,11 +18,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from links.sql.sqlite.schema import SqliteSession
+
+from links.sql.sqlite.session import SqliteSession
 
 __all__ = ["COUNTED", "FAULTS", "LEASED", "NO_TRIGGERS", "Faults", "faulty_connections"]
 
-FAULTS = ("sever", "sever_within", "lose_confirmation", "full", "refuse_claim")
+FAULTS = ("sever", "sever_within", "lose_confirmation", "full", "full_once", "refuse_claim")
 LEASED = """
 CREATE TEMP TRIGGER mine AFTER UPDATE OF locked_until ON jobs WHEN NEW.attempt > OLD.attempt
     BEGIN INSERT INTO claims VALUES (NEW.id, NEW.attempt, {conn_id}, (julianday('now') - 2440587.5) * 86400); END;
@@ -78,7 +82,7 @@ class Faults:
             return True
 
 
-class Faulty(SqliteSession):
+class Faulty(sqlite3.Connection):
     """A connection that can break, but only after it has been opened successfully."""
 
     faults: Faults
@@ -89,6 +93,7 @@ class Faulty(SqliteSession):
     def watch(self, faults: Faults) -> None:
         """Install the triggers that log this connection's claims."""
         self.faults, self.conn_id = faults, next(_connection_ids)
+        self.lasting: set[str] = set()
         self.executescript(faults.triggers.format(conn_id=self.conn_id))
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
@@ -103,9 +108,14 @@ class Faulty(SqliteSession):
             self._opened = True
         elif sql == "COMMIT" and self.total_changes > self._before:
             return self._commit()
-        elif sql.startswith("SELECT") and "LIMIT :room" in sql and self.faults.should_inject("refuse_claim"):
+        elif sql.startswith("SELECT") and "LIMIT :limit" in sql and self._lasts("refuse_claim"):
             raise _failure(sqlite3.SQLITE_ERROR, "refused")
         return super().execute(sql, parameters)
+
+    def _lasts(self, name: str) -> bool:
+        if name not in self.lasting and self.faults.should_inject(name):
+            self.lasting.add(name)
+        return name in self.lasting
 
     def _breaks(self, what: str) -> sqlite3.OperationalError:
         self.faults.broken.add(self.conn_id)
@@ -113,7 +123,7 @@ class Faulty(SqliteSession):
 
     def _commit(self) -> sqlite3.Cursor:
         faults = self.faults
-        if faults.should_inject("full"):
+        if self._lasts("full") or faults.should_inject("full_once"):
             faults.full.add(self.conn_id)
             raise _failure(sqlite3.SQLITE_FULL, "the disk is full")
         if faults.should_inject("sever_within"):
@@ -132,6 +142,12 @@ class Faulty(SqliteSession):
 def faulty_connections(files: dict[Path, Faults]) -> Generator[None, None, None]:
     """Make the library's connections to `files` faulty. The test's connections use no URI and are unaffected."""
     connect: Any = sqlite3.connect
+    run_combined = SqliteSession.run_combined
+
+    async def start_batch(session: SqliteSession, operation: Any) -> bool:
+        if isinstance(session._connection, Faulty):
+            session._connection.lasting.clear()
+        return await run_combined(session, operation)
 
     def patched_connect(database: Any, *arguments: Any, **options: Any) -> Any:
         faults = next((each for path, each in files.items() if f"{path.as_uri()}?mode=rw" == database), None)
@@ -147,4 +163,5 @@ def faulty_connections(files: dict[Path, Faults]) -> Generator[None, None, None]
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sqlite3, "connect", patched_connect)
+        patch.setattr(SqliteSession, "run_combined", start_batch)
         yield

@@ -123,7 +123,7 @@ class World(SqliteWorld, LeasedWorld):
         abandoned = [(key, conn_id) for key, conn_id in held if conn_id and conn_id not in broken]
         assert len(abandoned) <= self.unreleased, f"rows were left leased (id, connection): {abandoned}"
         self.verify_leases_delivered(self.run("SELECT id, attempt, conn_id, at FROM claims ORDER BY rowid"), broken)
-        late = total["superseded"] + total["unsettled"] * (self.closed or "full" in self.faults.happened)
+        late = total["superseded"] + total["unsettled"] * (self.closed or bool(self.faults.full))
         late += self.unreleased
         for conn_id, most in self.faults.most.items():
             assert most <= self.scenario.most + late, (

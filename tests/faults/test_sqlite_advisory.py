@@ -27,8 +27,8 @@ from typing import Any
 import attrs
 import pytest
 import trio
-from links.sql.sqlite.keys import _FILES, _File  # pyright: ignore[reportPrivateUsage] -- to inspect held locks
 
+from links.sql.sqlite.files import HeldKeys
 from settlement import Delivery, Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import AdvisoryLock
@@ -167,22 +167,27 @@ class World(SqliteWorld, LockWorld):
         """Check continuously that each row being processed has its key locked."""
         while True:
             for item in self.working:
-                ring = item.holder.slot.pin._ring
-                free = ring is None or int(item.delivery.id) not in ring._rows
+                _, names = item.holder.owner.holder._keys.get(int(item.delivery.id), (None, ()))
+                free = not names or not self.held_keys().issuperset(names)
                 if free and not self.is_excused(item):
                     self.violations.append(f"{item} is being processed without a lock")
             await trio.sleep(0.01)
 
-    def file(self) -> _File | None:
+    def file(self) -> HeldKeys | None:
         """Return this process's lock state for the database file."""
         found = os.stat(self.database.path)  # noqa: PTH116 -- as in the library
-        return _FILES.get((found.st_dev, found.st_ino))
+        return HeldKeys._all.get((found.st_dev, found.st_ino))
+
+    def held_keys(self) -> set[Any]:
+        """Return the locked keys and rows, without the tokens of the lock file's users."""
+        file = self.file()
+        return {key for key in file.held.copy() if isinstance(key, bytes | tuple)} if file else set()
 
     async def until_done(self) -> None:
         """Wait until the queue is empty, then check that no key is held."""
         await super().until_done()
         with trio.move_on_after(5) as bound:
-            while (file := self.file()) is not None and file.held:
+            while self.held_keys():  # noqa: ASYNC110
                 await trio.sleep(0.02)
         if bound.cancelled_caught:
             self.violations.append("keys are held while idle")

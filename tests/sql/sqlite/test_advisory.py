@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 import trio
-from links.sql.sqlite.keys import Ring
 
 from links.errors import LeaseLost, LinkRefused
 from links.sql import AdvisoryLock, SqlBroker
+from links.sql.sqlite.files import HeldKeys
 from settlement import Ack, Policy, Retry
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
 from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order, until
@@ -170,21 +170,17 @@ async def test_the_next_claim_recreates_a_deleted_lock_file(database: Unleased) 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # Python 3.12+ warns if threads are running
 def test_a_forked_child_does_not_inherit_locks(database: Unleased) -> None:
-    ring = Ring(database.path)
-    ring.enter()
-    assert ring.take(1, ["a"])
-    child = os.fork()
-    if child == 0:  # pragma: no cover -- another process
-        try:
-            second = Ring(database.path)
-            try:
-                second.enter()
-            except Exception:  # noqa: BLE001
-                os._exit(7 if not ring.take(2, ["b"]) else 1)
-        finally:
-            os._exit(1)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
-    ring.leave()
+    with HeldKeys.join(database.path):
+        for _ in range(2):  # the first child must not release the parent's lock either
+            child = os.fork()
+            if child == 0:  # pragma: no cover -- another process
+                try:
+                    with pytest.raises(LinkRefused, match="another process"), HeldKeys.join(database.path):
+                        pass
+                    os._exit(7)
+                finally:
+                    os._exit(1)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
 async def test_attach_is_refused_without_flock(database: Unleased, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,6 +300,27 @@ async def test_a_trigger_that_rolls_back_fails_only_its_own_row_of_a_batch(datab
     assert [row["payload"] for row in database.rows()] == [b"a1", b"b0", b"b1", b"c1"]
 
 
+def is_held(database: Unleased, key: bytes) -> bool:
+    with HeldKeys.join(database.path) as keys:
+        return key in keys.held
+
+
+async def test_a_claim_that_resumes_after_its_broker_has_closed_takes_nothing(
+    virtual_clock: VirtualClock, database: Unleased, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody would release its key, so the row would be blocked until the process ends."""
+    gate, queue = Gate(monkeypatch), database.queue()
+    virtual_clock.stuck = gate.holds
+    async with queue.broker.connect(close_timeout=0.1), queue.attach("test", nothing_lost, 0.1, limit=1):
+        gate.shut()
+        await until(gate.holds)
+        database.put("a", b"1")
+    gate.open()
+    await trio.sleep(1)  # virtual time passes only once the thread has ended
+    assert not is_held(database, b"order-a")
+    assert database.row()["attempt"] == 1
+
+
 def open_after_delay(gate: Gate) -> None:
     time.sleep(0.2)
     gate.open()
@@ -322,10 +339,7 @@ async def test_a_cancelled_claim_releases_its_keys(database: Unleased, monkeypat
             nursery.start_soon(trio.to_thread.run_sync, partial(open_after_delay, gate))
             link.stop()
         await until(lambda: database.row()["attempt"] == 1)
-        ring = Ring(database.path)
-        ring.enter()
-        assert b"order-a" not in ring.held
-        ring.leave()
+        assert not is_held(database, b"order-a")
 
 
 async def test_a_cancelled_claim_holds_its_key_until_the_attempt_is_restored(
@@ -350,14 +364,11 @@ async def test_a_cancelled_claim_holds_its_key_until_the_attempt_is_restored(
         scope.cancel()
         gate.let_through()
         await until(lambda: gate.entered == 2)
-        ring = Ring(database.path)
-        ring.enter()
         assert database.row()["attempt"] == 2
-        assert b"order-a" in ring.held
+        assert is_held(database, b"order-a")
         gate.open()
-        await until(lambda: b"order-a" not in ring.held)
+        await until(lambda: not is_held(database, b"order-a"))
         assert database.row()["attempt"] == 1
-        ring.leave()
 
 
 @pytest.mark.parametrize("change", ["ALTER TABLE jobs RENAME COLUMN lane TO street", "DROP TABLE jobs"])

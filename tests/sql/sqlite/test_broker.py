@@ -191,17 +191,17 @@ def test_an_unsupported_url_is_reported_by_scheme_only(scheme: str) -> None:
         (
             "id INTEGER PRIMARY KEY, payload, locked_until DATETIME",
             minimal_table(),
-            "declared DATETIME, but must be REAL",
+            "is DATETIME, but must be REAL",
         ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, due NUMERIC",
             minimal_table(retry_after="due"),
-            "column 'due' .retry_after. is declared NUMERIC",
+            "column 'due' .retry_after. is NUMERIC",
         ),
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, done BLOB",
             minimal_table(processed_at="done"),
-            "column 'done' .processed_at. is declared BLOB",
+            "column 'done' .processed_at. is BLOB",
         ),
         (
             "id INTEGER, payload, locked_until REAL",
@@ -221,7 +221,7 @@ def test_an_unsupported_url_is_reported_by_scheme_only(scheme: str) -> None:
         (
             "id INTEGER PRIMARY KEY, payload, locked_until REAL, tries TEXT",
             minimal_table(attempt="tries"),
-            "column 'tries' .attempt. is declared TEXT, but must have an integer type; declare it INTEGER",
+            "column 'tries' .attempt. is TEXT, but must have an integer type; declare it INTEGER",
         ),
     ],
 )

@@ -1,5 +1,6 @@
 """Wall-clock steps while rows are leased. Stored times use the wall clock; lease durations use trio's."""
 
+import itertools
 from collections.abc import Callable
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import trio
 
 from links.errors import LeaseLost
 from links.sql import Lease
-from links.sql.sqlite import times
+from links.sql.sqlite import statements
 from settlement.sql import Delay, PutBack
 from tests.support.sqlite_fixtures import Database, bodies, finish, open_link, settlement_for
 from tests.support.virtual_clock import VirtualClock
@@ -19,10 +20,10 @@ pytestmark = pytest.mark.sqlite
 @pytest.fixture
 def step(virtual_clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Return a function that offsets the wall clock by a number of seconds."""
-    real = times.now
+    real = statements.now
 
     def set_by(seconds: float) -> None:
-        monkeypatch.setattr(times, "now", lambda: real() + round(seconds * 1e6))
+        monkeypatch.setattr(statements, "now", lambda: real() + round(seconds * 1e6))
 
     return set_by
 
@@ -92,6 +93,21 @@ async def test_a_backward_step_only_postpones_delayed_rows(
         step(0)
         with trio.fail_after(20):
             assert bodies(await link.receive(3)) == [b"b"]
+
+
+async def test_a_step_during_a_write_is_not_mistaken_for_a_trigger(
+    virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the table has triggers, a new lease is read back. It may have expired by then."""
+    database = Database(tmp_path / "q.db").create()
+    database.add(b"a")
+    database.run("CREATE TRIGGER harmless AFTER UPDATE ON jobs BEGIN SELECT 1; END")
+    monkeypatch.setattr(statements, "now", itertools.count(statements.now(), 60_000_000).__next__)
+    async with open_link(database.queue(Lease(5.0))) as link:
+        with trio.fail_after(0.5):
+            held = await link.receive(1)
+        assert await link.extend(held) == []
+        assert await link.settle(finish(held)) == [None]
 
 
 async def test_an_expired_lease_is_usable_if_no_other_link_claimed_the_row(

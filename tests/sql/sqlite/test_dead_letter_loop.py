@@ -92,7 +92,7 @@ async def test_attach_continues_if_the_same_database_check_times_out(
 ) -> None:
     """`NotConnected` shows that `attach` went on to wait for the broker."""
     unblock = threading.Event()
-    monkeypatch.setattr(SqliteDialect, "is_one_with", lambda *_: unblock.wait(30))
+    monkeypatch.setattr(SqliteDialect, "is_same_database", lambda *_: unblock.wait(30))
     database = Database(tmp_path / "q.db")
     policy = dead_letter_policy(SqlBroker("sqlite:///other.db").publisher(database.table()))
     try:

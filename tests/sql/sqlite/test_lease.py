@@ -13,7 +13,8 @@ import trio.testing
 
 from links.errors import NotApplied, OperationFailed, SettlementUnknown
 from links.sql import Lease, SqlQueue
-from links.sql.sqlite import times
+from links.sql.engine.timing import TIMING
+from links.sql.sqlite import statements
 from tests.support.sqlite_fixtures import (
     Database,
     Gate,
@@ -45,13 +46,13 @@ async def test_an_extended_row_is_not_claimed_by_another_link(
     """The test advances the wall clock, so the lease can be too long for a stall to end it."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"body")
-    real = times.now
+    real = statements.now
     queue = database.broker().queue(database.table(), claim=Lease(30.0))
     other = database.broker(0.02).queue(database.table())
     async with open_link(queue) as link, open_link(other) as rival:
         received = await link.receive(1)
         for ahead in range(20, 120, 20):
-            monkeypatch.setattr(times, "now", lambda ahead=ahead: real() + ahead * 1_000_000)
+            monkeypatch.setattr(statements, "now", lambda ahead=ahead: real() + ahead * 1_000_000)
             with trio.move_on_after(0.1):
                 raise AssertionError(bodies(await rival.receive(1)))
             assert await link.extend(received) == []
@@ -62,11 +63,11 @@ async def test_lease_deadlines_use_monotonic_time(tmp_path: Path, monkeypatch: p
     """Tokens stay valid when the wall clock jumps by a day."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
-    real = times.now
+    real = statements.now
     async with open_link(database.broker().queue(database.table(), claim=Lease(30.0))) as link:
         (received,) = await link.receive(1)
         for jump in (86_400, -86_400):
-            monkeypatch.setattr(times, "now", lambda jump=jump: real() + jump * 1_000_000)
+            monkeypatch.setattr(statements, "now", lambda jump=jump: real() + jump * 1_000_000)
             started, before = trio.current_time(), now()
             assert await link.extend([received]) == []
             assert received.expires is not None
@@ -365,8 +366,7 @@ async def test_operations_wait_for_a_locked_file(virtual_clock: VirtualClock, me
 async def test_a_lock_timeout_fails_the_operation_but_not_the_link(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("lease_link", "patience"):
-        monkeypatch.setattr(f"links.sql.{module}.PATIENCE", 0.3)
+    monkeypatch.setattr(TIMING, "locked_database", 0.3)
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     broker = database.broker()

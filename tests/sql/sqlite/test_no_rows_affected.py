@@ -41,7 +41,7 @@ async def test_a_failed_release_does_not_affect_other_rows(tmp_path: Path, caplo
     async with broker.connect(), attached(broker.queue(database.table())) as link:
         received = await link.receive(3)
         ignore(database, "UPDATE", when="OLD.id = 1")
-        with pytest.raises(OperationFailed, match="row 1: the lease was not released"):
+        with pytest.raises(OperationFailed, match=r"releasing rows for 'test', row 1: .*a trigger suppressed"):
             await link.give_back(received[:2])
         await until(lambda: database.rows()[1]["locked_until"] is None)
     assert [row["locked_until"] is None for row in database.rows()] == [False, True, True]

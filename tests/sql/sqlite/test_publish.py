@@ -6,10 +6,11 @@ from typing import Any, NoReturn
 import pytest
 import trio
 import trio.testing
-from links.sql.jobs import Insert
 
 from links.errors import ConnectionBroken, LinkBroken, PublishNotAccepted
 from links.sql import Table
+from links.sql.engine.executor import Call
+from links.sql.engine.session import Session
 from links.sql.engine.timing import TIMING
 from settlement import DeadLetter, OutgoingMessage, Policy
 from settlement.sql import MoveToTable
@@ -58,16 +59,17 @@ async def test_required_columns_without_defaults_are_filled(times: str, tmp_path
     assert (row["payload"], row["n"], len(row["id"])) == ("x", 1, 32)
 
 
-async def test_an_exception_in_one_job_does_not_affect_other_jobs(
+async def test_a_rejected_publish_does_not_affect_the_others_in_its_transaction(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     database = Database(tmp_path / "q.db").create()
+    database.run("CREATE UNIQUE INDEX once ON jobs (payload)")
     gate = Gate(monkeypatch)
     broker = database.broker()
 
-    class Bug(dict[str, bytes]):
-        def items(self) -> NoReturn:
-            raise RuntimeError("a bug")
+    async def rejected() -> None:
+        with pytest.raises(PublishNotAccepted, match="message 2 of 2"):
+            await publisher.publish_many([OutgoingMessage(b"half"), OutgoingMessage(b"first")])
 
     async with broker.connect():
         publisher = broker.publisher(database.table())
@@ -76,15 +78,29 @@ async def test_an_exception_in_one_job_does_not_affect_other_jobs(
             nursery.start_soon(publisher.publish, b"first")
             await until(lambda: gate.entered)
             nursery.start_soon(publisher.publish, b"second")
-            messages = [(None, OutgoingMessage(b"half")), (None, OutgoingMessage(b"", Bug(a=b"")))]
-            bad = Insert(database.table(), None, messages, 5.0)
-            nursery.start_soon(broker.connection.publishing.carry_out, bad)
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(rejected)
+            await trio.testing.wait_all_tasks_blocked()
             nursery.start_soon(publisher.publish, b"third")
             await trio.testing.wait_all_tasks_blocked()
             gate.open()
-        assert isinstance(bad.error, RuntimeError)
-        await publisher.publish(b"fourth")
-    assert sorted(row["payload"] for row in database.rows()) == [b"first", b"fourth", b"second", b"third"]
+        assert gate.entered == 2
+    assert [row["payload"] for row in database.rows()] == [b"first", b"second", b"third"]
+
+
+async def test_a_bug_in_a_job_is_rolled_back_and_raised_by_the_broker(tmp_path: Path) -> None:
+    database = Database(tmp_path / "q.db").create()
+    broker = database.broker()
+
+    async def bug(session: Session) -> NoReturn:
+        await session.execute("INSERT INTO jobs (payload) VALUES ('half')")
+        raise RuntimeError("a bug")
+
+    with pytest.RaisesGroup(RuntimeError, flatten_subgroups=True, allow_unwrapped=True):
+        async with broker.connect():
+            await broker.database.execute(Call(bug))
+            await trio.sleep_forever()
+    assert database.rows() == []
 
 
 async def test_publish_fails_if_no_id_is_given_or_generated(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import trio
 
 from links.errors import NotApplied
 from links.sql import SqlBroker, Table
-from links.sql.sqlite import times
+from links.sql.sqlite import statements
 from settlement import Drop, Policy
 from settlement.attempts import RETRY_HEADER
 from settlement.sql import Finish, PutBack
@@ -31,8 +31,8 @@ async def test_successive_claims_have_different_tokens(tmp_path: Path, monkeypat
     database.add(b"body")
     queue = database.broker().queue(database.table())
     tokens = set()
-    noon = times.now()
-    monkeypatch.setattr(times, "now", lambda: noon)
+    noon = statements.now()
+    monkeypatch.setattr(statements, "now", lambda: noon)
     async with open_link(queue) as link:
         for _ in range(20):
             (received,) = await link.receive(1)
@@ -44,7 +44,9 @@ async def test_successive_claims_have_different_tokens(tmp_path: Path, monkeypat
 # --- a settlement that fails
 
 
-async def test_bulk_finish_keeps_the_leases_of_rejected_rows(tmp_path: Path) -> None:
+async def test_bulk_finish_keeps_the_leases_of_rejected_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    noon = statements.now()
+    monkeypatch.setattr(statements, "now", lambda: noon)
     database = Database(tmp_path / "q.db", marks=True).create()
     database.run("CREATE UNIQUE INDEX one_a_time ON jobs (processed_at)")
     database.add(b"a", b"b", b"c")

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from links.sql.sqlite.connection import SqliteConnection
 
 from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease, SqlBroker
+from links.sql.sqlite.session import SqliteSession
 from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder, attached, finish, open_link, until
 from tests.support.virtual_clock import VirtualClock
 
@@ -157,24 +157,23 @@ async def test_short_close_timeouts_are_respected(virtual_clock: VirtualClock, t
 
 
 class Hang:
-    """Simulates an unresponsive disk by blocking one `SqliteConnection` method between `shut` and `open`."""
+    """Simulates an unresponsive disk by blocking one `SqliteSession` method between `shut` and `open`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
-        self._step = step
         self._answers = threading.Event()
         self._answers.set()
         self.hanging = 0
-        self.connections: list[SqliteConnection] = []
-        original: Callable[[SqliteConnection], None] = getattr(SqliteConnection, step)
+        self.connections: list[SqliteSession] = []
+        original: Callable[..., Any] = getattr(SqliteSession, step)
 
-        def hang(connection: SqliteConnection) -> None:
+        def hang(connection: SqliteSession, *arguments: Any) -> Any:
             self.connections.append(connection)
             self.hanging += 1
             assert self._answers.wait(60)
             self.hanging -= 1
-            original(connection)
+            return original(connection, *arguments)
 
-        monkeypatch.setattr(SqliteConnection, step, hang)
+        monkeypatch.setattr(SqliteSession, step, hang)
 
     def shut(self) -> None:
         self._answers.clear()
@@ -184,7 +183,7 @@ class Hang:
 
     @property
     def closed(self) -> bool:
-        return not self.hanging and all(each._connection is None for each in self.connections)
+        return not self.hanging and all(each.closed for each in self.connections)
 
 
 async def abandon(database: Database, hang: Hang) -> None:
@@ -207,7 +206,7 @@ async def abandon(database: Database, hang: Hang) -> None:
 async def test_a_hung_thread_is_abandoned_with_its_connection(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The broker exits within the close timeout, and the thread closes the file when it resumes."""
     database = Database(tmp_path / "q.db").create()
-    hang = Hang(monkeypatch, "_look")
+    hang = Hang(monkeypatch, "_control")
     await abandon(database, hang)
     hang.open()
     await until(lambda: hang.closed)
@@ -221,7 +220,7 @@ def test_a_thread_that_outlives_trio_closes_the_file_without_error(
     uncaught: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", uncaught.append)
     database = Database(tmp_path / "q.db").create()
-    hang = Hang(monkeypatch, "_look")
+    hang = Hang(monkeypatch, "_control")
     trio.run(abandon, database, hang)
     hang.open()
     trio.run(until, lambda: hang.closed)
@@ -231,7 +230,7 @@ def test_a_thread_that_outlives_trio_closes_the_file_without_error(
 async def test_a_hung_connect_can_be_cancelled(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The file is closed if it opens later."""
     database = Database(tmp_path / "q.db").create()
-    hang = Hang(monkeypatch, "_connect")
+    hang = Hang(monkeypatch, "open")
     hang.shut()
 
     async def connect() -> None:
@@ -257,9 +256,7 @@ async def break_publishing_connection(broker: SqlBroker, database: Database) -> 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.until_broken)
                 await trio.testing.wait_all_tasks_blocked()
-                publishing: Any = broker.connection.publishing
-                publishing._end(ConnectionBroken("a disk hiccup"))
-                publishing._change()
+                broker.database.connections.publishing._stop(ConnectionBroken("a disk hiccup"))
                 assert received.token == (1, database.row()["locked_until"], 2)
 
 
@@ -286,4 +283,4 @@ async def test_superseded_rows_are_forgotten(virtual_clock: VirtualClock, tmp_pa
             await trio.sleep(0.06)
             link.forget(seen[-1])
         assert [each.delivery.attempt for each in seen] == [1, 2, 3, 4]
-        assert len(link._rows) < 4
+        assert len(link._rows.held) + len(link._rows.abandoned) < 4

@@ -2,13 +2,20 @@
 
 # ruff: noqa: S608 -- the statements are compared, not executed
 
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
-from links.sql.sqlite.times import ENCODERS, LAST, later
 
-from links.sql import Table
-from links.sql.sqlite.statements import SqliteStatements, insert, quote, quote_table
+from links.sql import Lease, Table
+from links.sql.engine.runner import run_blocking
+from links.sql.engine.statements import QueueSpec
+from links.sql.sqlite.catalog import SqliteCatalog
+from links.sql.sqlite.session import SqliteSession
+from links.sql.sqlite.statements import LAST, TIMES, LeaseStatements, from_now, quote
 
 pytestmark = pytest.mark.sqlite
 
@@ -23,95 +30,111 @@ FULL: dict[str, Any] = {
     "locked_until": "lease",
     "headers": "heads",
 }
-COLUMNS = ("id", *FULL.values())
+EVERY_ROLE: Table[bytes] = Table("jobs", id="id", **FULL)
+MINIMAL: Table[bytes] = Table("jobs", id="id", payload="body", locked_until="lease")
+Build = Callable[..., LeaseStatements]
 
 
-def minimal(name: str = "jobs", group: str | None = None, attempt: str | None = None) -> Table[bytes]:
-    return Table(name, id="id", payload="body", locked_until="lease", group=group, attempt=attempt)
+@pytest.fixture
+def build(tmp_path: Path) -> Build:
+    """Return a function that creates a table, by default from its `ddl`, and builds its statements."""
+
+    def statements(table: Table[Any], script: str | None = None) -> LeaseStatements:
+        with closing(sqlite3.connect(tmp_path / "q.db")) as connection:
+            connection.executescript(script or table.ddl("sqlite"))
+        with closing(SqliteSession(tmp_path / "q.db", "test", durable=False)) as session:
+            run_blocking(session.open())
+            schema = run_blocking(SqliteCatalog().describe(session, table.name))
+        assert schema is not None
+        return LeaseStatements(QueueSpec(table, None, Lease(30.0), "test", None, {}), schema)
+
+    return statements
 
 
 # --- generated SQL
 
+UPDATE = "UPDATE OR ABORT `jobs` AS j SET"
+UNLEASED = "(`lease` IS NULL OR `lease` <= %(now_REAL)s)"
+SAME_LEASE = "WHERE `id` = %(id)s AND `lease` = %(token)s"
+STILL_HELD = f"{SAME_LEASE} AND `tries` IS %(attempt)s"
 
-def test_the_claim_filters_and_orders_by_every_configured_role() -> None:
-    statements = SqliteStatements(Table("jobs", id="id", **FULL), COLUMNS, {"lease", "done"})
+
+def test_the_claim_filters_and_orders_by_every_configured_role(build: Build) -> None:
+    statements = build(EVERY_ROLE)
     assert statements.claim == (
-        "SELECT `id`, COALESCE(`tries`, 1) + 1, `body`, `heads`, `lane` FROM `jobs` "
-        "WHERE `grp` = :group AND `due` <= :due AND `done` IS NULL "
-        "AND (`lease` IS NULL OR `lease` <= :now) ORDER BY `prio`, `due`, `id` LIMIT :room"
+        "SELECT j.`id`, COALESCE(j.`tries`, 1) + 1, j.`body`, j.`heads`, j.`lane` FROM `jobs` AS j "
+        f"WHERE `grp` = %(group)s AND `done` IS NULL AND `due` <= %(now_REAL)s AND {UNLEASED} "
+        "ORDER BY j.`prio`, j.`due`, j.`id` LIMIT %(limit)s"
     )
-    assert statements.take == "UPDATE OR ABORT `jobs` SET `lease` = :expiry, `tries` = :attempt WHERE `id` = :id"
+    assert statements.take == f"{UPDATE} `lease` = %(until)s, `tries` = COALESCE(j.`tries`, 1) + 1 WHERE `id` = %(ids)s"
 
 
-def test_nullable_columns_are_left_out_of_order_by() -> None:
+def test_nullable_columns_are_left_out_of_order_by(build: Build) -> None:
     """A row whose retry_after is NULL is due."""
-    text = SqliteStatements(Table("jobs", id="id", **FULL), COLUMNS, {"lease", "done", "due", "prio", "id"}).claim
-    assert "(`due` IS NULL OR `due` <= :due)" in text
-    assert "AND `id` IS NOT NULL ORDER BY `id` LIMIT" in text
+    text = build(EVERY_ROLE, f"CREATE TABLE jobs (id UNIQUE, {' REAL, '.join(FULL.values())})").claim
+    assert "`id` IS NOT NULL AND (`due` IS NULL OR `due` <= %(now_REAL)s)" in text
+    assert "ORDER BY j.`id` LIMIT" in text
 
 
-def test_the_claim_omits_conditions_for_absent_roles() -> None:
-    statements = SqliteStatements(minimal(), ("id", "body", "lease"), {"lease"})
+def test_the_claim_omits_conditions_for_absent_roles(build: Build) -> None:
+    statements = build(MINIMAL)
     assert statements.claim == (
-        "SELECT `id`, NULL, `body`, NULL, NULL FROM `jobs` "
-        "WHERE (`lease` IS NULL OR `lease` <= :now) ORDER BY `id` LIMIT :room"
+        f"SELECT j.`id`, j.`body` FROM `jobs` AS j WHERE 1 = 1 AND {UNLEASED} ORDER BY j.`id` LIMIT %(limit)s"
     )
-    assert statements.take == "UPDATE OR ABORT `jobs` SET `lease` = :expiry WHERE `id` = :id"
+    assert statements.take == f"{UPDATE} `lease` = %(until)s WHERE `id` = %(ids)s"
 
 
-def test_row_mode_selects_every_column() -> None:
+def test_row_mode_selects_every_column(build: Build) -> None:
     table = Table("jobs", id="id", locked_until="lease", attempt="tries")
-    text = SqliteStatements(table, ("id", "a", "lease", "tries"), {"lease"}).claim
-    assert text.startswith("SELECT `id`, COALESCE(`tries`, 1) + 1, NULL, NULL, NULL, `id`, `a`, `lease`, `tries` FROM")
-
-
-UPDATE = "UPDATE OR ABORT `jobs` SET"
-STILL_HELD = "WHERE `id` = :id AND `lease` = :token AND `tries` = :attempt"
+    text = build(table, "CREATE TABLE jobs (id, a, lease REAL, tries)").claim
+    assert text.startswith("SELECT j.`id`, COALESCE(j.`tries`, 1) + 1, j.`id`, j.`a`, j.`lease`, j.`tries` FROM")
 
 
 @pytest.mark.parametrize(
-    ("event", "text"),
+    ("name", "text"),
     [
-        ("finish", f"{UPDATE} `lease` = NULL, `done` = :finished {STILL_HELD}"),
-        ("release", f"{UPDATE} `lease` = NULL {STILL_HELD}"),
-        ("give_back", f"{UPDATE} `lease` = NULL, `tries` = `tries` - 1 {STILL_HELD}"),
-        ("delay", f"{UPDATE} `lease` = NULL, `due` = :due {STILL_HELD}"),
-        ("regroup", f"{UPDATE} `lease` = NULL, `grp` = :to {STILL_HELD}"),
-        ("extend", f"{UPDATE} `lease` = :expiry {STILL_HELD}"),
-        ("delete", f"DELETE FROM `jobs` {STILL_HELD}"),
-        ("holds", f"SELECT 1 FROM `jobs` {STILL_HELD}"),
+        ("finish", f"{UPDATE} `lease` = NULL, `done` = %(now_REAL)s"),
+        ("put_back", f"{UPDATE} `lease` = NULL"),
+        ("refund", f"{UPDATE} `lease` = NULL, `tries` = j.`tries` - 1"),
+        ("delay", f"{UPDATE} `lease` = NULL, `due` = %(delay)s"),
+        ("regroup", f"{UPDATE} `lease` = NULL, `grp` = %(to)s"),
+        ("extend", f"{UPDATE} `lease` = %(until)s"),
+        ("delete", "DELETE FROM `jobs`"),
     ],
 )
-def test_every_settlement_checks_id_lease_expiry_and_attempt(event: str, text: str) -> None:
-    assert getattr(SqliteStatements(Table("jobs", id="id", **FULL), COLUMNS, {"lease"}), event) == text
+def test_every_settlement_checks_id_lease_expiry_and_attempt(build: Build, name: str, text: str) -> None:
+    assert getattr(build(EVERY_ROLE), name) == f"{text} {STILL_HELD}"
 
 
-def test_without_processed_at_finish_deletes() -> None:
+def test_without_processed_at_finish_deletes(build: Build) -> None:
     """The table has no attempt column either, so only the id and the lease expiry are checked."""
-    statements = SqliteStatements(minimal(), ("id", "body", "lease"), {"lease"})
-    assert statements.finish == "DELETE FROM `jobs` WHERE `id` = :id AND `lease` = :token"
-    assert statements.give_back == f"{UPDATE} `lease` = NULL WHERE `id` = :id AND `lease` = :token"
+    statements = build(MINIMAL)
+    assert statements.finish == f"DELETE FROM `jobs` {SAME_LEASE}"
+    assert statements.refund == f"{UPDATE} `lease` = NULL {SAME_LEASE}"
     assert (statements.delay, statements.regroup) == ("", "")
 
 
-def test_the_dead_letter_copy_names_its_columns_and_clears_the_lease() -> None:
-    statements = SqliteStatements(minimal("main.jobs"), ("id", "body", "LEASE"), {"lease"})
-    assert statements.copy("dead", ("id", "body", "LEASE")) == (
+def test_the_dead_letter_copy_names_its_columns_and_clears_the_lease(build: Build) -> None:
+    jobs, dead = (
+        build(Table(name, id="id", payload="body", locked_until="lease"), f"CREATE TABLE {name} (id, body, LEASE REAL)")
+        for name in ("main.jobs", "dead")
+    )
+    assert jobs.copy(dead.schema) == (
         "INSERT OR ABORT INTO `dead` (`id`, `body`, `LEASE`) SELECT `id`, `body`, NULL FROM `main`.`jobs` "
-        "WHERE `id` = :id AND `lease` = :token"
+        "WHERE `id` = %(ids)s"
     )
 
 
-def test_insert_binds_values_and_once_ignores_an_existing_id() -> None:
-    assert insert("jobs", ["a", "b"]) == "INSERT OR ABORT INTO `jobs` (`a`, `b`) VALUES (:v0, :v1)"
-    assert insert("jobs", ["a"], once="id").endswith("VALUES (:v0) ON CONFLICT (`id`) DO NOTHING")
-    assert insert("jobs", []) == "INSERT OR ABORT INTO `jobs` DEFAULT VALUES"
+def test_an_insert_names_its_columns_or_uses_the_defaults(build: Build) -> None:
+    schema = build(MINIMAL).schema
+    assert schema.insert(["id", "body"], "VALUES (1, 2)") == "INSERT OR ABORT INTO `jobs` (`id`, `body`) VALUES (1, 2)"
+    assert schema.insert([], "VALUES ()") == "INSERT OR ABORT INTO `jobs` DEFAULT VALUES"
 
 
-def test_identifiers_are_quoted_with_backticks() -> None:
+def test_identifiers_are_quoted_with_backticks(build: Build) -> None:
     """SQLite can mistake a double-quoted name for a string, but never a name in backticks."""
     assert quote("a`b") == "`a``b`"
-    assert quote_table("my`schema.select") == "`my``schema`.`select`"
+    assert build(Table("main.a`b%", id="id", locked_until="lease")).schema.sql == "`main`.`a``b%%`"
 
 
 # --- times
@@ -120,23 +143,24 @@ def test_identifiers_are_quoted_with_backticks() -> None:
 def test_times_are_encoded_by_declared_type() -> None:
     """REAL is Unix seconds, INTEGER is Unix microseconds, and TEXT is ISO 8601 in UTC with six decimals."""
     moment = 1_796_000_000_000_001
-    assert ENCODERS["REAL"](moment) == 1796000000.000001
-    assert ENCODERS["INTEGER"](moment) == moment
-    assert ENCODERS["TEXT"](moment) == "2026-11-30T00:53:20.000001Z"
-    assert ENCODERS["TEXT"](1_796_000_000_000_000) == "2026-11-30T00:53:20.000000Z"
+    assert TIMES["REAL"].encode(moment) == 1796000000.000001
+    assert TIMES["INTEGER"].encode(moment) == moment
+    assert TIMES["TEXT"].encode(moment) == "2026-11-30T00:53:20.000001Z"
+    assert TIMES["TEXT"].encode(1_796_000_000_000_000) == "2026-11-30T00:53:20.000000Z"
 
 
-@pytest.mark.parametrize("times", ENCODERS)
+@pytest.mark.parametrize("times", TIMES)
 def test_encoded_times_keep_microsecond_order(times: str) -> None:
     """The tokens of successive claims must differ."""
     moment = 1_796_000_000_123_456
-    encode: Any = ENCODERS[times]
+    encode: Any = TIMES[times].encode
     assert encode(moment) < encode(moment + 1) < encode(moment + 2)
 
 
-def test_a_delay_is_never_early_and_never_overflows() -> None:
+def test_a_delay_is_never_early_and_never_overflows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Delays are rounded up to a microsecond and clamped to the end of the year 9999."""
-    assert later(10, 0.0000001) == 11
-    assert later(10, 0) == 10
-    assert later(10, 1e300) == LAST
-    assert ENCODERS["TEXT"](LAST) == "9999-12-31T23:59:59.999999Z"
+    monkeypatch.setattr("links.sql.sqlite.statements.now", lambda: 10)
+    assert from_now(0.0000001) == 11
+    assert from_now(0) == 10
+    assert from_now(1e300) == LAST
+    assert TIMES["TEXT"].encode(LAST) == "9999-12-31T23:59:59.999999Z"

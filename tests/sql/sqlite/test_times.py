@@ -5,21 +5,17 @@
 from __future__ import annotations
 
 import re
-import sqlite3
-from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
-from links.sql.sqlite.defaults import evaluate
-from links.sql.sqlite.inspect import odd_times
-from links.sql.sqlite.schema import read_schema
-from links.sql.sqlite.times import DEFAULTS, ENCODERS, is_default
 
 from links.errors import LinkRefused
 from links.sql import Table
-from links.sql.sqlite import looked, times
+from links.sql.engine.timing import TIMING
+from links.sql.sqlite import statements
+from links.sql.sqlite.catalog import evaluate_default
+from links.sql.sqlite.statements import DEFAULTS
 from tests.support.sqlite_fixtures import TIMES, Database, attached, bodies, open_link, stored, until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
@@ -119,12 +115,15 @@ async def test_a_default_in_the_right_format_is_accepted(
 
 @pytest.mark.parametrize("kind", TIMES)
 def test_the_recommended_default_matches_the_encoded_current_time(kind: str) -> None:
-    before = times.now()
-    value = evaluate(kind, DEFAULTS[kind])
-    earliest, latest = ENCODERS[kind](before - 2_000), ENCODERS[kind](times.now() + 2_000)
+    before = statements.now()
+    value = evaluate_default(kind, DEFAULTS[kind])
+    earliest, latest = (
+        statements.TIMES[kind].encode(before - 2_000),
+        statements.TIMES[kind].encode(statements.now() + 2_000),
+    )
     assert earliest <= value <= latest
     assert type(value) is type(earliest)
-    assert is_default(kind, value, before)
+    assert statements.TIMES[kind].is_plausible(value)
 
 
 @pytest.mark.parametrize(
@@ -132,15 +131,15 @@ def test_the_recommended_default_matches_the_encoded_current_time(kind: str) -> 
     [
         (
             {"lock": "DATETIME"},
-            "column 'lock' (locked_until) is declared DATETIME, but must be REAL (Unix seconds), INTEGER",
+            "column 'lock' (locked_until) is DATETIME, but must be REAL (Unix seconds), INTEGER",
         ),
-        ({"lock": "TIMESTAMP"}, "is declared TIMESTAMP"),
-        ({"done": "DATETIME DEFAULT NULL"}, "column 'done' (processed_at) is declared DATETIME"),
+        ({"lock": "TIMESTAMP"}, "is TIMESTAMP"),
+        ({"done": "DATETIME DEFAULT NULL"}, "column 'done' (processed_at) is DATETIME"),
         ({"done": "REAL DEFAULT 0"}, "so every new row would count as finished; remove the default"),
         ({"done": "REAL NOT NULL DEFAULT 0"}, "NOT NULL, but must be NULL for an unfinished row"),
         ({"lock": "REAL DEFAULT CURRENT_TIMESTAMP"}, "column 'lock' (locked_until) is REAL"),
         ({"due": "DATETIME DEFAULT CURRENT_TIMESTAMP"}, f"declare it REAL NOT NULL DEFAULT {DEFAULTS['REAL']}"),
-        ({"due": "TIMESTAMP NOT NULL"}, "column 'due' (retry_after) is declared TIMESTAMP"),
+        ({"due": "TIMESTAMP NOT NULL"}, "column 'due' (retry_after) is TIMESTAMP"),
     ],
 )
 async def test_an_unsuitable_time_column_is_refused(others: dict[str, str], reason: str, tmp_path: Path) -> None:
@@ -197,14 +196,14 @@ async def test_a_wrong_value_inserted_later_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The check runs on an empty claim, at most once a minute."""
-    monkeypatch.setattr(looked, "_MINUTE", 1)
+    monkeypatch.setattr(TIMING, "data_check", 0)
     database = make_database(tmp_path)
     async with open_link(database.broker(0.01).queue(JOBS)) as link, trio.open_nursery() as nursery:
         nursery.start_soon(link.receive, 1)
         database.run("INSERT INTO jobs (body, due) VALUES ('never', datetime('now')), ('never', datetime('now'))")
         await until(lambda: caplog.records)
-        seen = times.now()
-        await until(lambda: times.now() > seen + 100_000)
+        seen = statements.now()
+        await until(lambda: statements.now() > seen + 100_000)
         nursery.cancel_scope.cancel()
     (record,) = caplog.records
     assert re.search(
@@ -217,7 +216,7 @@ async def test_valid_times_and_finished_rows_cause_no_warning(
     kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     database = make_database(tmp_path, f"{kind} NOT NULL DEFAULT {DEFAULTS[kind]}", lock=kind, done=kind)
-    for due in (ENCODERS[kind](times.LAST), stored(0, kind), stored(1e9, kind)):
+    for due in (statements.TIMES[kind].encode(statements.LAST), stored(0, kind), stored(1e9, kind)):
         database.run("INSERT INTO jobs (body, due, lock) VALUES ('x', ?, ?)", due, due)
     database.run("INSERT INTO jobs (body, due, done) VALUES ('x', 'long ago', ?)", stored(1e9, kind))
     async with open_link(database.broker().queue(JOBS)):
@@ -225,23 +224,23 @@ async def test_valid_times_and_finished_rows_cause_no_warning(
     assert caplog.records == []
 
 
-def test_the_format_check_reads_only_the_newest_rows(tmp_path: Path) -> None:
+async def test_the_format_check_reads_only_the_newest_rows(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """This bounds its cost. A WITHOUT ROWID table is read from the beginning instead."""
     database = Database(tmp_path / "q.db")
     columns = "(id INTEGER PRIMARY KEY, body, due REAL, tries INTEGER, lock REAL, done REAL)"
     database.run(f"CREATE TABLE jobs {columns} WITHOUT ROWID")
     database.run("INSERT INTO jobs (id, due) VALUES (1, 'odd')")
-    assert malformed_columns(database) == {"due"}
+    assert await malformed_columns(database, caplog) == {"due"}
     database.run("DROP TABLE jobs")
     database.run(f"CREATE TABLE jobs {columns}")
     database.run(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) "
         "INSERT INTO jobs (id, due) SELECT i, CASE i WHEN 1 THEN 'odd' ELSE 0 END FROM n"
     )
-    assert malformed_columns(database) == set()
+    assert await malformed_columns(database, caplog) == set()
 
 
-def malformed_columns(database: Database) -> set[str]:
-    with closing(sqlite3.connect(database.path)) as connection:
-        schema: Any = read_schema(connection, "jobs")
-        return set(odd_times(connection, JOBS, schema))
+async def malformed_columns(database: Database, caplog: pytest.LogCaptureFixture) -> set[str]:
+    caplog.clear()
+    async with open_link(database.broker().queue(JOBS)):
+        return set(re.findall(r"column '(\w+)'.*but a row has", caplog.text))

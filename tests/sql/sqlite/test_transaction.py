@@ -5,17 +5,18 @@ from __future__ import annotations
 import random
 import sqlite3
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
-from links.sql.sqlite.connection import SqliteConnection
 
 from actors import Subscription, open_runtime
-from links.errors import OperationFailed, PublishNotAccepted, TransactionUsageError
+from links.errors import LeaseLost, OperationFailed, PublishNotAccepted, TransactionUsageError
 from links.sql import Lease, transaction
 from links.sql.engine.timing import TIMING
+from links.sql.sqlite.session import SqliteSession
 from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
@@ -97,6 +98,21 @@ async def test_a_transaction_rolled_back_by_an_error_is_not_acked(database: Data
 
     ledger = await run_until_outcome(database, handler)
     assert (ledger.acked, ledger.superseded) == (0, 1)
+    assert (notes(database), len(database.rows())) == ([], 1)
+
+
+async def test_a_commit_blocked_by_a_reader_of_an_attached_database_is_rolled_back(database: Database) -> None:
+    other = database.path.with_name("other.db")
+    with closing(sqlite3.connect(other, isolation_level=None)) as reader:
+        reader.executescript("CREATE TABLE log (body); BEGIN; SELECT * FROM log")
+        async with open_link(database.queue()) as link:
+            (received,) = await link.receive(1)
+            async with transaction(received.delivery) as connection:
+                await connection.execute("ATTACH ? AS other", [str(other)])
+                await connection.execute("INSERT INTO other.log VALUES (1)")
+                await connection.execute(NOTE, [b"a"])
+            (verdict,) = await link.settle(finish([received]))
+    assert isinstance(verdict, LeaseLost)
     assert (notes(database), len(database.rows())) == ([], 1)
 
 
@@ -228,11 +244,11 @@ async def test_publishing_during_the_handlers_transaction_is_refused(
 
     async with open_runtime(Subscription(source, handler)) as runtime:
         await locked.wait()
-        await publisher.publish(b"beside")
+        await publisher.publish(b"concurrent")
         await until(lambda: runtime.ledger("jobs").acked, 15)
-        await publisher.publish(b"behind")
+        await publisher.publish(b"after")
     assert len(refused) == 2
-    assert [row["payload"] for row in database.rows("dead")] == [b"before", b"beside", b"behind"]
+    assert [row["payload"] for row in database.rows("dead")] == [b"before", b"concurrent", b"after"]
 
 
 async def test_a_lock_timeout_fails_the_transaction_but_keeps_the_claim(
@@ -268,12 +284,12 @@ async def test_forgetting_a_delivery_during_begin_leaves_the_file_unlocked(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries = 0
-    original = SqliteConnection.open
+    original = SqliteSession.open
 
-    def opening(connection: SqliteConnection) -> None:
+    async def opening(connection: SqliteSession) -> None:
         nonlocal tries
         tries += 1
-        original(connection)
+        await original(connection)
 
     async def refused(delivery: Delivery[Any]) -> None:
         with pytest.raises((TransactionUsageError, OperationFailed)):
@@ -282,7 +298,7 @@ async def test_forgetting_a_delivery_during_begin_leaves_the_file_unlocked(
 
     async with open_link(database.queue()) as link:
         (received,) = await link.receive(1)
-        monkeypatch.setattr(SqliteConnection, "open", opening)
+        monkeypatch.setattr(SqliteSession, "open", opening)
         link.stop()
         with trio.fail_after(15):
             async with trio.open_nursery() as nursery:
@@ -295,20 +311,20 @@ async def test_forgetting_a_delivery_during_begin_leaves_the_file_unlocked(
 
 
 async def test_no_connection_outlives_its_delivery(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    opened: list[SqliteConnection] = []
-    original = SqliteConnection._beside
+    opened: list[SqliteSession] = []
+    original = SqliteSession.enter_handler
 
-    def record_connection(connection: SqliteConnection) -> SqliteConnection:
-        opened.append(original(connection))
-        return opened[-1]
+    async def record_connection(connection: SqliteSession) -> None:
+        await original(connection)
+        opened.append(connection)
 
-    monkeypatch.setattr(SqliteConnection, "_beside", record_connection)
+    monkeypatch.setattr(SqliteSession, "enter_handler", record_connection)
     calls = 0
 
     async def handler(delivery: Delivery[bytes]) -> Outcome:
         nonlocal calls
-        calls += 1
         await write(delivery)
+        calls += 1
         if calls == 3:
             await trio.sleep_forever()
         return Retry() if calls == 1 else Ack()
@@ -317,7 +333,7 @@ async def test_no_connection_outlives_its_delivery(database: Database, monkeypat
     async with open_runtime(Subscription(database.queue(), handler), grace=0.1):
         await until(lambda: calls == 3, 15)
     assert len(opened) == 3
-    await until(lambda: all(each._connection is None for each in opened))
+    await until(lambda: all(each.closed for each in opened))
     assert len(database.rows()) == 1
 
 

@@ -1,15 +1,18 @@
 """Rows whose claim is rejected by a constraint, index or trigger are skipped and reported."""
 
 import sqlite3
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 import trio
-from links.sql.jobs import Claim, Passing
-from links.sql.passed_over import PassedOver
-from links.sql.sqlite.lease import SqliteLease
 
 from links.abc import Received
+from links.sql import Lease, Table
+from links.sql.engine.polling import PollSchedule, SkippedRows
+from links.sql.engine.statements import QueueSpec
+from links.sql.engine.tables import ClaimFilter
+from links.sql.sqlite.session import SqliteSession
 from settlement import Delivery
 from tests.support.sqlite_fixtures import Database, Gate, bodies, finish, open_link
 from tests.support.virtual_clock import VirtualClock
@@ -91,15 +94,15 @@ async def test_a_full_disk_fails_the_claim_without_skipping_rows(
     database.add(b"a")
     reports = DegradedReports()
 
-    def full(*_: object) -> None:
+    def full(session: SqliteSession, *_: object) -> None:
         error = sqlite3.OperationalError("database or disk is full")
         error.sqlite_errorcode = sqlite3.SQLITE_FULL
-        raise error
+        raise session._translate(error)
 
     async with open_link(database.broker().queue(database.table())) as link:
         link.degraded = reports
         with monkeypatch.context() as patch:
-            patch.setattr(SqliteLease, "_expiry", full)
+            patch.setattr(SqliteSession, "write_many", full)
             with pytest.raises(Exception, match="disk is full"):
                 await link.receive(1)
         with trio.fail_after(20):
@@ -110,53 +113,63 @@ async def test_a_full_disk_fails_the_claim_without_skipping_rows(
 # --- retry delays
 
 
-def claim(failed: dict[int, BaseException], *, complete: bool = True) -> Claim:
-    prepared: SqliteLease = None  # type: ignore[assignment]
-    passing = Passing({}, frozenset())
-    passing.failed.update(failed)
-    passing.complete = complete
-    return Claim(prepared, 5, passing, 1.0)
+class Retries(PollSchedule):
+    """Records the polls that `SkippedRows` schedules."""
 
+    def __init__(self) -> None:
+        super().__init__(3600.0)
+        spec = QueueSpec(Table("jobs", id="id", locked_until="lease"), None, Lease(30.0), "test", None, {})
+        self.skipped = SkippedRows(spec, self, DegradedReports())
+        self._polls: list[float] = []
 
-def learn(skipped: PassedOver, claim: Claim) -> list[float]:
-    return skipped.learn(claim.passing, claim.rows, claim.error)
+    def wake_at(self, when: float) -> None:
+        self._polls.append(when)
+
+    def after(self, failed: Iterable[int], *, complete: bool = True) -> list[float]:
+        """Return the times of the polls that follow a claim in which these rows failed."""
+        skip, self._polls = ClaimFilter((), ()), []
+        skip.failed, skip.complete = dict.fromkeys(failed, ValueError("no")), complete
+        self.skipped.update(skip, ())
+        return self._polls
 
 
 async def test_the_retry_delay_doubles_up_to_a_minute(autojump_clock: trio.abc.Clock) -> None:
     """The delay is reset once the row is gone."""
-    skipped = PassedOver("test", "jobs", DegradedReports())
+    retries = Retries()
     delays = []
     for _ in range(8):
-        (again,) = learn(skipped, claim({1: ValueError("no")}))
-        assert skipped.now() == {1}
+        (again,) = retries.after([1])
+        assert retries.skipped.current() == {1}
         delays.append(again - trio.current_time())
         await trio.sleep_until(again)
-        assert skipped.now() == frozenset()
+        assert retries.skipped.current() == frozenset()
     assert delays == [1, 2, 4, 8, 16, 32, 60, 60]
-    learn(skipped, claim({}))
-    (again,) = learn(skipped, claim({1: ValueError("no")}))
+    retries.after([])
+    (again,) = retries.after([1])
     assert again - trio.current_time() == 1
 
 
-async def test_a_full_skip_list_defers_to_the_next_poll(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_full_skip_list_defers_to_the_next_poll(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An incomplete claim is repeated immediately, but only while it adds rows to the list."""
-    skipped = PassedOver("test", "jobs", DegradedReports(), most=700)
+    monkeypatch.setattr("links.sql.engine.polling._MAX_TRACKED", 700)
+    retries = Retries()
     now = trio.current_time()
-    first = learn(skipped, claim({row: ValueError("no") for row in range(500)}, complete=False))
+    first = retries.after(range(500), complete=False)
     assert first == [now + 1] * 500 + [now]
-    second = learn(skipped, claim({row: ValueError("no") for row in range(500, 1000)}, complete=False))
+    second = retries.after(range(500, 1000), complete=False)
     assert second == [now + 1] * 200 + [now]
-    assert learn(skipped, claim({row: ValueError("no") for row in range(1000, 1500)}, complete=False)) == []
-    assert len(skipped.now()) == 700
+    assert retries.after(range(1000, 1500), complete=False) == []
+    assert len(retries.skipped.current()) == 700
 
 
 async def test_an_incomplete_claim_continues_when_rows_fail_again(autojump_clock: trio.abc.Clock) -> None:
     """The delay grows each time, so even a claim that outlasts it makes progress."""
-    skipped = PassedOver("test", "jobs", DegradedReports())
-    failing = claim({row: ValueError("no") for row in range(500)}, complete=False)
-    learn(skipped, failing)
+    retries = Retries()
+    retries.after(range(500), complete=False)
     await trio.sleep(3)
-    assert learn(skipped, failing) == [trio.current_time() + 2] * 500 + [trio.current_time()]
+    assert retries.after(range(500), complete=False) == [trio.current_time() + 2] * 500 + [trio.current_time()]
 
 
 def test_received_is_compared_by_identity() -> None:

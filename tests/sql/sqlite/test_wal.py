@@ -12,13 +12,12 @@ from typing import Any
 
 import pytest
 import trio
-from links.sql.sqlite.connection import SqliteConnection
-from links.sql.sqlite.schema import SqliteSession
-from links.sql.sqlite.watch import SqliteWatch
 
 from links.errors import ConnectionBroken, LinkBroken, NotApplied, OperationFailed, PublishNotAccepted
 from links.sql import SqlBroker
-from links.sql.sqlite import watch as files
+from links.sql.sqlite import files
+from links.sql.sqlite.files import FileWatch
+from links.sql.sqlite.session import SqliteSession
 from settlement.sql import MoveToTable
 from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for
 
@@ -135,7 +134,7 @@ async def test_files_are_rechecked_when_their_directory_changes(
     with closing(sqlite3.connect(database.path)) as connection:
         connection.execute("INSERT INTO jobs (payload) VALUES ('x')")
         connection.commit()
-        watch = SqliteWatch(database.path, identity(str(database.path)))
+        watch = FileWatch(database.path, identity(str(database.path)))
 
         def counted(name: str) -> tuple[int, int]:
             checked.append(name)
@@ -143,10 +142,10 @@ async def test_files_are_rechecked_when_their_directory_changes(
 
         monkeypatch.setattr(files, "_identity", counted)
         for _ in range(20):
-            assert watch.look() is None
+            assert watch.check() is None
         assert len(checked) <= 6
         sibling(database.path, "-wal").rename(sibling(database.path, "-old"))
-        assert watch.look() == "a database file is no longer accessible: q.db-wal: No such file or directory"
+        assert watch.check() == "a database file is no longer accessible: q.db-wal: No such file or directory"
 
 
 async def test_a_change_is_detected_even_if_the_directory_mtime_is_unchanged(
@@ -155,16 +154,16 @@ async def test_a_change_is_detected_even_if_the_directory_mtime_is_unchanged(
     """The modification time is trusted for at most a second, and never if the path is a symlink."""
     database = Database(tmp_path / "q.db").create()
     monkeypatch.setattr(files, "_QUIET", 0)
-    monkeypatch.setattr(files, "_OFTEN", 0.0)
+    monkeypatch.setattr(files, "_TRUST", 0.0)
     with closing(sqlite3.connect(database.path)) as connection:
         connection.execute("INSERT INTO jobs (payload) VALUES ('x')")
         connection.commit()
-        watch = SqliteWatch(database.path, files._identity(str(database.path)))
-        assert watch.look() is None
+        watch = FileWatch(database.path, files._identity(str(database.path)))
+        assert watch.check() is None
         before = tmp_path.stat()
         sibling(database.path, "-wal").rename(sibling(database.path, "-old"))
         os.utime(tmp_path, ns=(before.st_atime_ns, before.st_mtime_ns))
-        assert watch.look() is not None
+        assert watch.check() is not None
 
 
 async def test_a_retargeted_symlink_is_detected(tmp_path: Path) -> None:
@@ -230,14 +229,14 @@ async def test_a_long_running_reader_does_not_block_the_queue(tmp_path: Path) ->
 
 def limit_growth(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit new connections to growing the database by 20 pages."""
-    connect = SqliteConnection._connect
+    configure = SqliteSession._configure
 
-    def connecting(self: SqliteConnection) -> None:
-        connect(self)
-        (pages,) = self._open.execute("PRAGMA page_count").fetchone()
-        self._open.execute(f"PRAGMA max_page_count = {pages + 20}")
+    def limited(session: SqliteSession, connection: sqlite3.Connection) -> None:
+        configure(session, connection)
+        (pages,) = connection.execute("PRAGMA page_count").fetchone()
+        connection.execute(f"PRAGMA max_page_count = {pages + 20}")
 
-    monkeypatch.setattr(SqliteConnection, "_connect", connecting)
+    monkeypatch.setattr(SqliteSession, "_configure", limited)
 
 
 async def test_a_full_disk_confirms_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,7 +259,7 @@ async def test_a_full_disk_confirms_nothing(tmp_path: Path, monkeypatch: pytest.
     assert (len(database.rows()), database.rows("dead")) == (published, [])
 
 
-class FailingCommit(SqliteSession):
+class FailingCommit(sqlite3.Connection):
     """A connection whose COMMIT may fail."""
 
     fails = 0
@@ -324,13 +323,13 @@ async def test_a_rollback_that_fails_ends_the_connection(tmp_path: Path, monkeyp
         async with broker.connect(), attached(broker.queue(database.table())) as link:
             monkeypatch.setattr(FailingCommit, "fails", 1)
             monkeypatch.setattr(FailingRollback, "rolls_back", False)
-            with pytest.raises(ConnectionBroken, match="full"):
+            with pytest.raises(ConnectionBroken, match="ROLLBACK failed"):
                 await link.receive(1)
             await trio.sleep_forever()
 
     with monkeypatch.context() as patch:
         patch.setattr(sqlite3, "connect", lambda *args, **kw: connect(*args, **{**kw, "factory": FailingRollback}))
-        with pytest.raises(ConnectionBroken, match="full"):
+        with pytest.raises(ConnectionBroken, match="ROLLBACK failed"):
             await claim()
     assert (database.row()["locked_until"], database.row()["attempt"]) == (None, 1)
     monkeypatch.setattr(FailingRollback, "rolls_back", True)
@@ -340,7 +339,7 @@ async def test_a_rollback_that_fails_ends_the_connection(tmp_path: Path, monkeyp
 
 async def test_a_full_disk_on_connect_is_a_transient_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
-    class Full(SqliteSession):
+    class Full(sqlite3.Connection):
         def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
             if sql.startswith("PRAGMA user_version ="):
                 error = sqlite3.OperationalError("database or disk is full")
