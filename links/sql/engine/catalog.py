@@ -32,6 +32,8 @@ class Catalog(ABC, Generic[N, S]):
     """The declaration to recommend for each role."""
     time_types: ClassVar[str]
     """The accepted types of a time column, in words."""
+    requires_move_privileges: ClassVar[bool] = True
+    """Whether lacking a privilege to finish a dead-letter move is a problem, or only a warning."""
     cheap_fingerprint: ClassVar[bool] = False
     """Whether `fingerprint` is cheap enough to be checked before every operation."""
 

@@ -7,7 +7,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Hashable
 from functools import partial
-from typing import Any, ClassVar, Final, Protocol, Self, TypeAlias
+from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import trio
 
@@ -127,8 +127,8 @@ class Dialect(ABC):
         """Normalize the different spellings of a table's name."""
 
     @abstractmethod
-    def is_same_database(self, other: Self) -> bool:
-        """Check whether another URL reaches this database. Blocks; returns False if that cannot be determined."""
+    def is_same_database(self, other: Any) -> bool:
+        """Check whether another instance of this class reaches the same database. Blocks; in doubt, returns False."""
 
 
 class SessionMutex:

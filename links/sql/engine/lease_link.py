@@ -187,7 +187,7 @@ class LeaseLink(Link[R]):
         self._rows = LeasedRows(store.duration)
         self._transactions = LeaseTransactions(pool, store, self._rows)
         # `degraded` is assigned after construction.
-        self._skipped = SkippedRows(context.spec, context.schedule, lambda *problem: self.degraded(*problem))  # noqa: PLW0108
+        self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108
         self._ahead: deque[Received[R]] = deque()
         self._jobs: set[Job[Any]] = set()
         self._unwanted: set[Job[Any]] = set()

@@ -285,10 +285,14 @@ class SharedHolder:
             current.abort()
         keys, self._keys = self._keys, {}
         job, self._job = self._job, None
-        if job is None or job.done.is_set():
+
+        def unlock(_: object = None) -> None:
             self._store.forget(keys.values())
+
+        if job is None or job.done.is_set():
+            unlock()
         else:  # a thread is still working on the rows
-            job.on_done = lambda _: self._store.forget(keys.values())
+            job.on_done = unlock
 
 
 class _SharedClaim(Operation):

@@ -92,6 +92,12 @@ class Slot:
         self._requests.append(request)  # so that later requests wait, and no block can open
         try:
             await self._serve(request)
+        except BaseException:  # a bug: the transaction's state is unknown, so nothing more may run in it
+            self.holder.close()
+            for received in [*self._rows]:
+                self._end(received)
+            self._drop_requests()
+            raise
         finally:
             self._inline = False
             if self._requests or self._monitored or not self._rows:
@@ -295,7 +301,7 @@ class LockLink(Link[R]):
         self._postponed: dict[Any, tuple[float, float]] = {}
         """By id, the rows that could not be settled: until when they are skipped, and for how long."""
         # `degraded` is assigned after construction.
-        self._skipped = SkippedRows(context.spec, context.schedule, lambda *problem: self.degraded(*problem))  # noqa: PLW0108
+        self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the slots, and finally close their connections.
@@ -317,7 +323,10 @@ class LockLink(Link[R]):
     async def _monitor_long_claims(self) -> None:
         while True:
             claims = [(slot, slot.handle) for slot in self._slots if slot.unmonitored]
-            await (trio.sleep(TIMING.watch) if claims else self._monitor.park())
+            if not claims:
+                await self._monitor.park()
+                continue
+            await trio.sleep(TIMING.watch)
             for slot, handle in claims:
                 slot.monitor(handle)
 

@@ -328,7 +328,7 @@ class RowLockClaim(LockClaim):
                 counts = [result.rowcount for result in await session.batch(*writes)]
                 if counts != [len(parameters["ids"]) for _, parameters in writes]:
                     raise NoRowsAffected(SUPPRESSED)
-                writes = []
+                writes.clear()
             if then is None or rest:
                 return Settled(self.verdicts, await self._commit_and_relock(actions, writes, rest))
             claim = [*self._store.begin(), self._store.select(session, self._limit, then)]

@@ -33,12 +33,13 @@ def busy_pause() -> float:
     return jitter(0.0275, 0.8)
 
 
-async def while_busy(attempt: Callable[[], Awaitable[None]]) -> None:
+async def while_busy(attempt: Callable[[], Awaitable[object]]) -> None:
     """Repeat an attempt until the database is not locked, or raise `Busy`. Cancellation: as for the attempt."""
     deadline = trio.current_time() + TIMING.locked_database
     while True:
         with contextlib.suppress(Busy):
-            return await attempt()
+            await attempt()
+            return
         if trio.current_time() >= deadline:
             raise Busy(f"another connection has kept the database locked for {TIMING.locked_database:g} s")
         await trio.sleep(busy_pause())

@@ -183,6 +183,10 @@ class TableSchema(Generic[C]):
         """Return whether anything may give this column a value when an insert omits it."""
         return self[name].filled or self[name].computed or self.triggers
 
+    def exists(self, column: str) -> str:
+        """Return a query for the rows in which a column equals the parameter `id`."""
+        return f"SELECT 1 FROM {self.sql} WHERE {self[column].equals('id')}"  # noqa: S608 -- built from quoted names
+
     def update(self, assignments: str, condition: str) -> str:
         """Return an UPDATE."""
         return f"UPDATE {self.sql} AS j SET {assignments} WHERE {condition}"  # noqa: S608 -- built from quoted names

@@ -52,8 +52,7 @@ async def retrying(
 
 async def row_exists(session: Session, schema: TableSchema[Column], column: str, value: Any) -> bool:
     """Return whether a row has this value in its id column."""
-    query = f"SELECT 1 FROM {schema.sql} WHERE {schema[column].equals('id')}"
-    return bool((await session.execute(query, {"id": value})).rows)
+    return bool((await session.execute(schema.exists(column), {"id": value})).rows)
 
 
 class ClaimFilter:
@@ -195,10 +194,11 @@ class PreparedQueue(Generic[Q]):
             await self._move(session, row_id, dead, new_id=False)
             return
         except StatementFailed as error:
-            if Failure.DUPLICATE not in error.failure or not session.in_transaction or not dead[column].filled:
+            if Failure.DUPLICATE not in error.failure or not session.in_transaction:
                 raise
             duplicate = error
-        if not await row_exists(session, dead, column, row_id):
+        dead = await self.catalog.describe(session, to) or dead  # it may have been altered to generate ids
+        if not dead[column].filled or not await row_exists(session, dead, column, row_id):
             raise duplicate
         result = await self._move(session, row_id, dead, new_id=True)
         self.warn(

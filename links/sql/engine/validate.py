@@ -22,6 +22,7 @@ from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
 
 CREATE_TABLE: Final = "create it first, for example with the SQL from ddl()"
+_MOVE: Final = "the statement that moves dead letters"
 _TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "sent_at")
 _IN_PLACE: Final = (
     "keep dead letters in this table: add a text column with the default 'live', and use Table(…, group=that column), "
@@ -229,7 +230,15 @@ class Validator:
                 "remove the NOT NULL constraint"
             )
         self._refuse(problems)
-        await self._dry_run("the statement that moves dead letters", statements.copy(dead), {"ids": []})
+        await self._dry_run(_MOVE, statements.copy(dead), {"ids": []})
+        unusable: list[str] = []
+        try:
+            await self._dry_run(_MOVE, statements.delete_by_ids, {"ids": []})
+            await self._dry_run(_MOVE, dead.exists(statements.table.id), {"id": None})
+        except LinkRefused as error:
+            if self._catalog.requires_move_privileges:
+                raise
+            unusable.append(f"{error}; until then, dead letters stay in the queue")
         warnings = [self._catalog.durability_problem(dead)] + [
             f"column {column.name!r} has a different type than in {source.name!r} ({dead[column.name].type}, "
             f"{column.type}), so a dead letter may be altered or rejected when it is moved; use the same type in both "
@@ -237,7 +246,7 @@ class Validator:
             for column in source.writable
             if column is not lease and dead[column.name].storage != column.storage
         ]
-        return dead, [f"{self._subject}: {line}" for line in warnings if line]
+        return dead, unusable + [f"{self._subject}: {line}" for line in warnings if line]
 
     async def connections(self, dedicated: int, shared: int) -> None:
         """Check that the server allows a connection for each concurrent claim, besides the broker's own."""
