@@ -20,6 +20,7 @@ from links.sql.engine.session import (
     SessionError,
     Statement,
     StatementFailed,
+    caused_by,
 )
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
 from links.sql.postgres.session import PostgresSession, array, temporary_session
@@ -219,6 +220,8 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
             return await custom_lock(session, self.queue, "lock", key)
         except OperationFailed as error:
             failure = error
+        except StatementFailed as error:  # it cannot be retried in this session
+            failure = caused_by(OperationFailed(f"the custom 'lock' statement failed: {error}"), error)
         await self.unlock(session, [keys.pop(row_id) for row_id in [*keys]])
         session.close()  # the statement may have taken the lock before it failed
         raise failure

@@ -55,6 +55,7 @@ _APPLY_SETTINGS: Final = "SELECT " + ", ".join(
     f"set_config('{name}', '{value}', false)" for name, value in _SETTINGS.items()
 )
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
+_PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
@@ -302,8 +303,13 @@ class PostgresSession(Session):
         """Prepare a claim for `batch`. Planning it reads the dead tuples at the ends of an index, which can be slow."""
         if sql in self._prepared or self.pooled:
             return
+        if self._prepared_count and not self._prepared:  # the server may still have those that were forgotten
+            (stale,) = await self.batch(_PREPARED_CLAIMS)
+            for (name,) in stale.rows:
+                await self.batch(f"DEALLOCATE {name}")
         self._prepared_count += 1
-        name, names = f"claim_{self._prepared_count}", [*dict.fromkeys(filter(None, _PLACEHOLDER.findall(sql)))]
+        name = f"claim_{self._prepared_count}"
+        names = [*dict.fromkeys(found[1] for found in _PLACEHOLDER.finditer(sql) if found[1])]
         await self.batch(f"PREPARE {name} AS " + sql % {each: f"${number}" for number, each in enumerate(names, 1)})
         self._prepared[sql] = f"EXECUTE {name}({', '.join(f'%({each})s' for each in names)})"
 
@@ -336,6 +342,14 @@ class PostgresSession(Session):
                 yield
         except psycopg.Error as error:
             raise self._translate(error) from error
+
+    async def commit(
+        self, before: Sequence[Statement] = (), after: Sequence[Statement] = ()
+    ) -> tuple[Sequence[Result], Sequence[Result]]:
+        if self.transaction_failed:  # COMMIT would roll back, without an error
+            self.committed = False
+            raise StatementFailed("an earlier statement in the transaction failed", Failure.TX_ABORTED)
+        return await super().commit(before, after)
 
     def _restore_settings(self) -> Sequence[str]:
         # In a transaction of their own, or they would become part of a claim that follows and may be rolled back.
