@@ -20,11 +20,11 @@ WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import own_table
-from links.sql.postgres.pin import PostgresPin
-settle = PostgresPin.settle
-async def roll_back(self, statement, rest, *, keep, then):
-    return await settle(self, statement, rest, keep=False, then=then)
-PostgresPin.settle = roll_back
+from links.sql.engine.lock_holder import DedicatedHolder
+settle = DedicatedHolder.settle
+async def roll_back(self, actions, rest, *, keep, then):
+    return await settle(self, actions, rest, keep=False, then=then)
+DedicatedHolder.settle = roll_back
 sys.exit(own_table.main(sys.argv[1:]))
 """
 

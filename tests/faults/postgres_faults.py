@@ -7,17 +7,19 @@ postgres_world.py. The audit identifies the broker under test by its application
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import psycopg
 import pytest
 from psycopg.pq import PipelineStatus
 from psycopg.waiting import Ready, Wait
 
-from links.sql.postgres import strings
+from links.sql.engine.locks import LockClaim
+from links.sql.postgres.claims import PostgresLeases
+from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.trio_connection import TrioConnection
 
 __all__ = ["AUDIT", "CLIENT_NAME", "COMMITS", "FAULTS", "LOCK_FAULTS", "NO_AUDIT", "Faults", "faulty_connections"]
@@ -123,6 +125,8 @@ class Faults:
         self.happened: list[str] = []
         self.broken: set[int] = set()
         """Backends whose connection broke. The client may never have seen their last claim."""
+        self.unsettled_at_claim = 0
+        """How many rows a settlement skipped, although the claim in its round trip counted on their slots."""
 
     def order(self, name: str) -> None:
         """Inject this fault into the next matching statement."""
@@ -146,8 +150,6 @@ def _writes(query: object) -> bool:
     return isinstance(query, bytes) and query.startswith((b"WITH due", _HELD))
 
 
-_ENDS = (b"COMMIT", b"ROLLBACK")
-"""These are executed as separate statements."""
 _COMMIT = re.compile(rb"\bCOMMIT\b")
 
 
@@ -155,7 +157,8 @@ def _commits(query: bytes) -> bool:
     return _COMMIT.search(query) is not None
 
 
-_END = b"SELECT pg_terminate_backend(pg_backend_pid())"
+_END = b"DO $$ BEGIN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(30); END $$"
+"""Never completes, so the session cannot count its result as that of another statement."""
 
 
 def _with_disconnect(query: bytes, faults: Faults) -> bytes:
@@ -177,7 +180,9 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
     """Inject faults into the connections of `links.sql` to the named databases."""
     execute: Any = TrioConnection.execute
     pipeline: Any = TrioConnection.pipeline
-    send: Any = strings._said
+    send: Any = PostgresSession._simple_query
+    init_claim, settle_and_claim = LockClaim.__init__, PostgresLeases.settle_and_claim
+    dedicated: WeakSet[PostgresSession] = WeakSet()
     finishing: WeakKeyDictionary[TrioConnection, bool] = WeakKeyDictionary()
     """Whether each connection's pipeline contains a statement that finishes a row."""
 
@@ -197,8 +202,6 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
 
     async def patched_execute(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
         faults = None if connection.closed else watched.get(connection.info.dbname)
-        if faults is not None and query in _ENDS:  # on a dedicated connection
-            return await strings.results(connection, [query.decode()])
         if faults is None or not _writes(query):
             return await execute(connection, query, *arguments, **options)
         if faults.should_inject("sever"):
@@ -213,13 +216,22 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             raise breaks(connection, faults, "the answer was lost")
         return cursor
 
-    def patched_send(
-        connection: TrioConnection, text: bytes, found: list[Any], on_result: Callable[[bytes], None]
-    ) -> Generator[Wait, Ready, None]:
+    async def patched_settle_and_claim(store: Any, session: PostgresSession, actions: Any, *arguments: Any) -> Any:
+        faults = watched[session.url.parameters["dbname"]]
+        changed, claimed = await settle_and_claim(store, session, actions, *arguments)
+        faults.unsettled_at_claim += len(actions) - len(changed)
+        return changed, claimed
+
+    def patched_init_claim(claim: LockClaim, session: PostgresSession, queue: Any) -> None:
+        dedicated.add(session)
+        init_claim(claim, session, queue)
+
+    def patched_send(session: PostgresSession, text: bytes, found: list[Any]) -> Generator[Wait, Ready, None]:
         """Inject faults into the multi-statement queries of dedicated connections."""
+        connection = session.connection
         faults = None if connection.closed else watched.get(connection.info.dbname)
-        if faults is None:
-            yield from send(connection, text, found, on_result)
+        if faults is None or session not in dedicated:
+            yield from send(session, text, found)
             return
         if faults.should_inject("sever"):
             raise breaks(connection, faults, "severed")
@@ -227,20 +239,23 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         if faults.should_inject("lose_answer") or (_commits(text) and faults.should_inject("lose_verdict")):
             faults.broken.add(pid)
             with suppress(psycopg.Error):  # an error reply is lost too
-                yield from send(connection, text, found, lambda _: None)
+                yield from send(session, text, [])
+            session.completed = 0
             raise breaks(connection, faults, "the answer was lost")
         sql = _with_disconnect(text, faults)
         if sql != text:
             faults.broken.add(pid)  # other connections see the termination before this one does
         try:
-            yield from send(connection, sql, found, on_result)
+            yield from send(session, sql, found)
         except psycopg.Error:
             if connection.closed:
                 faults.broken.add(pid)
             raise
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(strings, "_said", patched_send)
+        patch.setattr(PostgresSession, "_simple_query", patched_send)
+        patch.setattr(LockClaim, "__init__", patched_init_claim)
+        patch.setattr(PostgresLeases, "settle_and_claim", patched_settle_and_claim)
         patch.setattr(TrioConnection, "execute", patched_execute)
         patch.setattr(TrioConnection, "pipeline", patched_pipeline)
         yield

@@ -5,7 +5,6 @@ A seed fixes the faults and their intended times, but not the timing of threads 
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Sequence
 from random import Random
@@ -24,8 +23,6 @@ from tests.faults.table_world import LeasedScenario, LeasedWorld
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
-DEFERRED = re.compile(r": retrying (\d+) settlement")
-"""Matches settlements that were blocked by another client's lock and have not freed their slots yet."""
 REPRODUCE = "SETTLEMENT_SEED={seed} tests/run --only postgres -- tests/faults/test_postgres.py"
 
 
@@ -102,7 +99,7 @@ class World(PostgresWorld, LeasedWorld):
         late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
         late += sum("; it was not applied and " in line for line in self.log_lines)
-        late += sum(int(found[1]) for line in self.log_lines if (found := DEFERRED.search(line)))
+        late += self.faults.unsettled_at_claim
         for pid, most in self.run("SELECT pid, n FROM most"):
             assert most <= self.scenario.most + late, f"backend {pid}: {most} leased, the limit is {self.scenario.most}"
 

@@ -63,8 +63,8 @@ class World(PostgresWorld, ServerLockWorld):
     def holder_of(self, delivery: Delivery[bytes]) -> int | None:
         """Return the backend pid."""
         claimed: Any = delivery._handle  # pyright: ignore[reportPrivateUsage] -- no public accessor
-        connection = claimed.slot.pin._connection
-        return None if connection is None or connection.closed else connection.info.backend_pid
+        connection = claimed.owner.holder._runner.session.connection
+        return None if connection.closed else connection.info.backend_pid
 
     def is_excused(self, item: WorkItem) -> bool:
         """A failed statement releases a row lock, even if the handler catches the error."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -13,9 +12,9 @@ import links.sql
 from actors import Subscription, open_runtime
 from links.errors import SettlementUnknown, TransactionEnded
 from links.sql import AdvisoryLock, SqlQueue
-from links.sql.postgres import advisory
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
+from tests.sql.postgres.internals import record_advisory_statements
 from tests.support.fifo_tables import Losses
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
@@ -44,8 +43,7 @@ def add(tables: PostgresTables, lane: str | None, *payloads: bytes) -> None:
 
 async def test_a_claim_skips_ten_thousand_rows_of_a_locked_key(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The claim takes two statements and locks one key."""
-    statements = AsyncMock(wraps=advisory.results)
-    monkeypatch.setattr(advisory, "results", statements)
+    statements = record_advisory_statements(monkeypatch)
     tables = tables_of(database)
     tables.run("INSERT INTO jobs (payload, lane) SELECT 'x', 'held' FROM generate_series(1, 10000)")
     add(tables, "free", b"found")
@@ -57,7 +55,7 @@ async def test_a_claim_skips_ten_thousand_rows_of_a_locked_key(database: str, mo
             (received,) = await receive_exactly(link, 1)
             assert received.delivery.body == b"found"
             assert len(tables.run(HELD)) == 2
-            assert statements.await_count == 2
+            assert len(statements) == 2
 
 
 async def test_a_row_being_settled_elsewhere_is_not_claimed(database: str) -> None:

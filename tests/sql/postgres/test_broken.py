@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator
-from types import SimpleNamespace
 from typing import Any
 
 import psycopg
 import pytest
 import trio
-from links.sql.jobs import Job
-from links.sql.postgres.turn import PostgresTurn
 from psycopg.conninfo import conninfo_to_dict
-from trio.testing import MockClock
 
 from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql import AdvisoryLock, SqlBroker
+from links.sql.engine.executor import Job
+from links.sql.engine.session import Disconnected
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.dialect import PostgresDialect
-from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.session import PostgresSession
 from settlement import Delivery, Policy, Retry
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order, until
@@ -36,25 +34,19 @@ def terminate_all(tables: PostgresTables) -> int:
 
 
 @contextlib.asynccontextmanager
-async def breaking(monkeypatch: pytest.MonkeyPatch, statement: str, *, before: bool) -> AsyncGenerator[None, None]:
-    """Break the connection before or after the next query that starts with `statement` executes."""
-    original: Any = TrioConnection.execute
+async def breaking(monkeypatch: pytest.MonkeyPatch, statement: str) -> AsyncGenerator[None, None]:
+    """Terminate the connection instead of running the next batch that contains `statement`."""
+    original = PostgresSession.batch
     broken = False
 
-    async def execute(connection: TrioConnection, query: Any, *arguments: Any, **more: Any) -> Any:
+    async def batch(session: PostgresSession, *statements: Any) -> Any:
         nonlocal broken
-        if broken or not (query if isinstance(query, str) else query.decode()).startswith(statement):
-            return await original(connection, query, *arguments, **more)
+        if broken or statement not in str(statements):
+            return await original(session, *statements)
         broken = True
-        if not before:
-            await original(connection, query, *arguments, **more)
-        other = await TrioConnection.open(connection.info.dsn)
-        await original(other, b"SELECT pg_terminate_backend(%s)", [connection.info.backend_pid])
-        other.finish()
-        while True:
-            await original(connection, b"SELECT 1")
+        return await original(session, "SELECT pg_terminate_backend(pg_backend_pid())")
 
-    monkeypatch.setattr(TrioConnection, "execute", execute)
+    monkeypatch.setattr(PostgresSession, "batch", batch)
     yield
     assert broken, f"no {statement} statement was executed"
 
@@ -95,7 +87,7 @@ async def test_connection_loss_while_attaching_an_advisory_queue(
 
     subscription = Subscription(broker.queue(tables.table(), claim=AdvisoryLock("job-{id}")), handler, name="jobs")
     async with broker.connect():
-        async with breaking(monkeypatch, "SELECT pg_backend_pid()", before=True):
+        async with breaking(monkeypatch, "SELECT pg_backend_pid()"):
             with trio.fail_after(10):
                 async with open_runtime(subscription) as runtime:
                     await until(lambda: runtime.ledger("jobs").acked == 1)
@@ -103,12 +95,12 @@ async def test_connection_loss_while_attaching_an_advisory_queue(
 
 
 async def test_broker_restart_while_resolving_the_dead_letter_table(
-    database: str, monkeypatch: pytest.MonkeyPatch
+    database: str, postgres: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first reconnect fails, and the link waits for one that succeeds."""
     tables = PostgresTables(database).create()
     queue = tables.broker().queue(tables.table())
-    namesake = SqlBroker("postgresql://elsewhere/db").publisher(tables.table())  # Triggers `is_one_with`.
+    namesake = SqlBroker(postgres).publisher(tables.table())  # Triggers `is_same_database`.
     first, ended = trio.CancelScope(), trio.Event()
 
     async def run_broker(*, task_status: trio.TaskStatus[None]) -> None:
@@ -116,7 +108,7 @@ async def test_broker_restart_while_resolving_the_dead_letter_table(
             await queue.broker.run(task_status=task_status)
         ended.set()
 
-    async def fails(_: PostgresDialect) -> TrioConnection:
+    async def fails(_: PostgresDialect, **__: bool) -> None:
         raise ConnectionBroken("not now")
 
     async def stop_and_fail_to_reconnect() -> None:
@@ -127,7 +119,9 @@ async def test_broker_restart_while_resolving_the_dead_letter_table(
             with pytest.raises(ConnectionBroken, match="not now"):
                 await queue.broker.run()
 
-    monkeypatch.setattr(PostgresDialect, "is_one_with", lambda *_: trio.from_thread.run(stop_and_fail_to_reconnect))
+    monkeypatch.setattr(
+        PostgresDialect, "is_same_database", lambda *_: trio.from_thread.run(stop_and_fail_to_reconnect)
+    )
     with trio.fail_after(20), queue.broker.opened():
         async with trio.open_nursery() as nursery:
             await nursery.start(run_broker)
@@ -152,14 +146,14 @@ async def test_a_failed_schema_check_during_disconnect_raises_link_broken(
 
     async def attach() -> None:
         async with queue.broker.connect():
-            queues: Any = broker_of(queue).connection.queues
+            queues: Any = broker_of(queue)._database.connections.queues
 
-            async def carry_out(job: Job) -> None:
+            async def execute(job: Job[Any]) -> None:
                 await trio.lowlevel.checkpoint()
-                job.fail(OperationFailed("its connection broke"))
-                queues.error = ConnectionBroken("over")
+                job.finish(Disconnected("its connection broke"))
+                queues._stop(ConnectionBroken("over"))
 
-            monkeypatch.setattr(queues, "carry_out", carry_out)
+            monkeypatch.setattr(queues, "execute", execute)
             with pytest.raises(LinkBroken, match="its connection broke"):
                 async with attached(queue):
                     raise AssertionError
@@ -220,68 +214,39 @@ async def test_a_read_only_server_is_refused_at_startup(database: str) -> None:
             pass
 
 
-async def test_an_unreachable_server_is_a_transient_failure() -> None:
-    broker = SqlBroker("postgresql://me:secret@127.0.0.1:1/db")
-    with pytest.raises(ConnectionBroken, match=r"127\.0\.0\.1:1/db") as caught:
+async def test_an_unreachable_server_is_a_transient_failure(closed_port: int) -> None:
+    broker = SqlBroker(f"postgresql://me:secret@127.0.0.1:{closed_port}/db")
+    with pytest.raises(ConnectionBroken, match=rf"127\.0\.0\.1:{closed_port}/db") as caught:
         async with broker.connect():
             pass
     assert "secret" not in str(caught.value)
 
 
-class UnresponsiveConnection:
-    """A fake connection that answers `answers` statements and then hangs."""
-
-    info = SimpleNamespace(server_version=160000)
-
-    def __init__(self, answers: int) -> None:
-        self.answers = answers
-        self.finished = 0
-
-    async def execute(self, *_: object, **__: object) -> Any:
-        if not self.answers:
-            await trio.sleep_forever()
-        self.answers -= 1
-        return self
-
-    async def fetchone(self) -> tuple[bool]:
-        return (True,)
-
-    def finish(self) -> None:
-        self.finished += 1
-
-
-async def test_connecting_times_out_if_the_server_hangs_after_login(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_connecting_times_out_if_the_server_hangs_after_login(database: str, hang_on: Any) -> None:
     """Without a timeout, every user of the broker would wait forever."""
-    connection = UnresponsiveConnection(0)
+    sessions = hang_on("SELECT")
+    with (
+        trio.fail_after(60),
+        pytest.raises(ConnectionBroken, match=f"{conninfo_to_dict(database)['dbname']}: timed out"),
+    ):
+        async with SqlBroker(database).connect():
+            pass
+    assert [session.closed for session in sessions] == [True]
 
-    async def opened(_: str) -> UnresponsiveConnection:
-        return connection
 
-    monkeypatch.setattr(TrioConnection, "open", opened)
-    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="elsewhere/db: timed out"):
-        await PostgresDialect("postgresql://elsewhere/db").connect()
-    assert connection.finished == 1
-
-
-@pytest.mark.parametrize("answers", [0, 1, 2])
-async def test_the_outbox_mutex_times_out_if_the_server_hangs(autojump_clock: MockClock, answers: int) -> None:
+@pytest.mark.parametrize("acquired", [False, True])
+async def test_the_outbox_mutex_times_out_if_the_server_hangs(database: str, hang_on: Any, *, acquired: bool) -> None:
     """The timeout applies before and after the lock is acquired, so that `Outbox.run` can retry."""
-    connection: Any = UnresponsiveConnection(answers)
-
-    async def connect() -> Any:
-        return connection
-
-    mutex = PostgresTurn(connect, "outbox")
+    sessions = hang_on("SELECT true" if acquired else "pg_try_advisory_xact_lock")
+    mutex = PostgresDialect(database).outbox_mutex("outbox")
     with trio.fail_after(60):
-        if answers < 2:
-            with pytest.raises(ConnectionBroken, match="timed out"):
-                await mutex.tried()
+        if acquired:
+            assert await mutex.try_acquire()
+            assert not await mutex.is_held()
         else:
-            assert await mutex.tried()
-            assert not await mutex.holds()
-    assert connection.finished == 1
+            with pytest.raises(ConnectionBroken, match="timed out"):
+                await mutex.try_acquire()
+    assert [session.closed for session in sessions] == [True]
 
 
 async def test_a_blocked_claim_times_out(database: str, monkeypatch: pytest.MonkeyPatch) -> None:

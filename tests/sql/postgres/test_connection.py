@@ -14,13 +14,14 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 import trio
-from links.sql.postgres.strings import results
 from psycopg.pq import TransactionStatus
 
+from links.sql.engine.session import StatementFailed
 from links.sql.engine.timing import TIMING
-from links.sql.postgres import protocol
 from links.sql.postgres.psycopg_internals import Ready, Wait
-from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.session import temporary_session
+from links.sql.postgres.trio_connection import TrioConnection, flush
+from links.sql.postgres.url import parse
 from tests.faults.schedule import sized
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
@@ -78,23 +79,25 @@ async def test_host_names_are_resolved_by_trio(database: str, monkeypatch: pytes
         return [(0, 0, 0, "", ("127.0.0.2", port)), (0, 0, 0, "", ("127.0.0.1", port))]
 
     monkeypatch.setattr(trio.socket, "getaddrinfo", answers)
-    async with opened(database.replace("127.0.0.1", "some-name")) as connection:
-        assert connection.info.hostaddr == "127.0.0.1"
-        assert connection.info.port == port
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.2", port))
+        async with opened(database.replace("127.0.0.1", "some-name")) as connection:
+            assert connection.info.hostaddr == "127.0.0.1"
+            assert connection.info.port == port
     assert asked == ["some-name"]
 
 
-async def test_hosts_are_tried_in_order(database: str) -> None:
+async def test_hosts_are_tried_in_order(database: str, closed_port: int) -> None:
     port = urlsplit(database).port
-    async with opened(database, host="127.0.0.1,127.0.0.1", port=f"1,{port}") as connection:
+    async with opened(database, host="127.0.0.1,127.0.0.1", port=f"{closed_port},{port}") as connection:
         assert await fetch_value(connection, "SELECT 1") == 1
     with pytest.raises(psycopg.ProgrammingError, match=r"port has 3 value\(s\), but there are 2 hosts"):
-        await TrioConnection.open(database, host="127.0.0.1,127.0.0.1", port="1,2,3")
+        await TrioConnection.open(database, host="127.0.0.1,127.0.0.1", port=f"{port},{port},{port}")
 
 
-async def test_a_refused_connection_does_not_leak_the_password(database: str) -> None:
+async def test_a_refused_connection_does_not_leak_the_password(database: str, closed_port: int) -> None:
     with pytest.raises(psycopg.OperationalError) as refused:
-        await TrioConnection.open(database, port=1, password="secret")  # noqa: S106 -- a dummy password
+        await TrioConnection.open(database, port=closed_port, password="secret")  # noqa: S106 -- a dummy password
     assert "secret" not in str(refused.value)
 
 
@@ -130,19 +133,20 @@ async def test_a_closed_connection_is_not_broken(database: str) -> None:
 
 async def test_several_statements_in_one_round_trip(database: str) -> None:
     """Covers rows, errors and notifications. The query is larger than a socket buffer."""
-    async with opened(database) as connection:
+    async with temporary_session(parse(database)) as session:
         channels: list[str] = []
-        connection.add_notify_handler(lambda notification: channels.append(notification.channel))
+        session.connection.add_notify_handler(lambda notification: channels.append(notification.channel))
         statements = ["LISTEN jobs", "NOTIFY jobs", f"SELECT 1, 'a' -- {'x' * 6_000_000}"]
-        assert await results(connection, statements) == [[], [], [(1, "a")]]
+        assert [result.rows for result in await session.batch(*statements)] == [[], [], [(1, "a")]]
         assert channels == ["jobs"]
-        with pytest.raises(psycopg.errors.DivisionByZero):
-            await results(connection, ["SELECT 1", "SELECT 1 / 0"])
+        with pytest.raises(StatementFailed, match="division by zero"):
+            await session.batch("SELECT 1", "SELECT 1 / 0")
+        assert session.completed == 1
 
 
 def test_flushing_reads_while_the_server_does_not() -> None:
     pgconn = Mock(**{"flush.side_effect": [1, 1, 0]})
-    steps = protocol.flush(pgconn)
+    steps = flush(pgconn)
     assert next(steps) == steps.send(Ready.W) == Wait.RW
     with pytest.raises(StopIteration):
         steps.send(Ready.R)

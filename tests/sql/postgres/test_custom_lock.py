@@ -317,3 +317,17 @@ async def test_a_statement_that_cannot_be_prepared_is_refused(shop: Shop) -> Non
     with pytest.raises(LinkRefused, match=r"custom\['unlock'\] cannot be prepared: .*nothing"):
         async with shop.linked(shop.queue({"unlock": "SELECT nothing(:key)"})):
             pass
+
+
+async def test_a_lock_taken_by_a_statement_that_then_deadlocks_is_released(shop: Shop) -> None:
+    """A retry in the same session would take the lock twice, and one `unlock` would not release it."""
+    shop.add("a")
+    shop.tables.run(
+        "CREATE SEQUENCE calls; CREATE FUNCTION take(key text) RETURNS boolean LANGUAGE plpgsql AS $$ "
+        "DECLARE won boolean := pg_try_advisory_lock(hashtext(key)); BEGIN "
+        "IF nextval('calls') = 1 THEN RAISE deadlock_detected; END IF; RETURN won; END $$"
+    )
+    queue = shop.queue({"lock": "SELECT take(:key)"})
+    async with shop.linked(queue) as link:
+        assert list(await link.settle([order(queue, await receive_one(link), Ack())])) == [None]
+        assert not shop.locked

@@ -4,25 +4,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import psycopg
 import pytest
 import trio
-from links.sql.jobs import Passing
-from links.sql.postgres.lease import PostgresLease
-from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 
 from links.errors import LinkRefused
-from links.sql.postgres import lease, row_lock
-from links.sql.postgres.dialect import PostgresDialect
-from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.engine.locks import RowLockClaim
+from links.sql.engine.timing import TIMING
+from links.sql.postgres.claims import PostgresLeases
+from links.sql.postgres.session import PostgresSession
 from settlement import Ack
 from settlement.ledger import FinalStatus
 from settlement.sql import Lease, RowLock
 from tests.faults.schedule import sized
+from tests.sql.postgres.internals import open_store, skip_nothing
 from tests.support.fifo_tables import FifoTable, Losses, linked, nothing, some
 from tests.support.sqlite_fixtures import order, until
 
@@ -30,6 +28,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 LIBRARY_SESSIONS = "FROM pg_stat_activity WHERE application_name = 'trio-settlement' AND datname = current_database()"
 STRATEGIES = ("lease", "row lock")
+PARAMETERS = {"group": "g", "lease": 1.0, "skip": [], "held": [], "limit": 1}
 
 
 @pytest.fixture
@@ -37,38 +36,29 @@ def fifo(request: pytest.FixtureRequest, database: str) -> FifoTable:
     return FifoTable.of(getattr(request, "param", "lease"), None, database)
 
 
-@asynccontextmanager
-async def claimer(fifo: FifoTable) -> AsyncGenerator[tuple[PostgresLease, TrioConnection], None]:
-    """Yield a leased queue and a connection, so that a test can run one statement at a time."""
-    connect = PostgresDialect(fifo.url).connect
-    connection = await connect()
-    try:
-        prepared = PostgresLease(fifo.table(), "g", Lease(fifo.lease), subscription="test", connect=connect)
-        await prepared.look(connection)
-        yield prepared, connection
-    finally:
-        connection.finish()
+def claimer(fifo: FifoTable) -> AbstractAsyncContextManager[tuple[Any, PostgresSession]]:
+    return open_store(fifo.url, fifo.table(), Lease(fifo.lease) if fifo.leased else RowLock(), "g")
 
 
-def skip_nothing() -> Passing:
-    return Passing({}, frozenset())
+async def try_guard(store: Any, session: PostgresSession, group: str = "g") -> bool:
+    return (await session.execute(store.queue.statements.guard, {"group": group})).value
 
 
 # --- two claimers, step by step
 
 
-def pause_before_guard(prepared: PostgresLease, statements: str) -> None:
+def pause_before_guard(store: PostgresLeases, statements: str) -> None:
     """Make the claim wait for advisory lock 77 after it takes its snapshot and before it tries the guard."""
-    texts = prepared.texts
+    sql = store.queue.statements
     gate = "WITH gate AS MATERIALIZED (SELECT pg_advisory_lock_shared(77))"
-    guard = texts.guard.removeprefix("SELECT ")
+    guard = sql.guard.removeprefix("SELECT ")
     if statements == "two":
-        texts.guard = f"{gate} SELECT {guard} FROM gate"
+        sql.guard = f"{gate} SELECT {guard} FROM gate"
         return
     key = guard[guard.index("pg_try") : guard.index("::text, true)")]
-    texts.guard = "SELECT true"
-    texts.claim = texts.claim.replace("WITH ", f"{gate}, held AS MATERIALIZED (SELECT {key} AS so FROM gate), ", 1)
-    texts.claim = texts.claim.replace(prepared.texts.guarded, " AND (SELECT so FROM held)")
+    sql.guard = "SELECT true"
+    sql.claim = sql.claim.replace("WITH ", f"{gate}, held AS MATERIALIZED (SELECT {key} AS so FROM gate), ", 1)
+    sql.claim = sql.claim.replace(sql.guarded, "(SELECT so FROM held)")
 
 
 @pytest.mark.parametrize(("statements", "in_flight"), [("two", 1), ("one", 2)])
@@ -92,37 +82,36 @@ async def test_a_claim_takes_its_snapshot_after_the_guard(fifo: FifoTable, state
                 await until(lambda: fifo.run("SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"))
                 fifo.add(b"urgent", rank=0)
                 (row,) = await one.claim(first, 1, skip_nothing())
-                assert row[3] == b"urgent"
+                assert row.payload == b"urgent"
                 gate.execute("SELECT pg_advisory_unlock(77)")
         assert fifo.run("SELECT count(*) FROM jobs WHERE locked_until > clock_timestamp()") == [(in_flight,)]
-    assert [row[3] for row in found] == ([b"a"] if in_flight == 2 else [])
+    assert [row.payload for row in found] == ([b"a"] if in_flight == 2 else [])
 
 
 async def test_the_guard_is_scoped_to_its_transaction(fifo: FifoTable) -> None:
     """A claim that does not hold the guard finds nothing."""
     fifo.add(b"a")
     async with claimer(fifo) as (one, first), claimer(fifo) as (two, second):
-        async with first.transaction():
-            assert await one.rows(first, one.texts.guard, {"group": "g"}) == [(True,)]
-            assert await two.rows(second, two.texts.guard, {"group": "g"}) == [(False,)]
-            assert await two.rows(second, two.texts.guard, {"group": "h"}) == [(True,)]
-            assert await two.claim(second, 1, skip_nothing()) == []
-        values = {"group": "g", "lease": 1.0, "over": [], "held": [], "room": 1}
-        assert await two.rows(second, two.texts.claim, values) == []
-        assert [row[3] for row in await two.claim(second, 1, skip_nothing())] == [b"a"]
+        async with first.atomic():
+            assert await try_guard(one, first, "g")
+            assert not await try_guard(two, second, "g")
+            assert await try_guard(two, second, "h")
+            assert await two.claim(second, 1, skip_nothing()) is None
+        assert (await second.execute(two.queue.statements.claim, PARAMETERS)).rows == []
+        assert [row.payload for row in await two.claim(second, 1, skip_nothing())] == [b"a"]
 
 
 async def test_a_busy_guard_during_settlement_is_retried_without_a_poll(
     fifo: FifoTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The guard's holder saw a row in flight, so the queue would stall unless the settling consumer tried again."""
-    monkeypatch.setattr(lease, "_PAUSES", (0.05,) * 200)
+    monkeypatch.setattr(TIMING, "fifo_guard", (0.05,) * 200)
     fifo.add(b"a", b"b")
     queue = fifo.queue(poll_interval=3600.0)
     async with linked(queue) as link, claimer(fifo) as (other, connection):
         received = await some(link)
-        async with trio.open_nursery() as nursery, connection.transaction():
-            assert await other.rows(connection, other.texts.guard, {"group": "g"}) == [(True,)]
+        async with trio.open_nursery() as nursery, connection.atomic():
+            assert await try_guard(other, connection, "g")
             nursery.start_soon(link.settle, [order(queue, received, Ack())])
             await until(lambda: fifo.left() == [b"b"])
         assert (await some(link)).delivery.body == b"b"
@@ -132,28 +121,29 @@ async def test_a_row_lock_claim_retries_a_busy_guard_without_a_poll(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The guard's holder may have checked before the row existed."""
-    monkeypatch.setattr(row_lock, "_BUSY", 3.0)  # The other transaction must end within this time.
     fifo = FifoTable.of("row lock", None, database)
     fifo.add(b"a")
-    connect = PostgresDialect(fifo.url).connect
-    prepared = PostgresRowLock(fifo.table(), "g", RowLock(), subscription="test", connect=connect)
-    other = await connect()
-    await prepared.look(other)
-    holder = RowLockPin(prepared)
     found: list[Any] = []
+    async with claimer(fifo) as (store, session), claimer(fifo) as (_, other):
 
-    async def claim() -> None:
-        found.extend(await holder.claim(skip_nothing(), 1))
+        async def claim() -> None:
+            found.extend(await RowLockClaim(session, store).claim(1, skip_nothing()))
 
-    try:
-        async with trio.open_nursery() as nursery, other.transaction():
-            assert await prepared.rows(other, prepared.texts.guard, {"group": "g"}) == [(True,)]
-            nursery.start_soon(claim)
-            await until(lambda: fifo.run(f"SELECT 1 {LIBRARY_SESSIONS} AND query = 'ROLLBACK' AND state = 'idle'"))
-        assert [row[3] for row in found] == [b"a"]
-    finally:
-        holder.close()
-        other.finish()
+        paused, released = trio.Event(), trio.Event()
+
+        async def pause(_: float) -> None:
+            paused.set()
+            await released.wait()
+
+        monkeypatch.setattr(session, "sleep", pause)
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                async with other.atomic():
+                    assert await try_guard(store, other)
+                    nursery.start_soon(claim)
+                    await paused.wait()
+                released.set()
+    assert [row.payload for row in found] == [b"a"]
 
 
 async def test_a_row_with_an_uncommitted_renewal_counts_as_in_flight(fifo: FifoTable) -> None:
@@ -161,21 +151,16 @@ async def test_a_row_with_an_uncommitted_renewal_counts_as_in_flight(fifo: FifoT
     fifo.add(b"a", rank=1)
     fifo.lease = 0.5
     async with claimer(fifo) as (one, first), claimer(fifo) as (two, second):
-        ((key, token, count, *_),) = await one.claim(first, 1, skip_nothing())
+        (row,) = await one.claim(first, 1, skip_nothing())
         fifo.add(b"urgent", rank=0)
-        one.claim_form = Lease(30.0)
-        async with first.transaction():
-            assert len(await one.extend(first, [(key, token, count)])) == 1
+        one.duration = 30.0
+        async with first.atomic():
+            (token,) = (await one.extend(first, [row.token])).values()
             await fifo.until_over()
             assert await two.claim(second, 1, skip_nothing()) == []
         assert await two.claim(second, 1, skip_nothing()) == []
-        assert await one.let_go(first, [(key, *one_token(fifo))], counted=True) == {0}
-        assert [row[3] for row in await two.claim(second, 1, skip_nothing())] == [b"urgent"]
-
-
-def one_token(fifo: FifoTable) -> tuple[Any, ...]:
-    ((until_, count),) = fifo.run("SELECT locked_until, attempt FROM jobs WHERE locked_until IS NOT NULL")
-    return str(until_), count
+        assert [*await one.refund(first, [token])] == [0]
+        assert [row.payload for row in await two.claim(second, 1, skip_nothing())] == [b"urgent"]
 
 
 # --- ordering
@@ -221,33 +206,22 @@ async def test_a_claim_reads_few_pages_of_a_large_table(fifo: FifoTable, analyze
     fifo.run(f"INSERT INTO jobs (payload, grp) {rows}")
     if analyzed:
         fifo.run("ANALYZE jobs")
-    connect = PostgresDialect(fifo.url).connect
-    connection = await connect()
-    names: dict[str, Any] = {"subscription": "test", "connect": connect}
-    prepared: PostgresLease | PostgresRowLock
-    if fifo.leased:
-        prepared = PostgresLease(fifo.table(), "g", Lease(30.0), **names)
-    else:
-        prepared = PostgresRowLock(fifo.table(), "g", RowLock(), **names)
-    try:
-        await prepared.look(connection)
-        assert await pages_read(prepared, connection) < 40
-        if isinstance(prepared, PostgresLease):
-            (row,) = await prepared.claim(connection, 1, skip_nothing())
+    async with claimer(fifo) as (store, session):
+        assert await pages_read(store, session) < 40
+        if fifo.leased:
+            (row,) = await store.claim(session, 1, skip_nothing())
             fifo.run("INSERT INTO jobs (payload, grp, prio) SELECT '', 'g', -1 FROM generate_series(1, 10000)")
-            assert await prepared.claim(connection, 1, skip_nothing()) == []
-            assert await pages_read(prepared, connection) < 40
-            assert await prepared.let_go(connection, [(row[0], row[1], row[2])], counted=False) == {0}
-    finally:
-        connection.finish()
+            assert await store.claim(session, 1, skip_nothing()) == []
+            assert await pages_read(store, session) < 40
+            assert [*await store.refund(session, [row.token])] == [0]
 
 
-async def pages_read(prepared: PostgresLease | PostgresRowLock, connection: TrioConnection) -> int:
+async def pages_read(store: Any, session: PostgresSession) -> int:
     """Return the number of pages that a claim reads, and check that it uses no sequential scan."""
-    values = {"group": "g", "lease": 1.0, "over": [], "held": [], "room": 1}
-    async with connection.transaction(force_rollback=True):
-        assert await prepared.rows(connection, prepared.texts.guard, values) == [(True,)]
-        explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {prepared.texts.claim}"
-        (((plan,),),) = await prepared.rows(connection, explain, values)
+    statements = store.queue.statements
+    claim = statements.claim if statements.locked_until else statements.lock_next
+    async with session.atomic(discard=True):
+        assert await try_guard(store, session)
+        (plan,) = (await session.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {claim}", PARAMETERS)).value
     assert "Seq Scan" not in str(plan)
     return int(plan["Plan"]["Shared Hit Blocks"]) + int(plan["Plan"]["Shared Read Blocks"])

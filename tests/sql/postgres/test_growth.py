@@ -10,12 +10,10 @@ from typing import Any
 
 import psycopg
 import pytest
-from links.sql.jobs import Passing
-from links.sql.postgres.lease import PostgresLease
-from links.sql.postgres.row_lock import PostgresRowLock
 
 from links.sql import Lease, RowLock, Table
-from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.claims import _token_arrays
+from tests.sql.postgres.internals import open_store, skip_nothing
 from tests.support.postgres_tables import PostgresTables
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
@@ -77,33 +75,23 @@ def pages(database: str, statement: str, values: dict[str, Any]) -> int:
 
 async def page_counts(database: str, queue: Table[bytes]) -> dict[str, int]:
     """Return the page counts for claims, settlements and lease renewal."""
-    connection = await TrioConnection.open(database)
-    skipped = Passing((), frozenset())
-    if queue.locked_until is None:
-        lock = PostgresRowLock(
-            queue, None, RowLock(), subscription="test", connect=lambda: TrioConnection.open(database)
-        )
-        await lock.look(connection)
-        found: dict[str, int] = {}
-        found["claim of 1"] = pages(database, lock.texts.claim, {"group": None, "over": [], "room": 1})
-        ((key, *_),) = await lock.rows(connection, lock.texts.claim, {"group": None, "over": [], "room": 1})
-        for name, text in (("finish", lock.texts.finish), ("delay", lock.texts.delay)):
-            found[name] = pages(database, text, {"ids": [key], "seconds": 1.0})
-    else:
-        lease = PostgresLease(
-            queue, None, Lease(60.0), subscription="test", connect=lambda: TrioConnection.open(database)
-        )
-        await lease.look(connection)
-        found = {
-            f"claim of {limit}": pages(database, lease.texts.claim, lease._wanted(limit, skipped))
-            for limit in (1, CLAIM_LIMIT)
-        }
-        rows = await lease.claim(connection, CLAIM_LIMIT, skipped)
-        tokens = [(row[0], row[1], row[2]) for row in rows]
-        for name, text in (("finish", lease.texts.finish), ("extend", lease.texts.extend)):
-            found[name] = pages(database, text, {**lease._bound(tokens), "lease": 60.0})
-        await lease.let_go(connection, tokens, counted=False)
-    connection.finish()
+    claim = {"group": None, "skip": [], "limit": 1, "lease": 60.0}
+    async with open_store(database, queue, Lease(60.0) if queue.locked_until else RowLock()) as (store, session):
+        statements = store.queue.statements
+        if queue.locked_until is None:
+            found = {"claim of 1": pages(database, statements.lock_next, claim)}
+            row_id = (await session.execute(statements.lock_next, claim)).value
+            for name in ("finish", "delay"):
+                found[name] = pages(database, getattr(statements, name), {"ids": [row_id], "delay": 1.0})
+        else:
+            found = {
+                f"claim of {limit}": pages(database, statements.claim, claim | {"limit": limit})
+                for limit in (1, CLAIM_LIMIT)
+            }
+            tokens = [row.token for row in await store.claim(session, CLAIM_LIMIT, skip_nothing())]
+            for name in ("finish", "extend"):
+                found[name] = pages(database, getattr(statements, name), _token_arrays(tokens) | {"lease": 60.0})
+            await store.refund(session, tokens)
     return found
 
 

@@ -11,12 +11,12 @@ from urllib.parse import urlsplit, urlunsplit
 import psycopg
 import pytest
 import trio
-from links.sql.postgres.lease import PostgresLease
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import OperationFailed, SettlementUnknown, TransactionUsageError
 from links.sql import Lease, SqlBroker, transaction
-from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.claims import PostgresLeases
+from links.sql.postgres.session import PostgresSession
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
@@ -147,19 +147,19 @@ async def test_ack_of_a_briefly_locked_row_is_retried_within_the_call(
     tables: PostgresTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another consumer's claim can lock the row for the duration of one statement."""
-    holds = PostgresLease.holds
+    holds = PostgresLeases.held
     async with open_link(tables.broker().queue(tables.table())) as link:
         (received,) = await link.receive(1)
         await write(received.delivery)
         with psycopg.connect(tables.url) as other:
             other.execute("SELECT FROM jobs FOR UPDATE")
 
-            async def held(prepared: PostgresLease, connection: Any, tokens: Sequence[Any]) -> set[int]:
+            async def held(prepared: PostgresLeases, connection: Any, tokens: Sequence[Any]) -> list[int]:
                 ours = await holds(prepared, connection, tokens)
                 other.rollback()
                 return ours
 
-            monkeypatch.setattr(PostgresLease, "holds", held)
+            monkeypatch.setattr(PostgresLeases, "held", held)
             assert list(await link.settle(finish([received]))) == [None]
     assert (notes(tables), tables.rows()) == ([b"a"], [])
 
@@ -243,17 +243,17 @@ async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, 
                 await write(received.delivery)
 
                 async def disturb() -> None:
-                    await until(lambda: backends(tables, "state = 'active' AND query = 'COMMIT'"))
+                    await until(lambda: backends(tables, "state = 'active' AND query ^@ 'COMMIT'"))
                     if cut:
                         network.cut()
                     else:
-                        terminate(tables, "query = 'COMMIT'")
+                        terminate(tables, "query ^@ 'COMMIT'")
 
                 nursery.start_soon(disturb)
                 (verdict,) = await link.settle(finish([received]))
                 assert isinstance(verdict, SettlementUnknown)
                 gate.close()
-                await until(lambda: not backends(tables, "query = 'COMMIT'"))
+                await until(lambda: not backends(tables, "query ^@ 'COMMIT'"))
                 committed = [b"a"] if cut else []
                 assert (notes(tables), len(tables.rows())) == (committed, 1 - len(committed))
 
@@ -268,7 +268,7 @@ async def test_a_commit_that_exceeds_the_close_timeout_is_unknown(tables: Postgr
         with trio.fail_after(10):
             (verdict,) = await link.settle(finish([received]))
         assert isinstance(verdict, SettlementUnknown)
-        await until(lambda: not backends(tables, "query = 'COMMIT'"))
+        await until(lambda: not backends(tables, "query ^@ 'COMMIT'"))
         assert (notes(tables), len(tables.rows())) == ([], 1)
 
 
@@ -431,16 +431,15 @@ async def test_no_connection_outlives_the_link(tables: PostgresTables) -> None:
 async def test_opening_a_transaction_fails_if_the_delivery_is_settled_meanwhile(
     tables: PostgresTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    execute: Any = TrioConnection.execute
+    enter_handler = PostgresSession.enter_handler
     begins, settled = trio.Event(), trio.Event()
 
-    async def held(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
-        if (query if isinstance(query, str) else query.decode()).startswith("BEGIN"):
-            begins.set()
-            await settled.wait()
-        return await execute(connection, query, *arguments, **options)
+    async def enter_late(session: PostgresSession) -> None:
+        begins.set()
+        await settled.wait()
+        await enter_handler(session)
 
-    monkeypatch.setattr(TrioConnection, "execute", held)
+    monkeypatch.setattr(PostgresSession, "enter_handler", enter_late)
     async with open_link(tables.broker().queue(tables.table())) as link, trio.open_nursery() as nursery:
         (received,) = await link.receive(1)
 

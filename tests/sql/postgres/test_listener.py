@@ -13,14 +13,12 @@ from urllib.parse import urlsplit, urlunsplit
 import psycopg
 import pytest
 import trio
-from links.sql.postgres.notify import payload
-from trio.testing import MockClock
 
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql import SqlBroker, SqlQueue
 from links.sql.engine.timing import TIMING
 from links.sql.postgres import listener
-from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.listener import payload
 from settlement import RetryAfter
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.faulty_network import faulty_network
@@ -233,7 +231,7 @@ async def test_a_terminated_listener_reconnects_and_triggers_a_poll(
     database: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The poll finds rows inserted while the listener was disconnected."""
-    monkeypatch.setattr(listener, "PAUSE", (0.2, 0.4))
+    monkeypatch.setattr(listener, "RECONNECT_PAUSES", (0.2, 0.4))
     tables = PostgresTables(database).create()
     async with open_link(broker(tables).queue(tables.table())) as link:
         for _ in range(2):
@@ -251,7 +249,7 @@ async def test_a_terminated_listener_reconnects_and_triggers_a_poll(
 async def test_the_listener_backs_off_after_repeated_terminations(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "PAUSE", (0.1, 3600.0))
+    monkeypatch.setattr(listener, "RECONNECT_PAUSES", (0.1, 3600.0))
     tables = PostgresTables(database).create()
     queue = SqlBroker(database, poll_interval=0.1, listen_notify=True).queue(tables.table())
     async with open_link(queue) as link:
@@ -272,9 +270,9 @@ async def test_the_listener_backs_off_after_repeated_terminations(
 
 
 async def test_the_heartbeat_detects_a_frozen_connection(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "PAUSE", (0.1, 0.2))
+    monkeypatch.setattr(listener, "RECONNECT_PAUSES", (0.1, 0.2))
     monkeypatch.setattr(listener, "HEARTBEAT", 0.2)
-    monkeypatch.setattr(listener, "ANSWER", 2.0)
+    monkeypatch.setattr(listener, "RESPONSE_TIMEOUT", 2.0)
     tables = PostgresTables(database).create()
     parts = urlsplit(database)
     async with faulty_network(parts.hostname or "", parts.port or 5432) as network:
@@ -314,7 +312,7 @@ async def test_the_listener_does_not_keep_a_failed_broker_running(
 
 async def test_only_the_first_connect_requires_the_listener(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a reconnect, the queues poll until the listener recovers."""
-    monkeypatch.setattr(listener, "PAUSE", (0.1, 0.2))
+    monkeypatch.setattr(listener, "RECONNECT_PAUSES", (0.1, 0.2))
     tables = PostgresTables(database).create()
     parts = urlsplit(database)
     async with faulty_network(parts.hostname or "", parts.port or 5432) as network:
@@ -367,7 +365,7 @@ async def test_connections_close_on_exit_and_on_cancelled_startup(
         assert tables.run(f"SELECT count(*) {ours}") == [(3,)]
     await until(lambda: tables.run(f"SELECT count(*) {ours}") == [(0,)])
 
-    monkeypatch.setattr(listener, "HEARING", 60.0)
+    monkeypatch.setattr(listener, "PROBE_TIMEOUT", 60.0)
     other = urlunsplit(urlsplit(database)._replace(path="/postgres"))
     with trio.move_on_after(0.5) as scope:
         async with broker(tables, direct_url=other).connect():
@@ -381,7 +379,7 @@ async def test_connections_close_on_exit_and_on_cancelled_startup(
 
 async def test_a_direct_url_to_another_database_is_refused(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the listener would silently receive nothing."""
-    monkeypatch.setattr(listener, "HEARING", 0.5)
+    monkeypatch.setattr(listener, "PROBE_TIMEOUT", 0.5)
     tables = PostgresTables(database).create()
     other = urlunsplit(urlsplit(database)._replace(path="/postgres"))
     with pytest.raises(LinkRefused, match=r"did not arrive at direct_url .* must point to the same database"):
@@ -389,51 +387,21 @@ async def test_a_direct_url_to_another_database_is_refused(database: str, monkey
             pass
 
 
-async def test_a_listen_timeout_at_startup_is_a_transient_failure(
-    database: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("statement", "connections"), [("LISTEN", 3), ("pg_notify", 4), ("UNLISTEN", 4)])
+async def test_a_probe_timeout_at_startup_is_a_transient_failure(
+    database: str, hang_on: Any, statement: str, connections: int
 ) -> None:
-    monkeypatch.setattr(listener, "ANSWER", 0.1)
-    execute: Any = TrioConnection.execute
-
-    async def hang_on_listen(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
-        if query.startswith(b"LISTEN"):
-            await trio.sleep_forever()
-        return await execute(connection, query, *arguments, **options)
-
-    monkeypatch.setattr(TrioConnection, "execute", hang_on_listen)
-    tables = PostgresTables(database).create()
-    with pytest.raises(ConnectionBroken, match="timed out"):
-        async with broker(tables, direct_url=database).connect():
+    sessions = hang_on(statement)
+    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="timed out"):
+        async with broker(PostgresTables(database), direct_url=database).connect():
             pass
+    assert [session.closed for session in sessions] == [True] * connections
 
 
-@pytest.mark.parametrize("direct", [False, True])
-async def test_a_probe_timeout_at_startup_is_a_transient_failure(autojump_clock: MockClock, *, direct: bool) -> None:
-    calls: list[bytes] = []
-
-    class UnresponsiveConnection:
-        async def execute(self, statement: bytes, *_: Any, **__: Any) -> None:
-            calls.append(statement)
-            if not statement.startswith(b"LISTEN"):
-                await trio.sleep_forever()
-
-        def finish(self) -> None:
-            calls.append(b"finish")
-
-    async def connect() -> Any:
-        await trio.lowlevel.checkpoint()
-        return UnresponsiveConnection()
-
-    arguments: Any = (connect if direct else None, NotImplemented, lambda *_: None)
-    with trio.fail_after(60), pytest.raises(ConnectionBroken, match="db: timed out"):
-        await listener.Listener("db", connect, *arguments, first=True).open()
-    assert calls.count(b"finish") == 1 + direct
-
-
-async def test_an_unreachable_direct_url_is_a_transient_failure(database: str) -> None:
+async def test_an_unreachable_direct_url_is_a_transient_failure(database: str, closed_port: int) -> None:
     tables = PostgresTables(database).create()
-    with pytest.raises(ConnectionBroken, match=r"127\.0\.0\.1:1/db") as caught:
-        async with broker(tables, direct_url="postgresql://me:secret@127.0.0.1:1/db").connect():
+    with pytest.raises(ConnectionBroken, match=rf"127\.0\.0\.1:{closed_port}/db") as caught:
+        async with broker(tables, direct_url=f"postgresql://me:secret@127.0.0.1:{closed_port}/db").connect():
             pass
     assert "secret" not in str(caught.value)
 
@@ -447,7 +415,7 @@ async def test_listening_through_a_pooler_requires_direct_url(
         async with broker(tables).connect():
             pass
     with monkeypatch.context() as patch:
-        patch.setattr(listener, "HEARING", 2.0)
+        patch.setattr(listener, "PROBE_TIMEOUT", 2.0)
         with pytest.raises(LinkRefused, match="directly or through a pooler in session mode"):
             async with broker(tables, direct_url=pooled).connect():
                 pass

@@ -6,24 +6,25 @@ import contextlib
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
-from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
 import trio
 import trio.testing
-from links.sql.postgres.row_lock import PostgresRowLock, RowLockPin
 
 from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, SettlementUnknown
 from links.sql import AdvisoryLock, RowLock, SqlBroker, SqlQueue, Table
+from links.sql.engine.locks import RowLockClaim
 from links.sql.engine.timing import TIMING
-from links.sql.postgres import advisory
+from links.sql.postgres.claims import PostgresRowLocks
+from links.sql.postgres.session import PostgresSession
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.ledger import FinalStatus
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import seeded_rng, sized
+from tests.sql.postgres.internals import record_advisory_statements
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import order, until
 
@@ -64,15 +65,15 @@ async def receive_exactly(link: Link[Any], count: int) -> list[Received[Any]]:
 def abort_before_settling(received: Received[Any], *begin: str) -> None:
     """Make the next settlement start in an aborted transaction."""
     handle: Any = received.delivery._handle  # pyright: ignore[reportPrivateUsage] -- there is no public way
-    holder = handle.slot.pin
+    holder = handle.owner.holder
     settle = holder.settle
 
     async def settling(*arguments: Any, **options: Any) -> Any:
         holder.settle = settle
         for statement in begin:
-            await holder._connection.execute(statement)
+            await holder._runner.session.connection.execute(statement)
         with pytest.raises(psycopg.errors.DivisionByZero):
-            await holder._connection.execute("SELECT 1 / 0")
+            await holder._runner.session.connection.execute("SELECT 1 / 0")
         return await settle(*arguments, **options)
 
     holder.settle = settling
@@ -98,12 +99,13 @@ async def test_an_aborted_transaction_settles_nothing(database: str, size: int, 
 async def test_a_round_trip_that_executes_nothing_loses_the_claim(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)  # so that the next claim shares the round trip
     tables = tables_of(database, 2)
     before = tables.rows()
     queue = tables.broker().queue(tables.table())
     async with linked(queue) as link:
         (received,) = await receive_exactly(link, 1)
-        monkeypatch.setattr(PostgresRowLock, "begin", "no SQL")
+        monkeypatch.setattr(PostgresRowLocks, "begin", lambda _: ["no SQL"])
         (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, LeaseLost)
         monkeypatch.undo()
@@ -113,11 +115,12 @@ async def test_a_round_trip_that_executes_nothing_loses_the_claim(
 async def test_a_failure_after_commit_does_not_fail_the_settlement(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)  # so that the next claim shares the round trip
     tables = tables_of(database, 2)
     queue = tables.broker().queue(tables.table())
     async with linked(queue) as link:
         (received,) = await receive_exactly(link, 1)
-        monkeypatch.setattr(PostgresRowLock, "begin", "SELECT 1 / 0")
+        monkeypatch.setattr(PostgresRowLocks, "begin", lambda _: ["SELECT 1 / 0"])
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
         monkeypatch.undo()
         (other,) = await receive_exactly(link, 1)
@@ -139,7 +142,7 @@ async def test_a_failed_relock_loses_only_the_unsettled_part_of_a_batch(
     losses: list[Any] = []
     async with linked(queue, limit=3, size=3, losses=losses) as link:
         batch = await receive_exactly(link, 3)
-        monkeypatch.setattr(PostgresRowLock, "begin", "SELECT 1 / 0")
+        monkeypatch.setattr(PostgresRowLocks, "begin", lambda _: ["SELECT 1 / 0"])
         assert list(await link.settle([order(queue, batch[0], Ack())])) == [None]
         monkeypatch.undo()
         assert sorted(losses) == [(b"1", FinalStatus.UNSETTLED), (b"2", FinalStatus.UNSETTLED)]
@@ -465,15 +468,14 @@ async def test_more_slots_than_keys_does_not_cause_busy_polling(database: str, m
     """A released key is still claimed immediately."""
     tables = tables_of(database, 30)
     tables.run("UPDATE jobs SET lane = mod(id, 3)::text")
-    statements = AsyncMock(wraps=advisory.results)
-    monkeypatch.setattr(advisory, "results", statements)
+    statements = record_advisory_statements(monkeypatch)
     broker = SqlBroker(tables.url, poll_interval=3600.0)
     queue = broker.queue(tables.table(), claim=AdvisoryLock("order-{lane}"))
     async with linked(queue, limit=32) as link:
         batch = await receive_exactly(link, 3)
         with trio.fail_after(60):
             await trio.testing.wait_all_tasks_blocked(0.3)
-        assert statements.await_count < 40
+        assert 3 <= len(statements) < 40
         for _ in range(27):
             received = batch.pop(0)
             assert list(await link.settle([order(queue, received, Ack())])) == [None]
@@ -512,18 +514,16 @@ async def test_rows_taken_by_another_session_before_the_relock_are_lost(
     tables.run("CREATE TABLE refers (id bigint REFERENCES jobs)")
     tables.run("INSERT INTO refers SELECT id FROM jobs WHERE payload IN ('b', 'd')")
     queue = tables.broker().queue(tables.table(), claim=RowLock())
-    original = RowLockPin._committed
+    original = RowLockClaim._relock
     lost: list[Any] = []
     with psycopg.connect(database) as other:
 
-        async def taken(
-            holder: RowLockPin, connection: Any, statements: Sequence[str], rest: Sequence[Any]
-        ) -> Sequence[Any]:
-            if not statements:
+        def taken(claim: RowLockClaim, rows: Sequence[Any]) -> Any:
+            if not claim._session.in_transaction:
                 other.execute("SELECT FROM jobs WHERE payload IN ('a', 'd') FOR UPDATE")
-            return await original(holder, connection, statements, rest)
+            return original(claim, rows)
 
-        monkeypatch.setattr(RowLockPin, "_committed", taken)
+        monkeypatch.setattr(RowLockClaim, "_relock", taken)
         async with queue.broker.connect(), queue.attach("test", lambda *_: None, 5.0, limit=3, size=3) as link:
             with trio.fail_after(10):
                 batch = [*await link.receive(3)]
@@ -543,7 +543,7 @@ async def test_rows_taken_by_another_session_before_the_relock_are_lost(
     assert (lost, [row["payload"] for row in tables.rows()]) == ([], [b"d"])
 
 
-async def test_connection_loss_after_a_partial_commit_makes_all_results_unknown(
+async def test_connection_loss_after_a_partial_commit_confirms_only_that_part(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The COMMIT covered only one of the two settlements, so it must not be taken to confirm both."""
@@ -552,22 +552,43 @@ async def test_connection_loss_after_a_partial_commit_makes_all_results_unknown(
     tables.run("CREATE TABLE refers (id bigint REFERENCES jobs)")
     tables.run("INSERT INTO refers SELECT id FROM jobs WHERE payload = 'b'")
     queue = tables.broker().queue(tables.table(), claim=RowLock())
-    original = RowLockPin._committed
+    original = RowLockClaim._relock
 
-    async def breaks(
-        holder: RowLockPin, connection: Any, statements: Sequence[str], rest: Sequence[Any]
-    ) -> Sequence[Any]:
-        lost = await original(holder, connection, statements, rest)
-        if not statements:  # This call only relocks the rows.
-            return lost
-        connection.finish()
-        raise psycopg.OperationalError("behind the COMMIT")
+    def breaks(claim: RowLockClaim, rows: Sequence[Any]) -> Any:
+        follows_commit = claim._session.in_transaction
+        return ["SELECT pg_terminate_backend(pg_backend_pid())"] if follows_commit else original(claim, rows)
 
     async with queue.broker.connect(), queue.attach("test", lambda *_: None, 5.0, limit=2, size=2) as link:
         with trio.fail_after(10):
             batch = [*await link.receive(2)]
             link.stop()
-            monkeypatch.setattr(RowLockPin, "_committed", breaks)
+            monkeypatch.setattr(RowLockClaim, "_relock", breaks)
             verdicts = await link.settle([order(queue, received, Ack()) for received in batch])
-    assert [type(verdict) for verdict in verdicts] == [SettlementUnknown] * 2
+    assert [type(verdict) for verdict in verdicts] == [type(None), SettlementUnknown]
     assert [row["payload"] for row in tables.rows()] == [b"b"]
+
+
+async def test_a_commit_that_the_server_turns_into_a_rollback_confirms_nothing(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A cancel request can abort the transaction between two savepoints. COMMIT then rolls back without an error."""
+    tables = tables_of(database, 2)
+    queue = tables.broker().queue(tables.table(), custom={"ack": "DELETE FROM jobs WHERE id = :id"})
+    atomic, savepoints = PostgresSession.atomic, 0
+
+    @asynccontextmanager
+    async def second_savepoint_fails(session: PostgresSession) -> AsyncGenerator[None, None]:
+        nonlocal savepoints
+        savepoints += 1
+        if savepoints == 2:
+            await session.batch("SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(30)")
+        async with atomic(session):
+            yield
+
+    async with linked(queue, limit=2, size=2) as link:
+        batch = await receive_exactly(link, 2)
+        link.stop()
+        monkeypatch.setattr(PostgresSession, "atomic", second_savepoint_fails)
+        verdicts = await link.settle([order(queue, received, Ack()) for received in batch])
+    assert (savepoints, len(tables.rows())) == (2, 2)
+    assert [type(verdict) for verdict in verdicts] == [LeaseLost] * 2

@@ -10,13 +10,13 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 import trio
-from psycopg.pq import TransactionStatus
 
 from actors import Subscription, open_runtime
 from links.errors import LinkRefused
 from links.sql import AdvisoryLock, SqlBroker
-from links.sql.postgres.session import is_pooled
+from links.sql.postgres.session import temporary_session
 from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.url import parse
 from links.sql.transaction import transaction
 from links.testing import CHECKS, Check
 from settlement import Ack, Delivery
@@ -78,15 +78,15 @@ async def each_session(url: str, query: str, *before: str) -> dict[int, Any]:
 
 async def test_a_pooler_is_detected(database: str, pooled: str, postgres: str) -> None:
     """Session mode cannot be distinguished from the other modes."""
-    async with opened(database) as connection:
-        assert not await is_pooled(connection)
-        assert connection.info.transaction_status == TransactionStatus.IDLE
-    async with opened(pooled) as connection:
-        assert await is_pooled(connection)
+    async with temporary_session(parse(database)) as session:
+        assert not session.pooled
+        assert not session.in_transaction
+    async with temporary_session(parse(pooled)) as session:
+        assert session.pooled
     assert await each_session(pooled, "SELECT 1")
     with pgbouncer(postgres, pool_mode="session") as url:
-        async with opened(url) as connection:
-            assert await is_pooled(connection)
+        async with temporary_session(parse(url)) as session:
+            assert session.pooled
 
 
 @pytest.mark.parametrize("check", [check for check in CHECKS if str(check).startswith("L-")], ids=str)

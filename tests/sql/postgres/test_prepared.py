@@ -63,7 +63,7 @@ async def test_a_deallocated_statement_is_sent_again(database: str) -> None:
     queue = tables.broker().queue(tables.table())
     async with open_link(queue) as link:
         publisher = broker_of(queue).publisher(tables.table())
-        connections: Any = broker_of(queue).connection
+        connections: Any = broker_of(queue)._database.connections
         for _ in range(2):
             for number in range(REPETITIONS):
                 await publisher.publish(b"body")
@@ -71,8 +71,8 @@ async def test_a_deallocated_statement_is_sent_again(database: str) -> None:
                 assert list(await link.extend([received])) == []
                 assert list(await link.settle([settlement_for(received, Finish())])) == [None]
                 assert received.delivery.attempt == 1, number
-            for writer in (connections.queues, connections.publishing):
-                writer._connection.pgconn.exec_(b"DEALLOCATE ALL")
+            for executor in (connections.queues, connections.publishing):
+                executor._runner.session.connection.pgconn.exec_(b"DEALLOCATE ALL")
     assert tables.rows() == []
 
 
@@ -87,7 +87,7 @@ async def test_a_claim_is_not_planned_each_time(database: str) -> None:
             received = await link.receive(3)
             assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None] * 3
         query = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE statement LIKE '%due AS MAT%'"
-        connection: TrioConnection = cast("Any", link)._writer._connection
+        connection: TrioConnection = cast("Any", link)._executor._runner.session.connection
         ((custom_plans, generic_plans),) = await (await connection.execute(query.encode())).fetchall()
     assert custom_plans == 5, "PostgreSQL uses custom plans for the first five executions"
     assert generic_plans > 0
@@ -123,7 +123,7 @@ async def test_a_row_lock_claim_is_prepared(database: str) -> None:
 @pytest.mark.parametrize("grouped", [False, True])
 async def test_a_prepared_claim_accepts_special_characters_in_the_group(grouped: bool, database: str) -> None:
     tables = PostgresTables(database, leased=False, grouped=grouped).create()
-    group = """it's 100 %(room)s of $1 \\ "x" """ if grouped else None
+    group = """it's 100 %(limit)s of $1 \\ "x" """ if grouped else None
     queue = tables.broker().queue(tables.table(), group=group)
     for number in range(6):
         tables.add(b"%d" % number)

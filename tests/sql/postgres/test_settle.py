@@ -8,13 +8,13 @@ from typing import Any
 import psycopg
 import pytest
 import trio
-from links.sql.postgres.lease import PostgresLease
 
 from actors import Subscription, open_runtime
 from links.abc import Received
 from links.errors import NotApplied
 from links.memory import MemoryBroker
 from links.sql import Lease
+from links.sql.postgres.claims import PostgresLeases
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
@@ -94,21 +94,21 @@ async def test_operation_on_a_briefly_locked_row_is_retried_immediately(
     """A concurrent claim briefly locks rows that were due when it began, even if they have since been leased."""
     tables = PostgresTables(database).create()
     tables.add(b"a", b"b", b"c", b"d")
-    checks, holds = 0, PostgresLease.holds
+    checks, holds = 0, PostgresLeases.held
     async with open_link(queue_of(tables)) as link:
         received = await link.receive(2 if action == "settle and claim" else 3)
         until = max(row["locked_until"] for row in tables.rows() if row["locked_until"])
         with psycopg.connect(database, autocommit=False) as other:
             other.execute("SELECT FROM jobs WHERE id = 1 FOR UPDATE")
 
-            async def holds_then_unlock(lease: PostgresLease, connection: Any, tokens: Sequence[Any]) -> set[int]:
+            async def holds_then_unlock(lease: PostgresLeases, connection: Any, tokens: Sequence[Any]) -> list[int]:
                 nonlocal checks
                 checks += 1
                 ours = await holds(lease, connection, tokens)
                 other.rollback()
                 return ours
 
-            monkeypatch.setattr(PostgresLease, "holds", holds_then_unlock)
+            monkeypatch.setattr(PostgresLeases, "held", holds_then_unlock)
             if action == "extend":
                 assert list(await link.extend(received)) == []
                 assert min(row["locked_until"] for row in tables.rows()[:3]) > until

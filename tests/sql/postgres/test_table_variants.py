@@ -297,16 +297,30 @@ async def test_concurrency_above_the_connection_limit_is_refused(
             with trio.fail_after(10):
                 assert len(await link.receive(limit)) == 1
 
-    await attached(3)
+    await attached(2)
     await until(
         lambda: tables.run("SELECT 1 FROM pg_stat_activity WHERE usename = %s", role) == []
     )  # wait for the close
     if leased:
         await attached(40)
     else:
-        with pytest.raises(LinkRefused, match=r"'billing', table 'jobs': needs 4 connections .*this user 4 .*lower"):
-            await attached(4)
+        with pytest.raises(LinkRefused, match=r"'billing', table 'jobs': needs 3 connections .*this user 4 .*lower"):
+            await attached(3)
     assert len(tables.rows()) == 1
+
+
+@pytest.mark.parametrize("privilege", ["DELETE ON jobs", "SELECT ON dead"])
+async def test_a_privilege_that_only_the_move_needs_is_checked_at_startup(
+    privilege: str, database: str, role: str
+) -> None:
+    """Otherwise the first dead letter would stall the subscription."""
+    tables = PostgresTables(database, marks=True).create()
+    tables.run(f"GRANT ALL ON jobs, dead TO {role}; REVOKE {privilege} FROM {role}")
+    queue = PostgresTables(database.replace("postgres@", f"{role}@")).broker().queue(tables.table())
+    async with queue.broker.connect():
+        with pytest.raises(LinkRefused, match=r"permission denied.*grant this user"):
+            async with queue.attach("billing", lambda *_: None, 5.0, Policy(max_attempts=1, dead_letter="dead")):
+                pass
 
 
 @pytest.mark.parametrize("which", ["jobs", "dead"])

@@ -6,7 +6,8 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from links.sql.postgres.values import array
+
+from links.sql.postgres.session import array
 
 
 @pytest.mark.parametrize(
@@ -21,6 +22,6 @@ from links.sql.postgres.values import array
         (['a,"b"', "{}"], ['a,"b"', "{}"]),
     ],
 )
-def test_whole_numbers_alone_are_bound_as_a_text(values: list[Any], bound: Any) -> None:
-    """All else is psycopg's to quote."""
+def test_only_integer_lists_are_bound_as_text(values: list[Any], bound: Any) -> None:
+    """Psycopg quotes everything else."""
     assert array(values) == bound

@@ -1,0 +1,84 @@
+"""How many network round trips a busy queue needs to settle deliveries and claim the next ones."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from urllib.parse import urlsplit
+
+import pytest
+import trio
+
+from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker
+from links.sql.engine.timing import TIMING
+from settlement import Ack, RetryAfter
+from settlement.sql import ClaimStrategy
+from tests.support.postgres_tables import PostgresTables
+from tests.support.sql_links import open_limited_link, receive_exactly
+from tests.support.sqlite_fixtures import order
+
+pytestmark = [pytest.mark.postgres, pytest.mark.servers]
+
+WARM_UP = 7
+"""psycopg prepares a statement at its sixth execution."""
+CYCLES = 5
+
+
+@asynccontextmanager
+async def counting_proxy(url: str) -> AsyncGenerator[tuple[str, list[bytes]], None]:
+    """Yield the URL of a proxy, and a list of the Query and Sync messages, each of which ends a round trip."""
+    requests: list[bytes] = []
+    parts = urlsplit(url)
+
+    async def forward_replies(server: trio.SocketStream, client: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            async for data in server:
+                await client.send_all(data)
+
+    async def forward_requests(client: trio.SocketStream, server: trio.SocketStream) -> None:
+        pending = b"\0"  # the start-up message has no type byte
+        with suppress(trio.BrokenResourceError):
+            async for data in client:
+                pending += data
+                while len(pending) >= 5 and len(pending) >= (end := 1 + int.from_bytes(pending[1:5])):
+                    message, pending = pending[:end], pending[end:]
+                    if message.startswith((b"Q", b"S")):
+                        requests.append(message)
+                await server.send_all(data)
+
+    async def serve(client: trio.SocketStream) -> None:
+        server = await trio.open_tcp_stream(parts.hostname, parts.port)
+        async with server, trio.open_nursery() as nursery:
+            nursery.start_soon(forward_replies, server, client)
+            await forward_requests(client, server)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+        address = f"{parts.netloc.rpartition('@')[0]}@127.0.0.1:{listener.socket.getsockname()[1]}"
+        yield parts._replace(netloc=address, query="sslmode=disable&gssencmode=disable").geturl(), requests
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("size", [1, 5])
+@pytest.mark.parametrize(
+    ("strategy", "expected"), [(Lease(600.0), 1), (RowLock(), 1), (AdvisoryLock("{id}"), 2)], ids=str
+)
+async def test_round_trips_per_settle_and_claim(
+    database: str, monkeypatch: pytest.MonkeyPatch, strategy: ClaimStrategy, expected: int, size: int
+) -> None:
+    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
+    tables = PostgresTables(database, leased=isinstance(strategy, Lease)).create()
+    tables.run("INSERT INTO jobs (payload) SELECT 'a' FROM generate_series(1, 200)")
+    async with counting_proxy(database) as (url, requests):
+        queue = SqlBroker(url, poll_interval=3600.0).queue(tables.table(), claim=strategy)
+        async with open_limited_link(queue, limit=size, size=size) as link:
+            batch = await receive_exactly(link, size)
+            for outcome in (Ack(), RetryAfter(3600.0)):
+                for cycle in range(WARM_UP + CYCLES):
+                    requests.clear()
+                    assert not any(await link.settle([order(queue, received, outcome) for received in batch]))
+                    batch = await receive_exactly(link, size)
+                    assert cycle < WARM_UP or len(requests) == expected, requests
+    assert len(tables.rows()) == 200 - (WARM_UP + CYCLES) * size
