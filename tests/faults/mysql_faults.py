@@ -16,6 +16,7 @@ from typing import Any
 import pymysql
 import pytest
 
+from links.sql.mysql.claims import MysqlLeases
 from links.sql.mysql.session import MysqlSession
 
 __all__ = ["CLIENT_NAME", "FAULTS", "LOCK_FAULTS", "NO_AUDIT", "Faults", "audit", "faulty_connections"]
@@ -79,6 +80,8 @@ class Faults:
         self.happened: list[str] = []
         self.broken: set[int] = set()
         """Connections that broke or were rolled back. The client may never have seen their last claim."""
+        self.unsettled_at_claim = 0
+        """How many rows a settlement skipped, although the claim in its round trips counted on their slots."""
 
     def order(self, name: str) -> None:
         """Inject this fault into the next matching round trip."""
@@ -121,6 +124,7 @@ def _with_disconnect(statements: Sequence[str], number: int, faults: Faults) -> 
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
     """Inject faults into the connections of `links.sql` to the named databases."""
+    settle_and_claim: Any = MysqlLeases.settle_and_claim
     send: Any = MysqlSession._send
     execute: Any = MysqlSession.execute_for_handler
 
@@ -171,7 +175,14 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             arguments = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'deadlock (by the test)'", ()
         return await execute(session, *arguments)
 
+    async def patched_settle_and_claim(store: Any, session: MysqlSession, actions: Any, *arguments: Any) -> Any:
+        changed, claimed = await settle_and_claim(store, session, actions, *arguments)
+        if claimed:
+            watched[session.database].unsettled_at_claim += len(actions) - len(changed)
+        return changed, claimed
+
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MysqlLeases, "settle_and_claim", patched_settle_and_claim)
         patch.setattr(MysqlSession, "_send", patched_send)
         patch.setattr(MysqlSession, "execute_for_handler", patched_execute)
         yield

@@ -18,7 +18,7 @@ from tests.faults.mysql_faults import FAULTS
 from tests.faults.mysql_world import MysqlWorld, run_worlds
 from tests.faults.schedule import covering_seeds, seeded_rng
 from tests.faults.table_world import LeasedWorld
-from tests.faults.test_postgres import DEFERRED, draw
+from tests.faults.test_postgres import draw
 from tests.servers.mysql import Kind
 from tests.support.mysql_fixtures import Mysqls
 
@@ -81,7 +81,7 @@ class World(MysqlWorld, LeasedWorld):
         late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
         late += sum("; it was not applied and " in line for line in self.log_lines)
-        late += sum(int(found[1]) for line in self.log_lines if (found := DEFERRED.search(line)))
+        late += self.faults.unsettled_at_claim
         holders: dict[int, tuple[int, float]] = {}
         for what, key, _, pid, at, until in log:
             holders.pop(key, None)

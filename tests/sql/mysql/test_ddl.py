@@ -52,7 +52,7 @@ def test_ddl_has_comments_and_a_dead_letter_table() -> None:
         "    -- the message body\n"
         "    `body` LONGBLOB NOT NULL,\n"
         "    -- index in claim order (omits the lease and attempt columns, which every claim updates)\n"
-        "    -- finished rows sort separately, so they do not slow down claims\n"
+        "    -- it keeps finished rows from slowing down claims\n"
         "    INDEX `orders_due` (`order`, `due`, "
         "`id`)\n) ENGINE=InnoDB;"
     )
