@@ -20,10 +20,10 @@ def ruststream():
         shutil.copytree(_CRATE, folder, copy_function=shutil.copyfile)  # new timestamps, which cargo compares
         target = packages.cache_folder() / "cargo-target"
         with packages.locked(packages.cache_folder() / "cargo.lock"):
-            packages.run(["cargo", "build", "-q", "--locked", "--release", "-j1", "--target-dir", target], folder)
+            packages.run(["cargo", "build", "-q", "--release", "-j1", "--target-dir", target], folder)
             shutil.copy(target / "release" / "peer", folder)
 
-    sources = [(_CRATE / name).read_text() for name in ("Cargo.toml", "Cargo.lock", "main.rs")]
+    sources = [(_CRATE / name).read_text() for name in ("Cargo.toml", "main.rs")]
     return [packages.cached(f"ruststream-{packages.digest(*sources)}", build) / "peer"]
 
 
