@@ -167,12 +167,15 @@ class Claim(Operation):
         skip.complete = False
         while (wanted := self.limit - len(self.rows)) and not skip.complete and not skip.exhausted:
             if singly:
-                candidates = await self._store.candidates(session, wanted, self._filter())
+                size = wanted + len(skip.failed)  # grows, so that a long run of bad rows takes few queries
+                candidates = await self._store.candidates(session, size, self._filter())
                 before = len(self.rows) + len(skip.failed)
-                for row_id in candidates[: skip.MAX_FAILURES - len(skip.failed)]:
+                for row_id in candidates:
+                    if len(self.rows) == self.limit or skip.exhausted:
+                        return
                     with skip.isolating(row_id):
                         await self._lease(session, 1, row_id)
-                skip.complete = len(candidates) < wanted and not skip.exhausted
+                skip.complete = len(candidates) < size
                 if len(self.rows) + len(skip.failed) == before:  # other transactions have locked them all
                     return
                 continue

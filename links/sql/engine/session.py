@@ -220,6 +220,9 @@ class Session(ABC):
         Returns the results of both. After an error or a cancellation, check `committed`.
         """
         opening, closing = self._boundaries(len(before))
+        if self.closed:  # checked second: a closed session has no transaction, which would look like nothing to commit
+            self.committed = False
+            raise Disconnected("the connection was closed")
         writes = [*opening, *before, *closing]
         restore = self._restore_settings() if self.modified else ()
         self.completed = 0
