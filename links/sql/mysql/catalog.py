@@ -109,6 +109,7 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         "headers": "JSON or LONGTEXT",
     }
     time_types = "DATETIME (in UTC) or TIMESTAMP"
+    requires_move_privileges = False  # released versions start without them
 
     async def describe(self, session: MysqlSession, table: str) -> MysqlSchema | None:
         where = _locate(session, table)

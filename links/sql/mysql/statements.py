@@ -106,7 +106,12 @@ class Index(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class MysqlSchema(TableSchema[MysqlColumn]):
-    """A table, with its indexes and storage engine."""
+    """A table.
+
+    Attributes:
+        indexes: Its visible B-tree indexes.
+        engine: Its storage engine.
+    """
 
     indexes: Sequence[Index]
     engine: str

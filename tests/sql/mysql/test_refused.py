@@ -19,6 +19,7 @@ from settlement import Policy
 from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
+from tests.support.sql_variants import linked, receive, settle
 from tests.support.sqlite_fixtures import attached, nothing_lost
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
@@ -177,6 +178,27 @@ async def test_unsuitable_dead_letter_table_is_refused(
     message = await refusal(mariadb_database, jobs, dead="dead")
     assert "dead-letter table 'dead'" in message
     assert problem in message
+
+
+@pytest.mark.parametrize(
+    ("on_jobs", "on_dead"), [("SELECT, UPDATE", "SELECT, INSERT"), ("SELECT, UPDATE, DELETE", "INSERT")]
+)
+async def test_missing_privilege_to_finish_a_move_is_only_a_warning(
+    on_jobs: str, on_dead: str, mysql_database: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    tables, parts = MysqlTables(mysql_database, marks=True).create(), urlsplit(mysql_database)
+    tables.add(b"a")
+    user = f"mover_{parts.path[-6:]}"
+    tables.run(f"CREATE USER {user}@'%' IDENTIFIED BY 'hush'")
+    try:
+        tables.run(f"GRANT {on_jobs} ON jobs TO {user}@'%'")
+        tables.run(f"GRANT {on_dead} ON dead TO {user}@'%'")
+        broker = SqlBroker(urlunsplit(parts._replace(netloc=f"{user}:hush@{parts.hostname}:{parts.port}")))
+        async with linked(broker.queue(tables.table()), Policy(dead_letter="dead")) as link:
+            assert await settle(link, await receive(link)) == [None]
+        assert "dead letters stay in the queue" in caplog.text
+    finally:
+        tables.run(f"DROP USER {user}@'%'")
 
 
 async def test_missing_privileges_are_reported_without_the_password(mysql_database: str) -> None:
