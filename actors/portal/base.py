@@ -1,0 +1,242 @@
+"""The thread of a portal, and the futures through which other threads use it.
+
+There are no locks. Other threads act through `run_sync_soon`, which either raises or is certain to make the call.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future, InvalidStateError
+from contextlib import AsyncExitStack, suppress
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, Final
+
+import trio
+
+from actors.connection import connected
+from actors.runtime import Runtime
+from actors.subscription import AnySubscription
+from links.abc import Broker, Publisher, log
+from links.errors import NotConnected
+from settlement.groups import alone, raise_bare
+from settlement.outcomes import Duration, seconds
+
+__all__ = ["CURRENT", "BasePortal", "PortalClosed", "publish_within"]
+
+CURRENT: Final[ContextVar[BasePortal | None]] = ContextVar("trio_settlement.portal", default=None)
+"""The portal that runs the current handler, whichever thread that handler is in."""
+
+
+class PortalClosed(RuntimeError):
+    """A call could not start or finish, because the portal is not running."""
+
+
+class BasePortal:
+    """The part of a portal that does not depend on how its caller waits."""
+
+    def __init__(
+        self,
+        *subscriptions: AnySubscription,
+        brokers: Iterable[Broker] = (),
+        close_timeout: Duration = 5.0,
+        **options: Any,
+    ) -> None:
+        self._brokers = tuple(dict.fromkeys(brokers))
+        for broker in self._brokers:
+            if not isinstance(broker, Broker):
+                raise TypeError(f"brokers must be a list of Broker objects, but contains a {type(broker).__name__}")
+        if not subscriptions and not self._brokers:
+            raise ValueError("a portal needs a subscription, or brokers=[broker] if it only publishes")
+        self._close_timeout = seconds("close_timeout", close_timeout, zero=False)
+        self._runtime: Runtime | None = None
+        if subscriptions:
+            self._runtime = Runtime(*subscriptions, close_timeout=close_timeout, **options)
+        elif options:
+            raise TypeError(f"a portal without subscriptions has no runtime, so it cannot take {', '.join(options)}")
+        # An empty context, because the caller's may refer to its event loop.
+        self._thread = threading.Thread(target=Context().run, args=[self._host], name="trio-settlement", daemon=True)
+        self._pid: int | None = None
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._scope = trio.CancelScope()
+        self._calls: trio.Nursery | None = None
+        self._drain_requested = self._cancel_requested = self._consuming = self._failure_raised = False
+        self._failure: BaseException | None = None
+        self._started = Future[bool]()
+        """Whether start-up completed."""
+        self._stopped = Future[None]()
+        self._started.set_running_or_notify_cancel()  # so that a cancelled waiter does not cancel the future
+        self._stopped.set_running_or_notify_cancel()
+
+    @property
+    def runtime(self) -> Runtime:
+        """The runtime. While the portal is running, pass its methods to `call` instead of calling them directly."""
+        if self._runtime is None:
+            raise AttributeError("this portal has no runtime, because it has no subscriptions")
+        return self._runtime
+
+    @property
+    def running(self) -> bool:
+        """Whether the portal accepts calls, as it does from start-up until it has drained, been cancelled or failed."""
+        return self._calls is not None and self._pid == os.getpid()
+
+    def drain(self) -> None:
+        """Start a graceful shutdown and return at once. This is safe in any thread and in a signal handler."""
+        self._drain_requested = True
+        self._notify(self._apply_requests)
+
+    # --- in the callers' threads
+
+    def _start_thread(self) -> None:
+        if self._pid is not None:
+            raise RuntimeError("a portal can be started only once; create a new one")
+        self._pid = os.getpid()
+        self._thread.start()
+
+    def _cancel(self) -> None:
+        self._cancel_requested = True
+        self._notify(self._apply_requests)
+
+    def _notify(self, function: Callable[[], object]) -> bool:
+        """Have a function called in trio's thread, and return whether it will be."""
+        if self._token is not None and self._pid == os.getpid():
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(function)
+                return True
+        return False
+
+    def _check_caller(self, *, waits_for_handlers: bool = False) -> None:
+        """Raise an error if waiting for the portal would never end."""
+        if self._pid is None:
+            raise PortalClosed("the portal has not been started; use it inside its `with` or `async with` block")
+        if self._pid != os.getpid():
+            raise PortalClosed("the portal was started before a fork; create the portal and its brokers in each worker")
+        if waits_for_handlers and CURRENT.get() is self and not self._stopped.done():
+            raise RuntimeError("a handler cannot wait for its own portal to stop; call portal.drain() instead")
+        if threading.current_thread() is self._thread:
+            raise RuntimeError("a portal cannot be called from its own thread; await the function directly")
+
+    def _submit(self, function: Callable[[], object]) -> Future[Any]:
+        """Run a function in a trio task, with the caller's context. Cancelling the future cancels the task."""
+        self._check_caller()
+        future, context = Future[Any](), copy_context()
+
+        def refuse() -> None:
+            error = PortalClosed("the portal is not running, so the call was not made")
+            error.__cause__ = self._failure
+            _fail(future, error)
+
+        def spawn() -> None:
+            if self._calls is None:
+                refuse()
+            else:
+                context.run(self._calls.start_soon, self._run_call, function, future)
+
+        if not self._notify(spawn):
+            refuse()
+        return future
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None and not self._failure_raised:
+            self._failure_raised = True
+            raise self._failure
+
+    # --- in the portal's thread
+
+    def _host(self) -> None:
+        CURRENT.set(self)
+        try:
+            trio.run(self._main)
+        except BaseException as error:  # noqa: BLE001, ASYNC103 -- raised in the thread that closes the portal
+            self._failure = error
+            if self._started.done():
+                log.critical(
+                    "the portal failed and no longer consumes or publishes; unsettled messages will be redelivered. "
+                    "Fix the cause and restart the program",
+                    exc_info=error,
+                )
+        finally:
+            self._stopped.set_result(None)
+            if not self._started.done():
+                self._started.set_result(False)
+
+    async def _main(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+        self._apply_requests()  # those made before there was a token
+        with self._scope:
+            async with AsyncExitStack() as stack:
+                for broker in self._brokers:
+                    await stack.enter_async_context(connected(broker, close_timeout=self._close_timeout))
+                try:
+                    async with trio.open_nursery() as nursery:
+                        await self._serve(nursery)
+                except BaseExceptionGroup as group:
+                    raise_bare(alone(group))
+
+    async def _serve(self, nursery: trio.Nursery) -> None:
+        self._calls = nursery  # before the runtime starts, because its first handler may publish
+        self._scope = nursery.cancel_scope  # a cancelled runtime still needs the connections, to publish retry copies
+        try:
+            if self._runtime is not None:
+                self._consuming = True
+                await nursery.start(self._runtime.run)
+            self._started.set_result(True)
+            if self._runtime is None:
+                await trio.sleep_forever()
+            else:
+                await self._runtime.finished()
+        finally:
+            self._calls = None
+        nursery.cancel_scope.cancel()
+
+    def _apply_requests(self) -> None:
+        if self._cancel_requested or (self._drain_requested and not self._consuming):
+            self._scope.cancel()
+        elif self._drain_requested:
+            self.runtime.drain()
+
+    async def _run_call(self, function: Callable[[], object], future: Future[Any]) -> None:
+        try:
+            with trio.CancelScope() as scope:
+                future.add_done_callback(lambda _: future.cancelled() and self._notify(scope.cancel))
+                if future.cancelled():
+                    return
+                result = function()
+                if inspect.isawaitable(result):
+                    result = await result
+                with suppress(InvalidStateError):  # the caller has cancelled
+                    future.set_result(result)
+        except Exception as error:  # noqa: BLE001 -- raised in the caller
+            _fail(future, error)
+        finally:
+            if not future.done():
+                _fail(
+                    future, PortalClosed("the portal stopped during the call, which may or may not have taken effect")
+                )
+
+
+async def publish_within(
+    limit: Duration | None, publisher: Publisher, body: bytes, headers: Mapping[str, bytes], options: Mapping[str, Any]
+) -> str | None:
+    """Implement a portal's `publish`. Cancellation: the message may or may not have been published."""
+    if not isinstance(publisher, Publisher):
+        raise TypeError(f"publisher must come from broker.publisher(...), not be a {type(publisher).__name__}")
+    if not publisher.broker.is_open:
+        raise NotConnected(
+            f"{publisher.broker.name} is not open, so the message was not published; list it in the portal's brokers="
+        )
+    limit = math.inf if limit is None else seconds("timeout", limit, zero=False)
+    with trio.move_on_after(limit):
+        return await publisher.publish(body, headers, **options)
+    raise TimeoutError(
+        f"{publisher.broker.name} did not confirm the message to {publisher.name!r} within {limit:g} s; it may or may "
+        "not have been published, so publishing again can create a duplicate"
+    )
+
+
+def _fail(future: Future[Any], error: Exception) -> None:
+    with suppress(InvalidStateError):  # the caller has cancelled
+        future.set_exception(error)
