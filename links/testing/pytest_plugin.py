@@ -1,0 +1,83 @@
+"""Broker fixtures for pytest. Enable them with `pytest_plugins = ["links.testing.pytest_plugin"]` in `conftest.py`.
+
+There is deliberately no `pytest11` entry point. It would import this package into every pytest run of the environment,
+and would fail in a project that has its own package named `links`, `actors` or `settlement`.
+
+Each test gets empty brokers that are not connected yet. A transport is imported only when a test asks for it.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from links.amqp import AmqpBroker, EmbeddedBroker
+    from links.memory import MemoryBroker
+    from links.pubsub import EmbeddedPubSub, PubSubBroker
+    from links.sql import SqlBroker
+
+
+@pytest.fixture
+def memory_broker() -> MemoryBroker:
+    """A `MemoryBroker`. It works in virtual time."""
+    from links.memory import MemoryBroker
+
+    return MemoryBroker()
+
+
+@pytest.fixture
+def sqlite_connection(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sqlite3.Connection]:
+    """An autocommit connection to the database of `sqlite_broker`, for creating and inspecting tables."""
+    with closing(sqlite3.connect(tmp_path_factory.mktemp("sqlite") / "queues.db", isolation_level=None)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")  # so that the test's reads never block the broker
+        yield connection
+
+
+@pytest.fixture
+def sqlite_broker(sqlite_connection: sqlite3.Connection) -> SqlBroker:
+    """A `SqlBroker` on a temporary SQLite file without tables. It polls every 10 ms, and needs real time."""
+    from links.sql import SqlBroker
+
+    _, _, path = sqlite_connection.execute("PRAGMA database_list").fetchone()
+    return SqlBroker(f"sqlite:///{path}", poll_interval=0.01)
+
+
+@pytest.fixture
+def embedded_amqp() -> EmbeddedBroker:
+    """The `EmbeddedBroker` that `amqp_broker` runs. Override this fixture to set queue policies."""
+    from links.amqp import EmbeddedBroker
+
+    return EmbeddedBroker()
+
+
+@pytest.fixture
+async def amqp_broker(embedded_amqp: EmbeddedBroker) -> AsyncIterator[AmqpBroker]:
+    """An `AmqpBroker` for `embedded_amqp`, in a pytest-trio test. It opens no socket, and works in virtual time."""
+    from links.amqp import AmqpBroker
+
+    async with embedded_amqp.running():
+        yield AmqpBroker("amqp://localhost", durable=True, connect=embedded_amqp.connect)
+
+
+@pytest.fixture
+def embedded_pubsub() -> EmbeddedPubSub:
+    """The `EmbeddedPubSub` that `pubsub_broker` runs, for injecting faults and inspecting subscriptions."""
+    from links.pubsub import EmbeddedPubSub
+
+    return EmbeddedPubSub()
+
+
+@pytest.fixture
+async def pubsub_broker(embedded_pubsub: EmbeddedPubSub) -> AsyncIterator[PubSubBroker]:
+    """A `PubSubBroker` for `test-project` on `embedded_pubsub`, in a pytest-trio test. It needs real time."""
+    from links.pubsub import PubSubBroker
+
+    async with embedded_pubsub.serve() as address:
+        yield PubSubBroker("test-project", emulator=address)
