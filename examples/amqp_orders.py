@@ -34,6 +34,8 @@ from examples.orders import (
     decode,
     fulfil,
     handle_dead_letter,
+    next_change,
+    snapshot,
 )
 from links.amqp import AmqpBroker, EmbeddedBroker
 from settlement import Hold, Ledger, Policy, RetryAfter
@@ -93,6 +95,7 @@ async def serve(
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
         while True:
+            seen = snapshot(runtime)
             orders, dead = current = runtime.ledger(QUEUE), runtime.ledger(DEAD)
             if current != previous:
                 previous, last_progress = current, trio.current_time()
@@ -106,7 +109,7 @@ async def serve(
             ):
                 runtime.drain()
                 break
-            await trio.sleep(0.05)
+            await next_change(runtime, seen)
     return runtime.ledger(QUEUE), runtime.ledger(DEAD)
 
 

@@ -242,6 +242,17 @@ async def publish(broker: SqlBroker, lines: Sequence[tuple[str, bytes]], databas
     return new
 
 
+def snapshot(runtime: Runtime) -> dict[str, Ledger]:
+    """Return the ledger of each subscription."""
+    return {name: runtime.ledger(name) for name in runtime.statistics()}
+
+
+async def next_change(runtime: Runtime, seen: Mapping[str, Ledger]) -> None:
+    """Wait until a ledger differs from `seen`, for at most a second, because another process may do the work."""
+    with trio.move_on_after(1):
+        await runtime.wait_until(lambda: snapshot(runtime) != seen)
+
+
 async def serve(
     broker: SqlBroker, database: Path, show_progress: Callable[[RowCounts], None], until: Callable[[RowCounts], bool]
 ) -> dict[str, Ledger]:
@@ -250,6 +261,7 @@ async def serve(
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
         while True:
+            seen = snapshot(runtime)
             rows = await trio.to_thread.run_sync(count_rows, database)
             show_progress(rows)
             if rows.done:
@@ -257,8 +269,8 @@ async def serve(
                 break
             if until(rows):
                 nursery.cancel_scope.cancel()
-            await trio.sleep(0.1)
-    return {name: runtime.ledger(name) for name in ("orders", "dead_orders")}
+            await next_change(runtime, seen)
+    return snapshot(runtime)
 
 
 async def run(

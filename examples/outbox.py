@@ -28,7 +28,7 @@ from pathlib import Path
 
 import trio
 
-from actors import Subscription, connected, open_runtime
+from actors import Subscription, connected, in_thread, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import Outbox, OutboxTable, SqlBroker
 from settlement import Ack, Delivery, FailFast, Outcome, Policy
@@ -91,7 +91,8 @@ async def warehouse(path: Path, url: str) -> int:
     amqp = AmqpBroker(url, durable=True)
     outbox = make_outbox(path, amqp)
 
-    async def ship(delivery: Delivery[bytes]) -> Outcome:
+    @in_thread
+    def ship(delivery: Delivery[bytes]) -> Outcome:
         with closing(sqlite3.connect(path, timeout=10.0)) as connection, connection:
             connection.execute("INSERT INTO shipments VALUES (?)", [int(delivery.body)])
         return Ack()
@@ -105,8 +106,7 @@ async def warehouse(path: Path, url: str) -> int:
     service = Subscription(amqp.queue("orders"), outbox.tracked(ship), name="warehouse", policy=policy)
     async with connected(outbox.broker), open_runtime(service) as runtime:
         with trio.move_on_after(TIMEOUT):
-            while count_unprocessed():  # noqa: ASYNC110 -- the table can only be polled
-                await trio.sleep(0.05)
+            await runtime.wait_until(lambda: count_unprocessed() == 0)  # a record is marked before its Ack
     print(runtime.ledger("warehouse"))
     return runtime.ledger("warehouse").acked
 

@@ -98,8 +98,7 @@ async def serve(url: str, sold: int) -> int:
     service = Subscription(queue, ship, name="shipping", concurrency=4, policy=policy)
     async with open_runtime(service) as runtime:
         with trio.move_on_after(30):
-            while runtime.ledger("shipping").acked < sold:  # noqa: ASYNC110 -- the ledger is a snapshot, so poll it
-                await trio.sleep(0.05)
+            await runtime.wait_for("shipping", acked=sold)
     print(runtime.ledger("shipping"))
     return runtime.ledger("shipping").acked
 

@@ -22,8 +22,9 @@ from __future__ import annotations
 import argparse
 import logging
 import sys
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -38,6 +39,8 @@ from examples.orders import (
     decode,
     fulfil,
     handle_dead_letter,
+    next_change,
+    snapshot,
 )
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement import DeadLetter, Delivery, Ledger, Policy, RetryAfter
@@ -103,6 +106,11 @@ def subscriptions(
     return orders, Subscription(dead, dead_letters.handle_dead_letter, policy=STOP_ON_FAILURE)
 
 
+def count_messages(embedded: EmbeddedPubSub, project: str) -> int:
+    """Count the messages left in both subscriptions of the embedded server."""
+    return sum(embedded.size(f"projects/{project}/subscriptions/{name}") for name in (ORDERS, DEAD))
+
+
 def count_finished(starts: Sequence[tuple[Ledger, Ledger]]) -> int:
     """Count the orders that were acknowledged, dropped or consumed from the dead-letter topic."""
     return sum(orders.acked + orders.dropped + dead.acked for orders, dead in starts)
@@ -116,11 +124,13 @@ async def serve(
     *,
     stop_at: int,
     on_emulator: bool,
+    count_remaining: Callable[[], int] | None = None,
 ) -> tuple[Ledger, Ledger]:
     """Publish `lines`, run the service until `stop_at` orders are finished, and return its two ledgers.
 
     `earlier` holds the ledgers of earlier starts. The first start ends by cancellation and a later one by draining. The
-    service is also drained if progress stalls.
+    service is also drained if progress stalls. With `count_remaining`, it runs until the server is empty, because a
+    cancellation can leave a duplicate there after every order is finished.
     """
     runtime = Runtime(*subscriptions(broker, dead_letters, on_emulator=on_emulator), grace=5.0)
     unknown = sum(ledger.unknown for ledgers in earlier for ledger in ledgers)
@@ -132,17 +142,19 @@ async def serve(
                 publishing.start_soon(publisher.publish, line)
         previous, last_progress = -1, trio.current_time()
         while True:
+            seen = snapshot(runtime)
             current = runtime.ledger(ORDERS), runtime.ledger(DEAD)
             finished = count_finished([*earlier, current]) - dead_letters.duplicates
             if finished != previous:
                 previous, last_progress = finished, trio.current_time()
             timeout = SHORT_STALL_TIMEOUT if finished + unknown >= stop_at else STALL_TIMEOUT
-            if finished >= stop_at and not earlier:
+            done = finished >= stop_at if count_remaining is None else count_remaining() == 0
+            if done and not earlier:
                 nursery.cancel_scope.cancel()
-            elif finished >= stop_at or trio.current_time() > last_progress + timeout:
+            elif done or trio.current_time() > last_progress + timeout:
                 runtime.drain()
                 break
-            await trio.sleep(0.05)
+            await next_change(runtime, seen)
     return runtime.ledger(ORDERS), runtime.ledger(DEAD)
 
 
@@ -150,12 +162,17 @@ async def run(project: str, emulator: str | None, embedded: EmbeddedPubSub | Non
     """Publish and handle the orders, check the ledgers, and return the exit status."""
     lines = [line for line in path.read_bytes().splitlines() if line.strip()]
     dead_letters = DeadLetterCounter()
+    count = None if embedded is None else partial(count_messages, embedded, project)
     async with open_broker(project, emulator, embedded) as broker:
         print(f"publishing {len(lines)} lines to {ORDERS} on {broker.name}")
         on_emulator = emulator is not None
         starts = [await serve(broker, lines, dead_letters, [], stop_at=len(lines) // 2, on_emulator=on_emulator)]
         print("cancelled in the middle; starting again")
-        starts.append(await serve(broker, [], dead_letters, starts, stop_at=len(lines), on_emulator=on_emulator))
+        starts.append(
+            await serve(
+                broker, [], dead_letters, starts, stop_at=len(lines), on_emulator=on_emulator, count_remaining=count
+            )
+        )
     for number, ledgers in enumerate(starts, 1):
         for name, ledger in zip((ORDERS, DEAD), ledgers, strict=True):
             print(f"ledger, start {number}, {name}: {ledger.deliveries}")
@@ -174,7 +191,7 @@ async def run(project: str, emulator: str | None, embedded: EmbeddedPubSub | Non
     print(f"  {equation}")
     remaining = 0
     if embedded is not None:  # real Pub/Sub reports its backlog only through Cloud Monitoring
-        remaining = sum(embedded.size(f"projects/{project}/subscriptions/{name}") for name in (ORDERS, DEAD))
+        remaining = count_messages(embedded, project)
         print(f"{remaining} left on the server")
     if equation.difference or remaining or not all(ledger.balanced for ledgers in starts for ledger in ledgers):
         print("ledger does not balance")
