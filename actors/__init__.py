@@ -9,6 +9,8 @@ from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
 from actors.running_subscription import Statistics
 from actors.runtime import Runtime, open_runtime
 from actors.subscription import BatchSubscription, Subscription
+from actors.threads import in_thread
+from actors.typed_json import from_json, to_json
 
 __all__ = [
     "BatchSubscription",
@@ -19,5 +21,8 @@ __all__ = [
     "Statistics",
     "Subscription",
     "connected",
+    "from_json",
+    "in_thread",
     "open_runtime",
+    "to_json",
 ]

@@ -18,6 +18,7 @@ from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
 from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from actors.waiting import wait_for, wait_until
 from links.abc import Broker, Publisher, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
@@ -113,6 +114,41 @@ class Runtime:
             Only the wait is cancelled.
         """
         await self._finished.wait()
+
+    async def wait_for(self, name: str, /, *, within: Duration | None = None, **counts: int) -> Ledger:
+        """Wait until a subscription's ledger reaches all the given counts, as in `wait_for("orders", acked=2)`.
+
+        Args:
+            name: The subscription's name.
+            within: A time limit, or None.
+            **counts: Minimum values of `Ledger` attributes. For `in_flight` and `waiting`, they are maximum values.
+
+        Returns:
+            The snapshot that has those counts.
+
+        Raises:
+            trio.TooSlowError: The time limit passed. The error shows the ledger.
+            RuntimeError: The runtime stopped first.
+            KeyError: No subscription has this name.
+
+        Cancellation:
+            Only the wait is cancelled.
+        """
+        return await wait_for(self._dispatch, self._finished, partial(self.ledger, name), counts, within)
+
+    async def wait_until(self, condition: Callable[[], object]) -> None:
+        """Wait until a condition on the ledgers or statistics is true. A state that lasts only briefly can be missed.
+
+        Args:
+            condition: A synchronous function, called now and again whenever there have been events (`actors.events`).
+
+        Raises:
+            RuntimeError: The runtime stopped first.
+
+        Cancellation:
+            Only the wait is cancelled.
+        """
+        await wait_until(self._dispatch, self._finished, condition)
 
     def ledger(self, name: str) -> Ledger:
         """Take a snapshot of a subscription's ledger. This also works after the runtime has stopped.

@@ -212,7 +212,7 @@ def check_handler(name: str, handler: object) -> None:
     if not _is_async(handler):
         raise TypeError(
             f"{name}: handler {_name_of(handler)} must be an async function (async def), or be declared to return an "
-            "Awaitable; to run blocking code, await trio.to_thread.run_sync(...) inside an async handler"
+            "Awaitable; to run blocking code, wrap it in actors.in_thread(...), which uses trio.to_thread.run_sync"
         )
     if problem := argument_problem(handler, "delivery"):
         raise TypeError(f"{name}: handler must accept one argument (a delivery, or a batch of them), but {problem}")

@@ -67,7 +67,7 @@ def require_trio(what: str) -> None:
     if not trio.lowlevel.in_trio_task():
         raise RuntimeError(
             f"{what} requires trio, but was called outside a trio task; run it under trio.run(). "
-            "From asyncio, start trio.run() in a separate thread and call into it with trio.from_thread.run()"
+            "From asyncio or synchronous code, use actors.portal, which runs trio in a separate thread"
         )
 
 

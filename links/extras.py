@@ -14,6 +14,7 @@ from typing import Final
 __all__ = ["REQUIREMENTS", "install_command", "missing_extra", "unsupported_version"]
 
 REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "json": ("msgspec>=0.19",),
     "amqp": ("python-qpid-proton>=0.40,<0.41",),
     "postgres": ("psycopg[binary]>=3.2.1,<3.4",),
     "mysql": ("pymysql[rsa]>=1.1,<1.3",),

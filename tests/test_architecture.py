@@ -14,6 +14,9 @@ pytestmark = pytest.mark.slow
 
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
+    "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
+    "actors.typed_json": {"links.extras", "msgspec"},
+    "links.testing.pytest_plugin": {"pytest", "links.amqp", "links.memory", "links.pubsub", "links.sql"},
     "settlement": {"attrs"},
     "actors": SHARED,
     "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background", "links.logs"},

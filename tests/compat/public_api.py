@@ -29,6 +29,7 @@ MODULES = (
     "actors",
     "actors.errors",
     "actors.events",
+    "actors.portal",
     "actors.testing",
     "links.abc",
     "links.amqp",

@@ -20,7 +20,7 @@ from tests.support.programs import ROOT, python
 pytestmark = pytest.mark.servers
 
 GUIDE = ("index", "tutorial", "concepts", "retries", "shutdown", "monitoring", "testing", "writing-a-transport")
-PAGES = ["README.md", *(f"docs/{name}.md" for name in GUIDE)]
+PAGES = ["README.md", "docs/applications.md", *(f"docs/{name}.md" for name in GUIDE)]
 
 
 def blocks(page, language="python"):
@@ -40,7 +40,7 @@ def save_files(page, folder):
 
 def runnable_blocks():
     return [
-        pytest.param(page, code, output, id=f"{page}-{number}", marks=pytest.mark.amqp if "links.amqp" in code else ())
+        pytest.param(page, code, output, id=f"{page}-{number}", marks=pytest.mark.amqp if "amqp" in code else ())
         for page in PAGES
         for number, (code, output) in enumerate(blocks(page), 1)
         if "def test_" in code or not file_name(code)
@@ -55,7 +55,7 @@ def run(folder, *arguments):
 
 @pytest.mark.parametrize(("page", "code", "output"), runnable_blocks())
 def test_a_block_runs_as_printed(page, code, output, tmp_path, monkeypatch):
-    if "links.amqp" in code:
+    if "amqp" in code:
         pytest.importorskip("proton", reason="python-qpid-proton is not installed")
     save_files(page, tmp_path)
     if "def test_" in code:
