@@ -16,7 +16,7 @@ from actors.drain import DRAIN_RETRY_DELAY, Drain
 from actors.events import EventDispatcher
 from actors.startup import StartUp
 from actors.supervisor import Supervisor
-from links.abc import Broker, in_background
+from links.abc import Broker
 from links.errors import LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
@@ -131,25 +131,19 @@ async def connected(broker: Broker, *, close_timeout: Duration = 5.0) -> AsyncGe
         RuntimeError: The broker is already open, or the caller is not running under trio.
 
     Cancellation:
-        The connection is closed within `close_timeout`.
+        The connection stays open while the block cleans up, and is then closed within `close_timeout`.
     """
     drain = Drain(0.0, close_timeout)
     connection = Connection(broker, drain.close_timeout, drain, EventDispatcher(()))
     startup = StartUp([broker])
-
-    async def run(*, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    with broker.opened():
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(connection.run, startup, lambda: True)
                 try:
                     await startup.complete()
-                    task_status.started()
-                    await trio.sleep_forever()
+                    yield
                 finally:
                     connection.finish(trio.current_time() + drain.close_timeout)
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
-
-    with broker.opened():
-        async with in_background(run):
-            yield

@@ -9,7 +9,7 @@ from actors import LinkGaveUp, Subscription, connected, open_runtime
 from actors.events import Attached, Disconnected, Event
 from links.errors import ConnectionBroken
 from links.memory import MemoryBroker
-from settlement import Delivery
+from settlement import Copies, Delivery, RetryAfter
 from tests.actors.doubles import Clock, ScriptedBroker, ScriptedQueue, acked, answers, ledger_counts, numbered, stored
 from tests.faults.schedule import sized
 
@@ -142,3 +142,16 @@ async def test_a_runtime_under_connected_survives_a_connection_failure(autojump_
         await broker.until_empty("q")
     assert acked(runtime) == 3
     assert set(stored(broker, "out")) == set(numbered(3))
+
+
+async def test_the_connection_outlasts_a_cancelled_runtime_inside_it(autojump_clock):
+    async def retry_later(delivery):
+        return RetryAfter(3600)
+
+    broker = MemoryBroker()
+    broker.fill("jobs", [b"job"])
+    with trio.move_on_after(10):
+        subscription = Subscription(broker.queue("jobs", delays=Copies()), retry_later)
+        async with connected(broker), open_runtime(subscription) as runtime:
+            await trio.sleep_forever()
+    assert (runtime.ledger("jobs").lost, len(broker.ready("jobs"))) == (0, 1)
