@@ -9,6 +9,8 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+import trio
+
 from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
@@ -19,6 +21,9 @@ from settlement.plans import DelayBeyondLease, Plan, Unsayable
 from settlement.policy import Answer, Ending
 
 _DESCRIBED_ERRORS = 3
+_LOGGED_CAUSES = 5
+_CAUSE_PERIOD = 300.0
+"""A degraded operation logs at most `_LOGGED_CAUSES` distinct causes in this many seconds."""
 
 CONSEQUENCES = {
     FinalStatus.ACKED: "the message will be acknowledged",
@@ -44,6 +49,8 @@ class LedgerRecorder:
         """The latest error of each failing operation."""
         self._reporters: dict[str, set[object]] = {}
         """The components that have reported each failing operation."""
+        self._logged_causes: dict[str, dict[str, float]] = {}
+        """When the recent causes of each failing operation were logged, oldest first."""
         self._dispatch = dispatch
         self._warned_outcomes: set[str] = set()
 
@@ -118,11 +125,12 @@ class LedgerRecorder:
                 return logging.WARNING
 
     def degrade(self, operation: str, reason: object, reporter: object) -> None:
-        """Mark `operation` as failing for `reporter`, and warn if it was not failing before."""
+        """Mark `operation` as failing for `reporter`, and warn if it was not failing before or its cause changed."""
         is_new = operation not in self.degraded
         self.degraded[operation] = str(reason)
         self._reporters.setdefault(operation, set()).add(reporter)
         if is_new:
+            self._logged_causes[operation] = {str(reason): trio.current_time()}
             log.warning(
                 "%s is degraded: %s: %s (retrying automatically)",
                 *(self.subscription, operation, reason),
@@ -130,6 +138,20 @@ class LedgerRecorder:
             )
             if self._dispatch:
                 self._dispatch(Degraded(self.subscription, f"{operation}: {reason}"))
+        else:
+            self._log_changed_cause(operation, str(reason))
+
+    def _log_changed_cause(self, operation: str, cause: str) -> None:
+        logged, now = self._logged_causes[operation], trio.current_time()
+        recent = {each: when for each, when in logged.items() if now - when < _CAUSE_PERIOD}
+        if cause == next(reversed(logged)) or cause in recent or len(recent) >= _LOGGED_CAUSES:
+            return
+        self._logged_causes[operation] = {**recent, cause: now}
+        log.warning(
+            "%s is still degraded, with a different cause: %s: %s",
+            *(self.subscription, operation, cause),
+            extra=log_fields(self.subscription),
+        )
 
     def withdraw(self, operation: str, reporter: object) -> None:
         """Withdraw the report of `reporter`. The operation recovers when no report remains."""
@@ -141,6 +163,7 @@ class LedgerRecorder:
     def recover(self, operation: str) -> None:
         """Mark `operation` as working for all reporters."""
         self._reporters.pop(operation, None)
+        self._logged_causes.pop(operation, None)
         if self.degraded.pop(operation, None) is not None:
             log.warning(
                 "%s: %s is no longer failing", self.subscription, operation, extra=log_fields(self.subscription)

@@ -15,7 +15,26 @@ from settlement import Delivery, Policy
 from tests.actors.doubles import Clock, answers, ledger_counts
 
 
-def test_an_operation_is_degraded_until_all_reporters_withdraw() -> None:
+async def test_changed_causes_are_logged_up_to_a_limit(caplog: pytest.LogCaptureFixture, autojump_clock: Clock) -> None:
+    recorder = LedgerRecorder("q", EventDispatcher(()))
+
+    def logged(causes: str) -> str:
+        caplog.clear()
+        for cause in causes:
+            recorder.degrade("publishing", cause, recorder)
+        return "".join(message.partition("publishing: ")[2][0] for message in caplog.messages)
+
+    assert logged("aabab") == "ab"
+    assert logged("cdefg") == "cde"
+    await trio.sleep(301)
+    assert logged("gg") == "g"
+    await trio.sleep(301)
+    assert logged("g") == ""
+    recorder.recover("publishing")
+    assert logged("g") == "g"
+
+
+async def test_an_operation_is_degraded_until_all_reporters_withdraw() -> None:
     events: list[Event] = []
     recorder = LedgerRecorder("q", EventDispatcher((events.append,)))
     recorder.degrade("publishing to dead", "full", one := object())
