@@ -3,20 +3,23 @@
 A memory channel would wake one task per delivery. Here each woken worker wakes the next only while work remains, so
 handlers that never block share one task switch. With `Link.spreads`, one worker is woken per delivery instead, so that
 their settlements fall into one batch.
+
+A pause or a rate limit keeps deliveries here, where their leases are renewed and they do not count as started.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import trio
 
+from actors.throttle import Throttle
 from links.abc import Received
 
-__all__ = ["Backlog"]
+__all__ = ["Backlog", "RateLimitedBacklog"]
 
 MAX_WAKING = 2
 """The most workers that are being woken at a time, without `Link.spreads`."""
@@ -25,7 +28,8 @@ MAX_WAKING = 2
 class Backlog:
     """A FIFO queue, bounded only by the link's in-flight limit."""
 
-    def __init__(self, *, spreads: bool) -> None:
+    def __init__(self, *, spreads: bool, throttle: Throttle | None = None) -> None:
+        self._throttle = throttle or Throttle()
         self._ready: deque[Received[Any]] = deque()
         self._lot = trio.lowlevel.ParkingLot()
         self._max_waking = math.inf if spreads else MAX_WAKING
@@ -39,21 +43,25 @@ class Backlog:
     def put(self, batch: Iterable[Received[Any]]) -> None:
         """Append deliveries without blocking."""
         self._ready.extend(batch)
-        self._wake()
+        self.wake()
 
     def take(self) -> Received[Any] | None:
-        """Return the next delivery, or None if there is none."""
+        """Return the next delivery, or None if there is none or it may not start yet."""
         ready = self._ready
-        if not ready:
+        if not ready or self._throttle.paused:
             return None
         received = ready.popleft()
         if self._woken < self._max_waking and ready and self._lot:
-            self._wake()
+            self.wake()
         return received
+
+    def take_for_batch(self) -> Received[Any] | None:
+        """Return the next delivery for a batch that already has its first."""
+        return self.take()
 
     def take_from_claim(self, claim: object) -> Received[Any] | None:
         """Return the next delivery if it belongs to `claim`."""
-        return self.take() if self._ready and self._ready[0].claim is claim else None
+        return self.take_for_batch() if self._ready and self._ready[0].claim is claim else None
 
     async def receive(self) -> Received[Any] | None:
         """Wait for the next delivery; return None once closed and empty. Cancellation: no delivery is taken."""
@@ -75,7 +83,43 @@ class Backlog:
         self._closed = True
         self._woken += len(self._lot.unpark_all())
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Wake workers for the waiting deliveries."""
         more = min(len(self._ready), self._max_waking) - self._woken
         if more > 0:
             self._woken += len(self._lot.unpark(count=more))
+
+
+class RateLimitedBacklog(Backlog):
+    """A backlog that spaces deliveries evenly. A batch is not split: it delays the next one by its size.
+
+    Calls `starved` when a worker is idle and the rate allows a delivery, but there is none.
+    """
+
+    def __init__(self, throttle: Throttle, starved: Callable[[], None]) -> None:
+        super().__init__(spreads=False, throttle=throttle)
+        self._starved = starved
+        self._taken = trio.Event()
+
+    def take(self) -> Received[Any] | None:
+        """See `Backlog.take`."""
+        if trio.current_time() < self._throttle.next_start:
+            return None
+        if not self._ready:
+            self._starved()
+        return self.take_for_batch()
+
+    def take_for_batch(self) -> Received[Any] | None:
+        """See `Backlog.take_for_batch`."""
+        if (received := super().take()) is not None:
+            self._throttle.count_delivery()
+            self._taken.set()
+        return received
+
+    async def run(self) -> None:
+        """Wake a worker whenever the rate allows another delivery. Cancellation: no effect."""
+        while True:
+            self._taken = trio.Event()
+            await trio.sleep_until(self._throttle.next_start)
+            self._woken += len(self._lot.unpark())
+            await self._taken.wait()

@@ -48,7 +48,7 @@ class BatchWorker(Worker):
             return batch
         with trio.move_on_after(self._subscription.wait):
             while len(batch) < self._subscription.size:
-                received = backlog.take() or await backlog.receive()
+                received = backlog.take_for_batch() or await backlog.receive()
                 if received is None:
                     break
                 batch.append(received)

@@ -73,6 +73,12 @@ class InFlight:
             await self._parked.wait()
         return self.limit - self.taken
 
+    def grow(self, slots: int, maximum: int) -> None:
+        """If every slot is taken, add `slots` more, up to a limit of `maximum`."""
+        if self.limit <= self.taken < maximum:
+            self.limit = min(self.limit + slots, maximum)
+            self.free(())
+
     def free(self, batch: Sequence[Received[Any]]) -> None:
         """Free the slots of deliveries that are no longer being processed. Call this once per delivery."""
         self.taken -= len(batch)

@@ -7,7 +7,8 @@ transient failure the supervisor starts a new session with backoff, within the l
 other error stops the runtime.
 
 A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
-confirmer.
+confirmer. A pause ends the session in the same way, but only once every started delivery is settled. A stopped link
+cannot receive again, so stopping it earlier would make a resume wait for the slowest handler.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -24,7 +25,7 @@ import attrs
 import trio
 
 from actors.attach import attach
-from actors.backlog import Backlog
+from actors.backlog import Backlog, RateLimitedBacklog
 from actors.batch_worker import BatchWorker
 from actors.confirmer import Confirmer
 from actors.dead_letter_publisher import DeadLetterPublisher
@@ -39,6 +40,7 @@ from actors.recorder import LedgerRecorder
 from actors.restart_policy import backoff
 from actors.settler import Settler
 from actors.subscription import AnySubscription, BatchSubscription
+from actors.throttle import Throttle
 from actors.worker import SingleWorker, Worker, WorkerContext
 from links.abc import Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkBroken, OperationFailed
@@ -52,6 +54,9 @@ MAX_RECEIVE_FAILURES = 5
 HEALTHY_AFTER = 60.0
 """Seconds after which an idle link counts as healthy."""
 
+PAUSE_POLL = 0.05
+"""Seconds between checks of whether a paused link can detach. An event would add work to every settlement."""
+
 
 @attrs.define(eq=False)
 class LinkActor:
@@ -63,6 +68,7 @@ class LinkActor:
         publishers: The subscription's publishers.
         timer: The subscription's delay timer.
         drain: The shutdown state.
+        throttle: The pause switch and rate limit.
         in_flight: The session's deliveries.
     """
 
@@ -71,6 +77,7 @@ class LinkActor:
     publishers: Publishers
     timer: DelayTimer
     drain: Drain
+    throttle: Throttle
     in_flight: InFlight = attrs.field(init=False)
     _size: int = attrs.field(default=1, init=False)
     _keeper: LeaseKeeper | None = attrs.field(default=None, init=False)
@@ -96,9 +103,10 @@ class LinkActor:
         return self._pre_settlement is not None and self._pre_settlement.busy
 
     async def run(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> None:
-        """Attach, wait for `gate`, then process deliveries until drained. Raises the link's errors and `HandlerFailed`.
+        """Attach, wait for `gate`, then process deliveries until drained or paused.
 
-        Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds.
+        Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds. Raises
+        the link's errors and `HandlerFailed`.
         """
         name, source = self.subscription.name, self.subscription.source
         async with attach(
@@ -129,16 +137,40 @@ class LinkActor:
                         return_refused=self._link.broker_dead_letters is True,  # an older link may use the name
                     )
                     background.start_soon(dead_letters.run)
-                    await self._work(dead_letters, progressed)
+                    backlog = self._new_backlog(background)
+                    background.start_soon(self._watch_pause, backlog)
+                    if not self._should_detach:
+                        await self._work(backlog, dead_letters, progressed)
                     background.cancel_scope.cancel()
             finally:
                 self.in_flight.close()
                 self.recorder.link_closed(self._link)
 
-    async def _work(self, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]) -> None:
+    def _new_backlog(self, background: trio.Nursery) -> Backlog:
+        rate, source, maximum = self.subscription.rate, self.subscription.source, self.in_flight.limit
+        if rate is None:
+            return Backlog(spreads=self._link.spreads, throttle=self.throttle)
+        if source.lease is None and source.settles is SettlementMode.TOGETHER:
+            # Nothing renews these deliveries, and the broker may time them out. Start with one second's worth.
+            self.in_flight.limit = min(maximum, self._size * math.ceil(rate / self._size))
+        backlog = RateLimitedBacklog(self.throttle, partial(self.in_flight.grow, self._size, maximum))
+        background.start_soon(backlog.run)
+        return backlog
+
+    @property
+    def _should_detach(self) -> bool:
+        return self.throttle.paused and self._link.detaches_on_pause and not self.subscription.source.at_most_once
+
+    async def _watch_pause(self, backlog: Backlog) -> None:
+        while not self._should_detach or self.in_flight.taken > len(backlog):
+            backlog.wake()
+            with trio.move_on_after(PAUSE_POLL if self._should_detach else math.inf):
+                await self.throttle.changed.wait()
+        self._intake.cancel()
+
+    async def _work(self, backlog: Backlog, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]) -> None:
         subscription, concurrency = self.subscription, self.subscription.concurrency
         worker_class = BatchWorker if isinstance(subscription, BatchSubscription) else SingleWorker
-        backlog = Backlog(spreads=self._link.spreads)
         to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
         settler = Settler(
             self._link,
@@ -184,7 +216,7 @@ class LinkActor:
             pre_settlement.cancel_all()
 
     async def _receive(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
-        """Fill the backlog until a drain begins. Cancellation: the link releases a partly received batch."""
+        """Fill the backlog until the intake stops. Cancellation: the link releases a partly received batch."""
         link, in_flight = self._link, self.in_flight
         failures = 0
         try:

@@ -20,7 +20,8 @@ from actors.recorder import LedgerRecorder
 from actors.startup import StartUp
 from actors.subscription import AnySubscription
 from actors.supervisor import Supervisor
-from links.abc import ConnectionState, log, log_fields
+from actors.throttle import Throttle
+from links.abc import Broker, ConnectionState, Publisher, log, log_fields
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import renamed_field
 from settlement.ledger import Ledger
@@ -42,6 +43,7 @@ class Statistics:
         in_flight: Deliveries that were received and have no final status yet.
         waiting: Retry copies that this process has yet to publish.
         restarts: How often the link has been restarted.
+        paused: Whether the subscription is paused.
     """
 
     attached: bool
@@ -49,6 +51,7 @@ class Statistics:
     in_hand: int = attrs.field(alias="in_flight")
     waiting: int
     restarts: int
+    paused: bool = False
 
     @property
     def in_flight(self) -> int:
@@ -67,6 +70,9 @@ class RunningSubscription:
         self.recorder = LedgerRecorder(subscription.name, dispatch)
         self.publishers = Publishers(self.source.broker)
         self.timer = DelayTimer(self.source.copies, self.publishers, self.recorder, drain)
+        self.throttle = Throttle(subscription.rate)
+        self.suspended = False
+        """Whether the link was detached for a pause, and has neither attached nor failed since."""
         self._supervisor = Supervisor(subscription.name, dispatch, subscription=subscription.name)
         self._link_actor: LinkActor | None = None
         self._link_scope = trio.CancelScope()
@@ -124,7 +130,7 @@ class RunningSubscription:
                 broken_connection = 0  # the connection works after all, or has been replaced
                 if not stalled:
                     self.recorder.recover("the link")
-                self._stalled = True
+                self._stalled, self.suspended = True, False
                 attached()
                 startup.attached(name)
 
@@ -134,7 +140,9 @@ class RunningSubscription:
                     progressed()
                     self.recorder.recover("the link")
 
-            self._link_actor = LinkActor(self.subscription, self.recorder, self.publishers, self.timer, self.drain)
+            self._link_actor = LinkActor(
+                self.subscription, self.recorder, self.publishers, self.timer, self.drain, self.throttle
+            )
             try:
                 await self._link_actor.run(on_attached, on_progress, startup.gate)
             finally:
@@ -142,6 +150,7 @@ class RunningSubscription:
 
         async def failed(error: LinkError) -> None:
             nonlocal broken_connection
+            self.suspended = False
             if isinstance(error, ConnectionBroken):
                 broken_connection = current_connection
                 self._stalled = False  # the link was not at fault
@@ -152,7 +161,39 @@ class RunningSubscription:
                 startup.failed(name)
             self.recorder.degrade("the link", error, self)
 
-        await self._supervisor.run(session, failed=failed, pause=self.drain.unless_requested, reconnected=reconnected)
+        while True:
+            await self._supervisor.run(
+                session, failed=failed, pause=self.drain.unless_requested, reconnected=reconnected
+            )
+            if self.drain.requested.is_set():
+                return
+            self._stalled, self.suspended = False, True
+            self.recorder.recover("the link")
+            while self.throttle.paused:
+                await self.throttle.changed.wait()
+
+    def set_paused(self, paused: bool) -> None:
+        """Pause or resume, and log a change."""
+        if paused != self.throttle.paused:
+            self.throttle.set_paused(paused)
+            name = self.subscription.name
+            log.info("%s: %s", name, "paused" if paused else "resumed", extra=log_fields(name))
+
+    @property
+    def ready(self) -> bool:
+        """Whether the link is attached, paused, or being attached after a pause."""
+        resuming = self.suspended and self.source.broker.presence is ConnectionState.UP
+        return self._supervisor.attached or self.throttle.paused or resuming
+
+    @property
+    def brokers(self) -> list[Broker]:
+        """The brokers that must be open."""
+        destination = self.subscription.policy.dead_letter
+        return [
+            self.source.broker,
+            *self.source.brokers(),
+            *([destination.broker] if isinstance(destination, Publisher) else []),
+        ]
 
     async def _stop_attaching(self) -> None:
         """End the attempts to attach when a drain begins: a detached link has nothing to finish."""
@@ -181,12 +222,14 @@ class RunningSubscription:
         """A snapshot of the subscription's state."""
         return Statistics(
             attached=self._supervisor.attached,
-            degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.items()),
+            degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),
             in_flight=self._in_flight_count,
             waiting=self.timer.waiting,
             restarts=self._supervisor.restarts,
+            paused=self.throttle.paused,
         )
 
     @property
     def _in_flight_count(self) -> int:
-        return 0 if self._link_actor is None else len(self._link_actor.in_flight.open)
+        actor = self._link_actor  # read once, because other threads take snapshots too
+        return 0 if actor is None else len(actor.in_flight.open)

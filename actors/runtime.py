@@ -6,6 +6,7 @@ Cancellation ends the links first, then the delay timers, then the connections, 
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 
@@ -14,18 +15,33 @@ import trio
 from actors.connection import Connection
 from actors.drain import Drain
 from actors.events import DrainStarted, EventDispatcher, Observer
+from actors.health import Health, Problem
 from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
 from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
-from actors.subscription import AnySubscription, BatchSubscription, Subscription
-from links.abc import Broker, Publisher, log, require_trio
+from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription
+from links.abc import Broker, ConnectionState, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
 from settlement.outcomes import Duration
 
-__all__ = ["Runtime", "open_runtime"]
+__all__ = ["Instrument", "Runtime", "open_runtime"]
+
+
+class Instrument:
+    """The base class of objects that watch a whole runtime, such as those in `actors.monitoring`.
+
+    A runtime calls both methods while it is being created. By default they have no effect.
+    """
+
+    def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:  # noqa: ARG002 -- for overrides
+        """Return the async function to call instead of `handler`, which includes the subscription's middleware."""
+        return handler
+
+    def bind(self, runtime: Runtime) -> None:
+        """Receive the runtime, after `wrap` was called for each of its subscriptions."""
 
 
 class Runtime:
@@ -44,6 +60,7 @@ class Runtime:
             closing links and connections; greater than 0.
         observers: Synchronous functions that are called with each event from `actors.events`. If one raises, the
             runtime stops with `ObserverFailed`.
+        instruments: Metrics, tracing or other `Instrument` objects, outermost first.
 
     Attributes:
         block: The scope to cancel if the runtime fails; set by `open_runtime`.
@@ -60,11 +77,16 @@ class Runtime:
         grace: Duration = 15.0,
         close_timeout: Duration = 5.0,
         observers: Iterable[Observer] = (),
+        instruments: Iterable[Instrument] = (),
     ) -> None:
         if not subscriptions:
             raise ValueError("a runtime needs at least one subscription")
         self._drain = Drain(grace, close_timeout)
         self._dispatch = EventDispatcher(tuple(observers))
+        self._instruments = tuple(instruments)
+        for instrument in self._instruments:
+            if not isinstance(instrument, Instrument):
+                raise TypeError(f"instruments must be Instrument objects, such as Metrics(), not {instrument!r}")
         self._subscriptions: dict[str, RunningSubscription] = {}
         for subscription in subscriptions:
             if not isinstance(subscription, Subscription | BatchSubscription):
@@ -74,13 +96,27 @@ class Runtime:
             self._add(subscription)
         for relay in relay_subscriptions(subscriptions):
             self._add(relay)
-        self._ran = False
+        self._ran = self._started = False
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
         self.block: trio.CancelScope | None = None
+        for instrument in self._instruments:
+            instrument.bind(self)
+
+    def _wrapped(self, subscription: AnySubscription) -> AnySubscription:
+        """Return the subscription, or a copy whose handler includes the middleware and instruments."""
+        handler: AnyHandler = subscription.handler
+        for middleware in reversed(subscription.middleware):
+            handler = partial(middleware, handler)
+        for instrument in reversed(self._instruments):
+            handler = instrument.wrap(subscription, handler)
+        if handler is not subscription.handler:
+            subscription = copy.copy(subscription)
+            object.__setattr__(subscription, "handler", handler)
+        return subscription
 
     def _add(self, subscription: AnySubscription) -> None:
-        running = RunningSubscription(subscription, self._drain, self._dispatch)
+        running = RunningSubscription(self._wrapped(subscription), self._drain, self._dispatch)
         if isinstance(subscription.handler, StoredDelayRelay):
             subscription.handler.recorder = running.recorder
         self._subscriptions[subscription.name] = running
@@ -90,11 +126,14 @@ class Runtime:
 
         Returns at once; `finished` waits for the end. It is safe to call this repeatedly and from any thread.
         """
+        self._call_in_trio(self._begin_drain, idempotent=True)
+
+    def _call_in_trio(self, function: Callable[[], None], *, idempotent: bool = False) -> None:
         if self._trio_token is None or _runs_in(self._trio_token):
-            self._begin_drain()
+            function()
         else:
-            with contextlib.suppress(trio.RunFinishedError):  # nothing is left to drain
-                self._trio_token.run_sync_soon(self._begin_drain, idempotent=True)
+            with contextlib.suppress(trio.RunFinishedError):  # the runtime has stopped
+                self._trio_token.run_sync_soon(function, idempotent=idempotent)
 
     def _begin_drain(self) -> None:
         if not self._drain.requested.is_set():
@@ -105,6 +144,61 @@ class Runtime:
     def draining(self) -> bool:
         """Whether a drain has started."""
         return self._drain.requested.is_set()
+
+    def pause(self, name: str | None = None) -> None:
+        """Start no more handlers until `resume`. Running handlers finish, and their outcomes are applied.
+
+        Prefetched deliveries then return to the broker or, where that would use up an attempt or lose them, are kept.
+        Returns at once. It is safe to call this repeatedly, before `run`, and from any thread.
+
+        Args:
+            name: The subscription's name, or None for all subscriptions.
+
+        Raises:
+            KeyError: No subscription has this name.
+        """
+        self._set_paused(name, paused=True)
+
+    def resume(self, name: str | None = None) -> None:
+        """Undo `pause`. Returns at once, and is safe to call repeatedly and from any thread.
+
+        Args:
+            name: The subscription's name, or None for all subscriptions.
+
+        Raises:
+            KeyError: No subscription has this name.
+        """
+        self._set_paused(name, paused=False)
+
+    def _set_paused(self, name: str | None, *, paused: bool) -> None:
+        for each in self._subscriptions if name is None else [name]:
+            self._call_in_trio(partial(self._named(each).set_paused, paused))
+
+    def health(self) -> Health:
+        """Take a snapshot of the runtime's health. This does no I/O, and is safe to call from any thread.
+
+        Returns:
+            Whether the runtime is live and ready, and what is failing.
+        """
+        if self._finished.is_set():
+            return Health("stopped", ready=False)
+        problems = tuple(
+            Problem(broker.name, "the connection", "not connected")
+            for broker in self.brokers
+            if broker.presence is ConnectionState.DOWN
+        ) + tuple(
+            Problem(name, operation, cause)
+            for name, running in self._subscriptions.items()
+            for operation, cause in running.recorder.degraded.copy().items()
+        )
+        if self.draining or not self._started:
+            return Health("draining" if self.draining else "starting", ready=False, problems=problems)
+        return Health("running", all(running.ready for running in self._subscriptions.values()), problems)
+
+    @property
+    def brokers(self) -> tuple[Broker, ...]:
+        """The brokers of the subscriptions' sources, stored delays and dead letters."""
+        return tuple(dict.fromkeys(broker for running in self._subscriptions.values() for broker in running.brokers))
 
     async def finished(self) -> None:
         """Wait until the runtime has stopped, for whatever reason.
@@ -126,9 +220,12 @@ class Runtime:
         Raises:
             KeyError: No subscription has this name.
         """
+        return self._named(name).ledger
+
+    def _named(self, name: str) -> RunningSubscription:
         if name not in self._subscriptions:
             raise KeyError(f"no subscription is named {name!r}; available: {', '.join(self._subscriptions)}")
-        return self._subscriptions[name].ledger
+        return self._subscriptions[name]
 
     def statistics(self) -> dict[str, Statistics]:
         """Take a snapshot of the state of every subscription.
@@ -196,6 +293,7 @@ class Runtime:
                             nursery.start_soon(running.run, startup)
                         with starting:
                             await startup.complete()
+                        self._started = True
                         started()
                         if starting.cancel_called:  # drained before any delivery was received
                             nursery.cancel_scope.cancel()
@@ -224,7 +322,8 @@ class Runtime:
         """Mark these subscriptions as degraded by their connection's latest error."""
         for name in names:
             running = self._subscriptions[name]
-            running.recorder.degrade("the link", error, running)
+            if not running.suspended:  # without a link, nothing would report the recovery
+                running.recorder.degrade("the link", error, running)
 
     def _publishing(self) -> bool:
         return any(running.publishing for running in self._subscriptions.values())
@@ -234,11 +333,8 @@ class Runtime:
         dependents: dict[Broker, list[str]] = {}
         for name, running in self._subscriptions.items():
             dependents.setdefault(running.source.broker, []).append(name)
-        for running in self._subscriptions.values():
-            for broker in running.source.brokers():
-                dependents.setdefault(broker, [])
-            if isinstance(destination := running.subscription.policy.dead_letter, Publisher):
-                dependents.setdefault(destination.broker, [])
+        for broker in self.brokers:
+            dependents.setdefault(broker, [])
         return [
             Connection(
                 broker,
@@ -276,6 +372,7 @@ async def open_runtime(
     grace: Duration = 15.0,
     close_timeout: Duration = 5.0,
     observers: Iterable[Observer] = (),
+    instruments: Iterable[Instrument] = (),
 ) -> AsyncGenerator[Runtime, None]:
     """Run subscriptions in the background of an `async with` block.
 
@@ -289,6 +386,7 @@ async def open_runtime(
         close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
             closing links and connections; greater than 0.
         observers: Synchronous functions that are called with each event from `actors.events`.
+        instruments: Metrics, tracing or other `Instrument` objects, outermost first.
 
     Yields:
         The running `Runtime`.
@@ -302,7 +400,9 @@ async def open_runtime(
         then the connections are closed.
     """
     require_trio("open_runtime()")
-    runtime = Runtime(*subscriptions, grace=grace, close_timeout=close_timeout, observers=observers)
+    runtime = Runtime(
+        *subscriptions, grace=grace, close_timeout=close_timeout, observers=observers, instruments=instruments
+    )
     try:
         async with trio.open_nursery() as nursery:
             await nursery.start(runtime.run)

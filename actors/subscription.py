@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 import re
 import typing
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Generic, TypeAlias, TypeVar, overload
 
@@ -18,11 +19,14 @@ from settlement.delivery import Delivery
 from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
 
-__all__ = ["AnySubscription", "BatchSubscription", "Subscription", "check_handler"]
+__all__ = ["AnyHandler", "AnySubscription", "BatchSubscription", "Middleware", "Subscription", "check_handler"]
 
 R = TypeVar("R")
 T = TypeVar("T")
 M = TypeVar("M")
+
+AnyHandler: TypeAlias = Callable[[Any], Awaitable[Any]]
+Middleware: TypeAlias = Callable[[AnyHandler, Any], Awaitable[Any]]
 
 
 @attrs.frozen(init=False, eq=False)
@@ -49,6 +53,9 @@ class Subscription(Generic[T]):
         concurrency: The number of handlers that run at once. At 1, deliveries are handled and settled in arrival order.
         within: A time limit for each handler call, or None. A call that exceeds it is cancelled, and the policy handles
             a `trio.TooSlowError`.
+        rate: The most deliveries to start per second in this runtime, evenly spaced, or None for no limit.
+        middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. Each returns an
+            outcome, usually that of `await call_next(delivery)`.
     """
 
     source: Source[Any]
@@ -58,6 +65,8 @@ class Subscription(Generic[T]):
     policy: Policy
     concurrency: int
     within: float | None
+    rate: float | None
+    middleware: tuple[Middleware, ...]
 
     @overload
     def __init__(
@@ -70,6 +79,8 @@ class Subscription(Generic[T]):
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
+        rate: float | None = None,
+        middleware: Iterable[Middleware] = (),
     ) -> None: ...
 
     @overload
@@ -83,6 +94,8 @@ class Subscription(Generic[T]):
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
+        rate: float | None = None,
+        middleware: Iterable[Middleware] = (),
     ) -> None: ...
 
     def __init__(
@@ -95,6 +108,8 @@ class Subscription(Generic[T]):
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
+        rate: float | None = None,
+        middleware: Iterable[Middleware] = (),
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -104,6 +119,8 @@ class Subscription(Generic[T]):
             policy,
             positive("concurrency", concurrency),
             None if within is None else seconds("within", within, zero=False),
+            _check_rate(rate),
+            _check_middleware(source.name, middleware),
         )
         source.limit(concurrency)  # raises if the source cannot serve this concurrency
 
@@ -130,6 +147,8 @@ class BatchSubscription(Generic[T]):
         policy: The retry limit, the dead-letter destination and the response to exceptions.
         concurrency: The number of batches that are handled at once.
         within: A time limit for each handler call, or None.
+        rate: The most deliveries per second, or None. After a batch of n, the next waits for n / `rate` seconds.
+        middleware: As for `Subscription`, but called with the list of deliveries.
     """
 
     source: Source[Any]
@@ -141,6 +160,8 @@ class BatchSubscription(Generic[T]):
     policy: Policy
     concurrency: int
     within: float | None
+    rate: float | None
+    middleware: tuple[Middleware, ...]
 
     @overload
     def __init__(
@@ -155,6 +176,8 @@ class BatchSubscription(Generic[T]):
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
+        rate: float | None = None,
+        middleware: Iterable[Middleware] = (),
     ) -> None: ...
 
     @overload
@@ -170,6 +193,8 @@ class BatchSubscription(Generic[T]):
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
+        rate: float | None = None,
+        middleware: Iterable[Middleware] = (),
     ) -> None: ...
 
     def __init__(
@@ -184,6 +209,8 @@ class BatchSubscription(Generic[T]):
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
+        rate: float | None = None,
+        middleware: Iterable[Middleware] = (),
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -195,6 +222,8 @@ class BatchSubscription(Generic[T]):
             policy,
             positive("concurrency", concurrency),
             None if within is None else seconds("within", within, zero=False),
+            _check_rate(rate),
+            _check_middleware(source.name, middleware),
         )
         source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
 
@@ -216,6 +245,22 @@ def check_handler(name: str, handler: object) -> None:
         )
     if problem := argument_problem(handler, "delivery"):
         raise TypeError(f"{name}: handler must accept one argument (a delivery, or a batch of them), but {problem}")
+
+
+def _check_rate(rate: float | None) -> float | None:
+    if rate is not None and (isinstance(rate, bool) or not isinstance(rate, int | float) or not 0 < rate < math.inf):
+        raise ValueError(f"rate must be a number of deliveries per second greater than 0, or None, not {rate!r}")
+    return rate
+
+
+def _check_middleware(name: str, middleware: Iterable[Middleware]) -> tuple[Middleware, ...]:
+    if not isinstance(middleware, Iterable):
+        raise TypeError(f"{name}: middleware must be a list of async functions, not {middleware!r}")
+    checked = tuple(middleware)
+    for each in checked:
+        if not callable(each) or not _is_async(each) or argument_problem(each, "call_next", "delivery"):
+            raise TypeError(f"{name}: middleware {_name_of(each)} must be an async function of (call_next, delivery)")
+    return checked
 
 
 def _is_async(handler: Callable[..., object]) -> bool:
