@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "settlement": {"attrs"},
+    "actors.monitoring": SHARED | {"actors", "links.extras", "prometheus_client", "opentelemetry", "hypercorn"},
     "actors": SHARED,
     "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background", "links.logs"},
     "links.logs": {"settlement"},

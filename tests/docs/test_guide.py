@@ -20,7 +20,7 @@ from tests.support.programs import ROOT, python
 pytestmark = pytest.mark.servers
 
 GUIDE = ("index", "tutorial", "concepts", "retries", "shutdown", "monitoring", "testing", "writing-a-transport")
-PAGES = ["README.md", *(f"docs/{name}.md" for name in GUIDE)]
+PAGES = ["README.md", *(f"docs/{name}.md" for name in GUIDE), "docs/operations.md"]
 
 
 def blocks(page, language="python"):

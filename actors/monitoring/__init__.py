@@ -1,0 +1,1 @@
+"""Instruments for `open_runtime(instruments=...)`. Each has its own module, because they need different extras."""

@@ -1,0 +1,141 @@
+"""Prometheus metrics. This module needs the `prometheus` extra."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate, pairwise
+
+import trio
+
+from actors.runtime import Instrument, Runtime
+from actors.subscription import AnyHandler, AnySubscription
+from links.extras import missing_extra
+from settlement.ledger import FinalStatus
+
+try:
+    from prometheus_client import REGISTRY, CollectorRegistry, Metric
+    from prometheus_client.exposition import choose_encoder
+    from prometheus_client.registry import Collector
+except ModuleNotFoundError as error:
+    raise missing_extra("prometheus", __name__, error) from error
+
+__all__ = ["Metrics"]
+
+_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
+_FAMILIES = {
+    "received": ("counter", "Deliveries received."),
+    "deliveries": ("counter", "Deliveries that reached a final status."),
+    "copies_published": ("counter", "Retry copies that the broker confirmed."),
+    "copies_lost": ("counter", "Retry copies that were lost at shutdown."),
+    "link_restarts": ("counter", "Restarts of the link after a failure."),
+    "handler_errors": ("counter", "Handler calls that raised an exception."),
+    "handler_cancellations": ("counter", "Handler calls that were cancelled, including by their time limit."),
+    "handler_duration_seconds": ("histogram", "Duration of handler calls, including middleware."),
+    "in_flight": ("gauge", "Deliveries without a final status."),
+    "copies_waiting": ("gauge", "Retry copies that this process has yet to publish."),
+    "attached": ("gauge", "1 if the link is attached."),
+    "paused": ("gauge", "1 if the subscription is paused."),
+    "degraded": ("gauge", "Operations that are failing."),
+}
+
+
+class _Calls:
+    """The handler calls of one subscription. Only one thread writes, so the client's locks are not needed."""
+
+    def __init__(self, buckets: int) -> None:
+        self.counts = [0] * buckets
+        self.seconds = 0.0
+        self.errors = self.cancellations = 0
+
+
+class Metrics(Instrument, Collector):
+    """An instrument that times handler calls, and reads all other figures from the ledger at each scrape.
+
+    Create one per registry. Runtimes can share it; a subscription then replaces an earlier one of the same name.
+
+    Args:
+        registry: Where to register. Defaults to prometheus-client's global registry.
+        buckets: The upper bounds of the duration histogram, in seconds.
+
+    Raises:
+        ValueError: The buckets are not in increasing order, or the registry already has these metrics.
+    """
+
+    def __init__(self, registry: CollectorRegistry | None = None, *, buckets: Iterable[float] = _BUCKETS) -> None:
+        self._bounds = [*(float(bound) for bound in buckets if bound != math.inf), math.inf]
+        if not all(low < high for low, high in pairwise(self._bounds)):
+            raise ValueError(f"buckets must be seconds in increasing order, not {self._bounds[:-1]}")
+        self._calls: dict[str, _Calls] = {}
+        self._runtimes: dict[str, Runtime] = {}
+        self._registry = REGISTRY if registry is None else registry
+        self._registry.register(self)
+
+    def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:
+        """Return a handler that times each call of `handler`."""
+        bounds = self._bounds
+        clock: Callable[[], float] | None = None
+        calls = self._calls[subscription.name] = _Calls(len(bounds))
+
+        async def timed(argument: object) -> object:
+            nonlocal clock
+            if clock is None:  # `trio.current_time` would look it up twice per call
+                clock = trio.lowlevel.current_clock().current_time
+            start = clock()
+            try:
+                return await handler(argument)
+            except Exception:
+                calls.errors += 1
+                raise
+            except BaseException:
+                calls.cancellations += 1
+                raise
+            finally:
+                elapsed = clock() - start
+                calls.seconds += elapsed
+                calls.counts[bisect_left(bounds, elapsed)] += 1
+
+        return timed
+
+    def bind(self, runtime: Runtime) -> None:
+        """Start exporting the subscriptions of `runtime`."""
+        self._runtimes.update(dict.fromkeys(runtime.statistics(), runtime))
+
+    def render(self, accept: str = "") -> tuple[bytes, str]:
+        """Return the body and content type of a scrape of the whole registry, given its `Accept` header."""
+        encode, content_type = choose_encoder(accept)
+        return encode(self._registry), content_type
+
+    def describe(self) -> list[Metric]:
+        """Return the metrics without samples. The registry calls this."""
+        return [Metric(f"trio_settlement_{name}", text, kind) for name, (kind, text) in _FAMILIES.items()]
+
+    def collect(self) -> list[Metric]:
+        """Return the metrics with their current samples. The registry calls this, from any thread."""
+        families = dict(zip(_FAMILIES, self.describe(), strict=True))
+        for name, runtime in self._runtimes.copy().items():
+            for key, suffix, labels, value in self._samples(name, runtime):
+                families[key].add_sample(families[key].name + suffix, {"subscription": name, **labels}, value)
+        return list(families.values())
+
+    def _samples(self, name: str, runtime: Runtime) -> Iterator[tuple[str, str, dict[str, str], float]]:
+        ledger, statistics, calls = runtime.ledger(name), runtime.statistics()[name], self._calls[name]
+        yield "received", "_total", {}, ledger.received
+        for status in (each.name.lower() for each in FinalStatus):
+            yield "deliveries", "_total", {"status": status}, getattr(ledger, status)
+        yield "copies_published", "_total", {}, ledger.published
+        yield "copies_lost", "_total", {}, ledger.lost
+        yield "link_restarts", "_total", {}, statistics.restarts
+        yield "handler_errors", "_total", {}, calls.errors
+        yield "handler_cancellations", "_total", {}, calls.cancellations
+        counts = list(accumulate(calls.counts))
+        for bound, count in zip(self._bounds, counts, strict=True):
+            yield "handler_duration_seconds", "_bucket", {"le": "+Inf" if bound == math.inf else str(bound)}, count
+        yield "handler_duration_seconds", "_count", {}, counts[-1]
+        yield "handler_duration_seconds", "_sum", {}, calls.seconds
+        yield "in_flight", "", {}, ledger.in_flight
+        yield "copies_waiting", "", {}, ledger.waiting
+        yield "attached", "", {}, int(statistics.attached)
+        yield "paused", "", {}, int(statistics.paused)
+        yield "degraded", "", {}, len(statistics.degraded)

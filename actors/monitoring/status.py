@@ -1,0 +1,165 @@
+"""A read-only ASGI application with health checks, metrics and a status page."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from importlib.resources import files
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from actors.health import Health
+from actors.runtime import Instrument, Runtime
+from actors.subscription import AnyHandler, AnySubscription
+from links.abc import ConnectionState
+from links.extras import missing_extra
+
+if TYPE_CHECKING:
+    from actors.monitoring.metrics import Metrics
+
+__all__ = ["StatusApp"]
+
+_FILES = {
+    "/": ("status.html", "text/html"),
+    "/status.css": ("status.css", "text/css"),
+    "/status.js": ("status.js", "text/javascript"),
+}
+_HEADERS = {
+    "allow": "GET, HEAD",
+    "cache-control": "no-store",
+    "content-security-policy": "default-src 'self'; img-src data:; base-uri 'none'",
+    "x-content-type-options": "nosniff",
+}
+
+
+class StatusApp(Instrument):
+    """An ASGI application that reports on the runtime to which it was last passed as an instrument.
+
+    It runs under any ASGI server, also in another thread than the runtime. It has no authentication, and shows names
+    and counts, but no messages, credentials or error texts.
+
+    Args:
+        metrics: What to serve at `/metrics`, if anything. Pass it to the runtime too.
+    """
+
+    def __init__(self, *, metrics: Metrics | None = None) -> None:
+        self._metrics = metrics
+        self._runtime: Runtime | None = None
+        self._subscriptions: dict[str, AnySubscription] = {}
+        self._files = {
+            path: ((files("actors.monitoring") / name).read_bytes(), f"{kind}; charset=utf-8")
+            for path, (name, kind) in _FILES.items()
+        }
+
+    def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:
+        """Note the subscription's settings, and return `handler` unchanged."""
+        self._subscriptions[subscription.name] = subscription
+        return handler
+
+    def bind(self, runtime: Runtime) -> None:
+        """Start reporting on `runtime`."""
+        self._runtime = runtime
+
+    async def serve(  # noqa: ASYNC128 -- Hypercorn calls started
+        self, port: int, host: str = "127.0.0.1", *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve the application with Hypercorn until cancelled. This needs the `cli` extra.
+
+        Args:
+            port: The TCP port, or 0 for any free one.
+            host: The address to listen on.
+            task_status: Receives a list with the server's URL.
+
+        Raises:
+            OSError: The address is unavailable.
+
+        Cancellation:
+            The listener and its connections are closed.
+        """
+        try:
+            import hypercorn.trio  # noqa: PLC0415 -- an extra
+        except ModuleNotFoundError as error:
+            raise missing_extra("cli", "StatusApp.serve()", error) from error
+        config = hypercorn.Config()
+        config.loglevel = "WARNING"
+        listeners = await trio.open_tcp_listeners(port, host=host)  # Hypercorn leaks its socket if binding fails
+        config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
+        await hypercorn.trio.serve(self, config, task_status=task_status, mode="asgi")  # pyright: ignore[reportUnknownMemberType]
+
+    async def __call__(
+        self, scope: Mapping[str, Any], receive: Callable[[], Awaitable[Any]], send: Callable[[Any], Awaitable[None]]
+    ) -> None:
+        """Answer one ASGI connection. Cancellation: no effect on the runtime."""
+        if scope["type"] == "lifespan":
+            for stage in ("startup", "shutdown"):
+                await receive()
+                await send({"type": f"lifespan.{stage}.complete"})
+        elif scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        else:
+            status, body, content_type = self._respond(scope)
+            headers = {**_HEADERS, "content-type": content_type, "content-length": str(len(body))}
+            encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+            await send({"type": "http.response.start", "status": status, "headers": encoded})
+            await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else body})
+
+    def _respond(self, scope: Mapping[str, Any]) -> tuple[int, bytes, str]:
+        path, root = scope["path"], scope.get("root_path", "")
+        if path.startswith(f"{root}/"):  # some servers have already removed the prefix
+            path = path.removeprefix(root)
+        if scope["method"] not in ("GET", "HEAD"):
+            return _json(405, {"error": "this application is read-only"})
+        if path in self._files:
+            return 200, *self._files[path]
+        if path in ("/live", "/ready"):
+            health = self._health()
+            return _json(200 if health[path[1:]] else 503, health)
+        if path == "/status.json":
+            return _json(200, self._status())
+        if path == "/metrics" and self._metrics is not None:
+            return 200, *self._metrics.render(dict(scope["headers"]).get(b"accept", b"").decode("latin-1"))
+        return _json(404, {"error": "not found"})
+
+    def _health(self) -> dict[str, object]:
+        health = Health("starting", ready=False) if self._runtime is None else self._runtime.health()
+        return {
+            "state": health.state,
+            "live": health.live,
+            "ready": health.ready,
+            "degraded": health.degraded,
+            # Without the cause, because a server's error can quote a message.
+            "problems": [{"name": each.name, "operation": each.operation} for each in health.problems],
+        }
+
+    def _status(self) -> dict[str, object]:
+        brokers: list[object] = []
+        subscriptions: list[object] = []
+        if (runtime := self._runtime) is not None:
+            brokers += [
+                {"name": each.name, "connected": each.presence is ConnectionState.UP} for each in runtime.brokers
+            ]
+            for name, statistics in runtime.statistics().items():
+                subscription, ledger = self._subscriptions[name], runtime.ledger(name)
+                subscriptions.append(
+                    {
+                        "name": name,
+                        "source": subscription.source.name,
+                        "concurrency": subscription.concurrency,
+                        "rate": subscription.rate,
+                        "lease": subscription.source.lease,
+                        "attached": statistics.attached,
+                        "paused": statistics.paused,
+                        "degraded": bool(statistics.degraded),
+                        "restarts": statistics.restarts,
+                        "deliveries": {"received": ledger.received, **dict(ledger.deliveries.right)},
+                        "copies": dict(ledger.copies.right),
+                    }
+                )
+        # Not trio's clock, because the server may run under asyncio.
+        return {"clock": time.monotonic(), "health": self._health(), "brokers": brokers, "subscriptions": subscriptions}
+
+
+def _json(status: int, value: object) -> tuple[int, bytes, str]:
+    return status, json.dumps(value).encode(), "application/json"

@@ -1,0 +1,102 @@
+"""`Runtime.health` and the ASGI application."""
+
+import re
+
+import httpx  # noqa: ASYNC127 -- the locked test client
+import pytest
+import trio
+from prometheus_client import CollectorRegistry
+from starlette.routing import Mount, Router
+
+from actors import Runtime, Subscription, open_runtime
+from actors.monitoring.metrics import Metrics
+from actors.monitoring.status import StatusApp
+from links.memory import MemoryBroker
+from links.sql import SqlBroker, Table
+from settlement import Policy, Retry
+from tests.actors.doubles import answers, numbered
+from tests.support.chromium import render
+
+
+def mounted(app):
+    transport = httpx.ASGITransport(Router([Mount("/status", app)]))
+    return httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1/status", trust_env=False)
+
+
+async def test_probes_follow_the_runtime_through_an_outage_and_a_drain(autojump_clock):
+    broker, client = MemoryBroker(), mounted(app := StatusApp())
+
+    async def probe():
+        await trio.sleep(40)
+        live, ready = await client.get("/live"), await client.get("/ready")
+        return live.json()["state"], live.status_code, ready.status_code, live.json()["degraded"]
+
+    assert await probe() == ("starting", 200, 503, False)
+    runtime = Runtime(Subscription(broker.queue("q"), answers(taking=999)), grace=60, instruments=[app])
+    assert await probe() == ("starting", 200, 503, False)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(runtime.run)
+        assert await probe() == ("running", 200, 200, False)
+        broker.refuse_connection()
+        broker.sever_connection()
+        assert await probe() == ("running", 200, 503, True)
+        broker.admit_connection()
+        broker.fill("q", [b"1"])
+        assert await probe() == ("running", 200, 200, False)
+        runtime.drain()
+        assert await probe() == ("draining", 200, 503, False)
+    assert await probe() == ("stopped", 503, 503, False)
+
+
+async def test_a_problem_is_shown_without_its_cause_or_message(autojump_clock):
+    broker, metrics = MemoryBroker(), Metrics(CollectorRegistry())
+    broker.fill("q", [b"private"])
+    broker.close("dead")
+    subscription = Subscription(broker.queue("q"), answers(Retry()), policy=Policy(max_attempts=1, dead_letter="dead"))
+    async with open_runtime(subscription, instruments=[metrics, app := StatusApp(metrics=metrics)]) as runtime:
+        await trio.sleep(5)
+        (problem,) = runtime.health().problems
+        responses = [await mounted(app).get(path) for path in ("/", "/ready", "/status.json", "/metrics")]
+    text = "".join(each.raise_for_status().text for each in responses)
+    assert (problem.operation in text, problem.cause in text, "private" in text) == (True, False, False)
+    assert 'trio_settlement_degraded{subscription="q"} 1' in text
+
+
+async def test_a_broker_is_shown_without_its_password():
+    queue = SqlBroker("postgresql://shop:hunter2@127.0.0.1/shop").queue(Table("q", id="id", payload="body"))
+    Runtime(Subscription(queue, answers()), instruments=[app := StatusApp()])  # never run, so it does not connect
+    text = (await mounted(app).get("/status.json")).text
+    assert ("127.0.0.1" in text, "hunter2" in text) == (True, False)
+
+
+@pytest.mark.servers
+async def test_the_server_is_read_only_on_loopback_and_frees_its_port():
+    app = StatusApp()
+    async with httpx.AsyncClient(trust_env=False) as client, trio.open_nursery() as nursery:
+        (url,) = await nursery.start(app.serve, 0)
+        port = int(url.removeprefix("http://127.0.0.1:"))
+        for method, path, code in [("HEAD", "", 200), ("POST", "live", 405), ("GET", "metrics", 404)]:
+            assert (await client.request(method, f"{url}/{path}")).status_code == code
+        with pytest.raises(OSError, match="in use"):
+            await app.serve(port)
+        nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        assert await nursery.start(app.serve, port) == [url]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.long
+@pytest.mark.servers
+async def test_the_page_in_chromium(tmp_path, nursery):
+    broker, app = MemoryBroker(), StatusApp()
+    broker.fill("q", numbered(1234))
+    (url,) = await nursery.start(app.serve, 0)
+    async with open_runtime(Subscription(broker.queue("q"), answers(), name="<i>q</i>"), instruments=[app]) as runtime:
+        await broker.until_empty("q")
+        runtime.pause()
+        dom, console = await render(url, tmp_path, "--virtual-time-budget=3500")
+    assert console == []
+    assert "<td>&lt;i&gt;q&lt;/i&gt;</td><td>1,234</td><td>1,234</td>" in dom
+    assert "<i>" not in dom
+    assert {"running", "ready", "paused", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
+    assert re.search(r'<polyline [^>]*points="[\d.,]+ [\d., ]+"', dom)
