@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from actors import BatchSubscription, Runtime, Subscription, open_runtime
+from actors import BatchSubscription, Instrument, Runtime, Subscription, open_runtime
 from benchmarks.rounds import ROUND_TIMEOUT
 from links.abc import Received, Source
 from settlement import Ack, Delivery, Drop, FinalStatus, Outcome, Policy
@@ -50,12 +50,15 @@ async def drive(
     concurrency: int,
     clock: Callable[[], float],
     handle: Callable[[Delivery[bytes]], Awaitable[Outcome]] = handle,
+    *,
+    instruments: Sequence[Instrument] = (),
 ) -> float:
     """Consume `count` messages and return the time on `clock` from the end of start-up to the end of the drain.
 
     Progress is read from the ledger, so that the handler does no counting.
     """
-    async with open_runtime(Subscription(queue, handle, concurrency=concurrency, policy=POLICY)) as runtime:
+    subscription = Subscription(queue, handle, concurrency=concurrency, policy=POLICY)
+    async with open_runtime(subscription, instruments=instruments) as runtime:
         start = clock()
         await until_acked(runtime, queue.name, count)
         runtime.drain()

@@ -18,6 +18,7 @@ CHART_FOLDER: Final = PAGE.with_name("charts")
 SECTIONS: Final = {
     "growth": r"\w+-growth",
     "memory": "memory",
+    "amqp-metrics": "amqp-metrics",
     "amqp-publish": "amqp-publish",
     "amqp-artemis": "amqp-artemis",
     "amqp": "amqp",
