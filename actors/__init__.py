@@ -6,15 +6,19 @@ dead-letter publisher. docs/architecture.md shows how they fit together.
 
 from actors.connection import connected
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
+from actors.health import Health, Problem
 from actors.running_subscription import Statistics
-from actors.runtime import Runtime, open_runtime
+from actors.runtime import Instrument, Runtime, open_runtime
 from actors.subscription import BatchSubscription, Subscription
 
 __all__ = [
     "BatchSubscription",
     "HandlerFailed",
+    "Health",
+    "Instrument",
     "LinkGaveUp",
     "ObserverFailed",
+    "Problem",
     "Runtime",
     "Statistics",
     "Subscription",

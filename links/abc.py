@@ -154,6 +154,8 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         pipelines: If True, the next handler call does not wait for the previous settlement, even at concurrency 1.
         broker_dead_letters: True if the broker itself dead-letters a message that keeps being returned. If a dead
             letter is refused, the runtime then sends `Plan.instead` rather than repeating the publish.
+        detaches_on_pause: Whether a paused subscription releases its prefetched deliveries and detaches. Set it to
+            False if that would use up attempts or lose messages. The deliveries are kept, and their leases renewed.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
             is resolved.
@@ -163,6 +165,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     proves: bool = False
     pipelines: bool = False
     broker_dead_letters: bool = False
+    detaches_on_pause: bool = True
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     @abstractmethod
@@ -187,7 +190,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
 
     @abstractmethod
     def stop(self) -> None:
-        """Stop fetching messages, because a drain has started. The runtime will not call `receive` again."""
+        """Stop fetching messages, for a drain or a pause. The runtime will not call `receive` again."""
 
     @abstractmethod
     @keyword_aliases(settlements="orders")

@@ -120,6 +120,7 @@ class QueueInfo:
             means unlimited.
         dead_letter: A description of where the broker sends messages that are rejected or over the limit, or None if it
             discards them.
+        auto_delete: Whether the queue is deleted when its last consumer detaches.
     """
 
     name: str
@@ -127,6 +128,7 @@ class QueueInfo:
     arguments: Mapping[str, object]
     delivery_limit: int | None
     dead_letter: str | None
+    auto_delete: bool = False
 
 
 def queue_info(response: Mapping[str, object]) -> QueueInfo:
@@ -135,7 +137,8 @@ def queue_info(response: Mapping[str, object]) -> QueueInfo:
     queue_arguments = cast("Mapping[str, object]", arguments) if isinstance(arguments, Mapping) else _NO_ARGUMENTS
     found = kind if isinstance(kind, str) else ""
     limit, dead_letter = _delivery_limit(found, queue_arguments), _dead_letter(queue_arguments)
-    return QueueInfo(name if isinstance(name, str) else "", found, queue_arguments, limit, dead_letter)
+    auto_delete = response.get("auto_delete") is True
+    return QueueInfo(name if isinstance(name, str) else "", found, queue_arguments, limit, dead_letter, auto_delete)
 
 
 def _delivery_limit(kind: str, arguments: Mapping[str, object]) -> int | None:

@@ -261,6 +261,8 @@ class AmqpSource(Source[bytes]):
             link = await self._attach_link(connection, info, lost, probe)
         except LinkRefused as error:
             raise add_context(error) from error
+        is_queue = isinstance(self._address, Queue) and probe is None
+        link.detaches_on_pause = is_queue if info is None else not info.auto_delete
         if self._delays is DEFAULT_DELAYS:
             link.on_delayed_copy = partial(
                 self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"

@@ -52,6 +52,7 @@ class PubSubLink(Link[bytes]):
 
     spreads = True
     broker_dead_letters = True
+    detaches_on_pause = False  # a nack counts as an attempt
 
     def __init__(
         self,
