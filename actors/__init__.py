@@ -6,8 +6,9 @@ dead-letter publisher. docs/architecture.md shows how they fit together.
 
 from actors.connection import connected
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
+from actors.health import Health, Problem
 from actors.running_subscription import Statistics
-from actors.runtime import Runtime, open_runtime
+from actors.runtime import Instrument, Runtime, open_runtime
 from actors.subscription import BatchSubscription, Subscription
 from actors.threads import in_thread
 from actors.typed_json import from_json, to_json
@@ -15,8 +16,11 @@ from actors.typed_json import from_json, to_json
 __all__ = [
     "BatchSubscription",
     "HandlerFailed",
+    "Health",
+    "Instrument",
     "LinkGaveUp",
     "ObserverFailed",
+    "Problem",
     "Runtime",
     "Statistics",
     "Subscription",
