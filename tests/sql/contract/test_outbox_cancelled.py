@@ -9,8 +9,9 @@ import pytest
 import trio
 
 from settlement import Ack
-from tests.faults.schedule import sized
 from tests.support.outbox_fixtures import BOTH, FakePublisher, RecordTables, answering, made, make_delivery
+
+SQLITE, *SERVERS = BOTH
 
 
 class CancelAtStep(trio.abc.Instrument):
@@ -51,13 +52,15 @@ async def run_scenario(tables: RecordTables, to: FakePublisher, at: int) -> bool
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dialect", BOTH)
+@pytest.mark.parametrize(
+    "dialect", [SQLITE, *(pytest.param(*each.values, marks=[*each.marks, pytest.mark.long]) for each in SERVERS)]
+)
 async def test_another_instance_can_republish_after_cancellation_at_any_step(
     dialect: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     tables = made(dialect, tmp_path, request).create()
     last = 0
-    for at in count(1, 1 if tables.lite else sized(fast=3, full=3, long=1)):
+    for at in count(1):
         to = FakePublisher()
         with trio.fail_after(60):
             if not await run_scenario(tables, to, at):
