@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import urlsplit
 
@@ -26,6 +26,8 @@ class Direction:
 
     forwarded: int = 0
     """The number of bytes forwarded."""
+    on_data: Callable[[], None] = lambda: None
+    """Called when data has arrived, before it is forwarded. A `cut` from here discards the data."""
     frozen: bool = False
     _thawed: trio.Event = attrs.field(factory=trio.Event)
 
@@ -63,6 +65,8 @@ class ProxiedConnection:
             if direction.frozen:
                 continue
             data = rest = memoryview(source.recv(65536))
+            if data:
+                direction.on_data()
             while rest:
                 await direction.wait_until_thawed()
                 await trio.lowlevel.wait_writable(target)
