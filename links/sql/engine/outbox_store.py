@@ -77,8 +77,9 @@ class OutboxStore:
     async def _select(self, session: Session, where: Callable[[_Schema], str], parameters: Parameters) -> list[Record]:
         def build(schema: _Schema) -> tuple[str, Parameters]:
             table = self._table
-            names = (table.id, table.name, table.payload, table.headers, table.partition_key)
-            columns = ", ".join(schema[name].as_content if name else "NULL" for name in names)
+            names = (table.payload, table.headers, table.partition_key)
+            content = (schema[name].as_content if name else "NULL" for name in names)
+            columns = ", ".join((schema[table.id].ref, schema[table.name].as_name, *content))
             origin, more = self._catalog.identity(session, schema)
             query = f"SELECT {columns}, NOT ({self._unprocessed(schema)}), {origin} FROM {schema.sql} AS j"
             return f"{query} WHERE {where(schema)}", {**parameters, **more}

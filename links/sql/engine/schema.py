@@ -97,6 +97,11 @@ class Column:
         """SQL that selects the column as bytes or text, without parsing JSON."""
         return self.ref
 
+    @property
+    def as_name(self) -> str:
+        """SQL that selects a text column without the padding of a fixed-width type."""
+        return self.ref
+
     def bound(self, name: str) -> str:
         """Return a placeholder for a value of this column."""
         return f"%({name})s"

@@ -78,6 +78,10 @@ class PostgresColumn(Column):
     def as_content(self) -> str:
         return f"{self.ref}::text" if self.base_type in JSON_TYPES else self.ref
 
+    @property
+    def as_name(self) -> str:
+        return f"{self.ref}::text"
+
     def bound(self, name: str) -> str:
         return f"%({name})s::{self.cast}"
 
