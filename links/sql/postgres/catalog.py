@@ -33,7 +33,7 @@ LEFT JOIN pg_catalog.pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attn
 WHERE a.attrelid = %(oid)s AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum"""
 # In tgtype, 2 is BEFORE and 16 is UPDATE.
 _TABLE = """
-SELECT c.oid,
+SELECT c.oid, c.reltype::regtype::text,
     c.relhasrules OR EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal),
     EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 18 = 16),
     c.relrowsecurity, c.relkind = 'r' AND EXISTS (SELECT FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid),
@@ -128,7 +128,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def describe(self, session: PostgresSession, table: str) -> PostgresSchema | None:
         if any(map(self.name_problem, split_name(table))):
             return None
-        for oid, triggers, after_update, secured, children, unlogged in (
+        for oid, row_type, triggers, after_update, secured, children, unlogged in (
             await session.execute(_TABLE, {"name": regclass(table)})
         ).rows:
             columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
@@ -138,6 +138,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 columns={column.name: column for column in columns},
                 triggers=triggers,
                 oid=oid,
+                row_type=row_type.replace("%", "%%"),
                 after_update_triggers=after_update,
                 row_security=secured,
                 children=children,

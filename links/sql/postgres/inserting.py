@@ -31,9 +31,11 @@ _ARRAYS: Final[Mapping[type, str]] = {
 """The placeholder's format and cast for an array of each type. For integers, psycopg chooses by their size."""
 
 
-def _expression(column: PostgresColumn, value: Any, placeholder: str) -> str:
+def _expression(schema: PostgresSchema, column: PostgresColumn, value: Any, placeholder: str) -> str:
     if isinstance(value, FromNow):
         return column.time.from_now(placeholder)
+    if isinstance(value, bytes):  # fails if the column has become text, where an assignment would store hex digits
+        return f"COALESCE({placeholder}, (NULL::{schema.row_type}).{column.sql})"
     # With the cast, a column whose type has changed causes an error instead of a silent conversion.
     return "NULL" if value is None else f"{placeholder}::{column.cast}" if isinstance(value, str) else placeholder
 
@@ -58,7 +60,7 @@ class PostgresInserter(Inserter):
         for index, (name, first) in enumerate(rows[0].items()):
             values = [row[name].offset if isinstance(first, FromNow) else row[name] for row in rows]
             parameters[f"v{index}"] = values[0] if single else values
-            expressions.append(_expression(schema[name], first, f"%(v{index})s" if single else f"g.v{index}"))
+            expressions.append(_expression(schema, schema[name], first, f"%(v{index})s" if single else f"g.v{index}"))
             arrays.append(f"%(v{index}){_ARRAYS.get(first.__class__, 's')}")
         source = f"VALUES ({', '.join(expressions)})"
         if not single:

@@ -103,6 +103,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
 
     Attributes:
         oid: Its id in `pg_class`.
+        row_type: The SQL name of its composite type, which a built-in type cannot shadow.
         after_update_triggers: Whether a trigger can change a row after RETURNING has reported it.
         row_security: Whether policies can hide rows from a write.
         children: Whether other tables inherit from it. Partitions do not count.
@@ -110,6 +111,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     """
 
     oid: int
+    row_type: str
     after_update_triggers: bool
     row_security: bool
     children: bool
