@@ -45,10 +45,11 @@ def clock(variant: str, monkeypatch: pytest.MonkeyPatch) -> VirtualClock | None:
 
 @pytest.fixture
 def backend(variant: str, request: pytest.FixtureRequest) -> Generator[Backend, None, None]:
-    gc.disable()  # the collector would close leaked connections
-    request.addfinalizer(gc.enable)
     with reusing_connections():
-        yield Backend.of(variant, 1, request).create()
+        created = Backend.of(variant, 1, request).create()
+        gc.disable()  # the collector would close leaked connections
+        yield created
+        gc.enable()
 
 
 def open_handles(backend: Backend) -> set[object]:
