@@ -7,7 +7,8 @@ A settlement changes the row itself, so there are no retry copies.
 * `RetryAfter`: release the row with a due time. Without a `retry_after` column, act as `Retry`.
 * `DeadLetter`: move the row to the dead-letter destination. A name refers to a group if the table has groups, and
   otherwise to a table with the same columns. If the destination is a publisher, publish the message and then finish the
-  row. If a drain ends before the message is published, release the row instead.
+  row. If a drain ends before the message is published, release the row instead. The name of the table's `dead_at`
+  column marks the row in place.
 
 At the retry limit, `Retry` and `RetryAfter` act as `DeadLetter`, and the delay is ignored.
 
@@ -41,6 +42,7 @@ __all__ = [
     "Facts",
     "Finish",
     "Lease",
+    "MarkDead",
     "MoveToGroup",
     "MoveToTable",
     "PutBack",
@@ -215,6 +217,14 @@ class Delay:
 
 
 @attrs.frozen
+class MarkDead:
+    """The settlement action that sets a row's `dead_at` column. The attempt is unchanged."""
+
+    def __str__(self) -> str:
+        return "mark as dead"
+
+
+@attrs.frozen
 class MoveToGroup:
     """The settlement action that moves a row to another group of its table. The attempt is unchanged.
 
@@ -266,7 +276,7 @@ class Custom:
         return f"the statement for {self.event}"
 
 
-SettlementAction: TypeAlias = Finish | PutBack | Delay | MoveToGroup | MoveToTable | Custom
+SettlementAction: TypeAlias = Finish | PutBack | Delay | MarkDead | MoveToGroup | MoveToTable | Custom
 
 
 @attrs.frozen
@@ -280,6 +290,7 @@ class Facts:
         has_retry_after: Whether the table has a `retry_after` column, which delays require.
         has_group: Whether the table has groups. If so, a dead-letter name refers to a group, otherwise to a table.
         custom: Custom statements by event name. Empty by default.
+        dead_at: The column that marks dead letters, if any. As a dead-letter name, it keeps the row in place.
     """
 
     queue: str
@@ -288,6 +299,7 @@ class Facts:
     has_retry_after: bool
     has_group: bool
     custom: Mapping[str, str] = attrs.field(factory=dict[str, str])
+    dead_at: str | None = None
 
     @property
     def counts(self) -> bool:
@@ -400,6 +412,8 @@ def _dead_letter(
     if to is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
     notice = None if max_attempts is None else CapReached(delivery.attempt, policy.dead_letter_name)
+    if to == facts.dead_at:
+        return Plan(FinalStatus.DEAD_LETTERED, MarkDead(), notice=notice)
     if isinstance(to, str):
         return Plan(FinalStatus.DEAD_LETTERED, MoveToGroup(to) if facts.has_group else MoveToTable(to), notice=notice)
     return Plan(

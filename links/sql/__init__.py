@@ -40,10 +40,12 @@ from links.sql.outbox import OUTBOX_ID, Outbox, OutboxPublisher
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
 from links.sql.table import OutboxTable, Table
+from links.sql.times import NOW
 from links.sql.transaction import transaction
 from settlement.sql import AdvisoryLock, Lease, RowLock
 
 __all__ = [
+    "NOW",
     "OUTBOX_ID",
     "AdvisoryLock",
     "Lease",

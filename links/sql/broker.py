@@ -261,7 +261,8 @@ class SqlBroker(Broker):
                 group column.
             dead_since: A column that records when each row was dead-lettered, such as `died_at timestamptz DEFAULT
                 now()`. It must have a type that is valid for `retry_after`, and no role in `table`. If given, all rows
-                that are old enough are deleted, whether or not they are finished.
+                that are old enough are deleted, whether or not they are finished. It may also be the table's `dead_at`
+                column, which needs no `group`.
 
         Returns:
             The number of rows deleted.

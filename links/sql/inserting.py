@@ -74,7 +74,7 @@ def application_row(
             columns[column] = value
     if once and columns.get(table.id) is None:
         raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
-    return ApplicationRow(table, columns, when, once)
+    return ApplicationRow(table, columns, when, once).completed()
 
 
 def _message(table: Table[Any], body: object) -> dict[str, Any]:
@@ -168,8 +168,8 @@ def insert(
     This function does not begin or commit a transaction, although the driver may, as for any INSERT. It does not notify
     consumers, which find the row at their next poll.
 
-    Only the values that you pass are written. Column defaults must supply the rest: the id, 1 for `attempt`, the
-    current time or NULL for `retry_after`, NULL for `locked_until` and `processed_at`, and any other NOT NULL column.
+    Columns that you do not pass get their values from `Table.defaults`, or else from the database. If `attempt` or
+    `retry_after` is NOT NULL and has neither, it is set to 1 or the current time.
 
     On PostgreSQL, qualify the table name with its schema if a built-in type has the same name, such as `date` or
     `path`.

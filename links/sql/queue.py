@@ -28,7 +28,7 @@ from links.sql.engine.polling import PollSchedule
 from links.sql.engine.session import Session, caused_by
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.timing import TIMING
-from links.sql.engine.validate import Validator, moves_dead_letters, review_foreign_keys
+from links.sql.engine.validate import Validator, label_problem, moves_dead_letters, review_foreign_keys
 from links.sql.publisher import SqlPublisher, accepts_broker
 from links.sql.table import Table, check_table
 from settlement import sql
@@ -143,6 +143,7 @@ class SqlQueue(Source[R]):
             has_retry_after=table.retry_after is not None,
             has_group=table.group is not None,
             custom=custom,
+            dead_at=table.dead_at,
         )
 
     def __repr__(self) -> str:
@@ -294,6 +295,9 @@ class SqlQueue(Source[R]):
                 f"{spec}: column {self.table.payload!r} (payload) has a text type, but stored messages are binary; "
                 "declare it BLOB (SQLite), bytea (PostgreSQL) or LONGBLOB (MySQL)"
             )
+        regroups = policy.dead_letter != self.table.dead_at and "dead_letter" not in spec.custom
+        if regroups and (problem := label_problem(queue.statements.group, policy.dead_letter)):
+            raise LinkRefused(f"{spec}: {problem}")
         review = review_foreign_keys(queue.foreign_keys, self.table, policy, spec.custom)
         if review.refusal is not None:
             raise LinkRefused(f"{spec}: {review.refusal}")

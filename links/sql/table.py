@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, TypeVar, overload
 
 import attrs
 
+from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias
 
 R = TypeVar("R")
@@ -25,6 +26,7 @@ _ROLES = (
     "processed_at",
     "locked_until",
     "headers",
+    "dead_at",
 )
 _OUTBOX_ROLES = ("id", "name", "payload", "sent_at", "headers", "partition_key", "processed_at")
 _PACKAGES: Final = {"mariadb": "mysql", "mysql": "mysql", "postgresql": "postgres", "sqlite": "sqlite"}
@@ -108,7 +110,7 @@ class Table(Generic[R]):
 
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
-            set without `group`, or `row` is unsupported or combined with `payload`.
+            set without `group`, `row` is unsupported or combined with `payload`, or `times` or `defaults` is invalid.
 
     Attributes:
         name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
@@ -122,8 +124,9 @@ class Table(Generic[R]):
         retry_after: The earliest delivery time; NULL means immediately. Preferably NOT NULL with the current time as
             its default. On SQLite, declare it REAL (Unix seconds), INTEGER (Unix microseconds) or TEXT (ISO 8601 in UTC
             with six decimals). On PostgreSQL, use timestamptz. On MySQL and MariaDB, use DATETIME(6) in UTC, or
-            TIMESTAMP(6).
-        attempt: The number of the next delivery attempt, declared `INTEGER NOT NULL DEFAULT 1`. NULL counts as 1.
+            TIMESTAMP(6). For other types, see `times`.
+        attempt: The number of the next delivery attempt, declared `INTEGER NOT NULL DEFAULT 1`. NULL and 0 count as 1.
+            If its default is 0, in `defaults` or else in the database, it holds the number of attempts made instead.
             Required for a retry limit (`max_attempts`).
         processed_at: When the row was finished, in one of the types listed for `retry_after`. Without this column,
             finished rows are deleted.
@@ -137,6 +140,13 @@ class Table(Generic[R]):
         row: In row mode, the attrs class, dataclass or `msgspec.Struct` to build from each row, instead of a `dict`.
             Columns are matched to fields by name, and other columns are ignored. Values are passed unchanged, except
             that a Struct applies msgspec's non-strict conversion.
+        dead_at: When the row became a dead letter; a nullable time column. Rows in which it is set are not delivered.
+            Pass the column's name as `Policy(dead_letter=…)` to keep dead letters in this table.
+        times: What time columns hold if their type does not tell: a zone (`"UTC"`, `"Europe/Berlin"`, `"+02:00"`), a
+            unit of Unix time (`"seconds"`, `"milliseconds"`, `"microseconds"`) or, on SQLite, `"iso8601"`. One value,
+            or a mapping by column. Inserts then set `retry_after` themselves, unless it is `generated`.
+        defaults: Values for the columns that an insert would omit, such as those that an ORM fills in. Each is a
+            constant, a function without arguments, or `NOW`. A `dict` or `list` is written as JSON.
     """
 
     name: str
@@ -153,6 +163,9 @@ class Table(Generic[R]):
     generated: frozenset[str]
     fifo: bool
     row: type[Any] | None
+    dead_at: str | None
+    times: str | Mapping[str, str] | None = attrs.field(hash=False)
+    defaults: Mapping[str, Any] = attrs.field(hash=False)
 
     @overload
     def __init__(
@@ -171,6 +184,9 @@ class Table(Generic[R]):
         headers: str | None = None,
         generated: Iterable[str] = (),
         fifo: bool = False,
+        dead_at: str | None = None,
+        times: str | Mapping[str, str] | None = None,
+        defaults: Mapping[str, Any] | None = None,
         row: None = None,
     ) -> None: ...
     @overload
@@ -190,6 +206,9 @@ class Table(Generic[R]):
         headers: str | None = None,
         generated: Iterable[str] = (),
         fifo: bool = False,
+        dead_at: str | None = None,
+        times: str | Mapping[str, str] | None = None,
+        defaults: Mapping[str, Any] | None = None,
         row: None = None,
     ) -> None: ...
     @overload
@@ -209,6 +228,9 @@ class Table(Generic[R]):
         headers: str | None = None,
         generated: Iterable[str] = (),
         fifo: bool = False,
+        dead_at: str | None = None,
+        times: str | Mapping[str, str] | None = None,
+        defaults: Mapping[str, Any] | None = None,
         row: type[M],
     ) -> None: ...
     def __init__(
@@ -227,6 +249,9 @@ class Table(Generic[R]):
         headers: str | None = None,
         generated: Iterable[str] = (),
         fifo: bool = False,
+        dead_at: str | None = None,
+        times: str | Mapping[str, str] | None = None,
+        defaults: Mapping[str, Any] | None = None,
         row: type[Any] | None = None,
     ) -> None:
         columns = frozenset([generated] if isinstance(generated, str) else generated)
@@ -246,6 +271,9 @@ class Table(Generic[R]):
             columns,
             fifo,
             row,
+            dead_at,
+            dict(times) if isinstance(times, Mapping) else times,
+            dict(defaults or {}),
         )
 
     def __attrs_post_init__(self) -> None:
@@ -253,6 +281,15 @@ class Table(Generic[R]):
         roles_by_column = _check_roles(self.name, {role: getattr(self, role) for role in _ROLES}, required=("id",))
         if unknown := sorted(self.generated - roles_by_column.keys()):
             raise ValueError(f"generated may only list columns that have a role in {self.name!r}, not {unknown}")
+        for name in self.times.values() if isinstance(self.times, Mapping) else [self.times]:
+            if name is not None:
+                parse_format(name)
+        for column, value in self.defaults.items():
+            _check_roles(self.name, {"a key of defaults": column}, ["a key of defaults"])
+            if column in (self.locked_until, self.processed_at, self.dead_at, *self.generated):
+                raise ValueError(f"defaults must not list column {column!r} of {self.name!r}, which inserts must omit")
+            if column == self.attempt and (type(value) is not int or value not in (0, 1)):
+                raise ValueError(f"the default of column {column!r} (attempt) must be 0 or 1, not {value!r}")
         if self.row is not None:
             fields_of(self.row)
         if self.row is not None and self.payload is not None:
@@ -268,8 +305,8 @@ class Table(Generic[R]):
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates this table, its indexes and a dead-letter table.
 
-        The dead-letter table is named `dead_<name>`. A table with a group column gets none, because its dead letters
-        move to another group. In row mode, add the message's columns yourself. On SQLite, times are stored as REAL Unix
+        The dead-letter table is named `dead_<name>`. A table with `group` or `dead_at` gets none, because it keeps
+        its dead letters. In row mode, add the message's columns yourself. On SQLite, times are stored as REAL Unix
         seconds.
 
         The script uses IF NOT EXISTS, so it leaves existing tables unchanged. Run it from one process, for example in a
@@ -322,6 +359,20 @@ class Table(Generic[R]):
             raise ValueError(f"group must be a non-empty string, not {group!r}: table {self.name!r} has a group column")
 
 
+def time_format(table: Table[Any], column: str) -> TimeFormat | None:
+    """Return what `times` specifies for a column."""
+    name = table.times if table.times is None or isinstance(table.times, str) else table.times.get(column)
+    return None if name is None else parse_format(name)
+
+
+def defaults_of(table: Table[Any]) -> Mapping[str, Any]:
+    """Return `defaults`, with the due time if the database's default could be in another zone or unit."""
+    due = table.retry_after
+    if table.times and due and due not in table.generated and time_format(table, due):
+        return {due: NOW, **table.defaults}
+    return table.defaults
+
+
 def check_table(table: object) -> None:
     """Raise `TypeError` unless `table` is a `Table`. The value is not shown, because it could be a database URL."""
     if not isinstance(table, Table):
@@ -352,6 +403,8 @@ class OutboxTable:
         partition_key: An optional column for the message's key. Without it, messages with a key are rejected.
         processed_at: An optional column for the time when a consumer processed the message. Without it, processed
             records are deleted, so duplicates cannot be recognized.
+        times: As for `Table`. Inserts then set `sent_at` themselves, so it needs no default.
+        defaults: As for `Table`.
     """
 
     table: str
@@ -362,10 +415,13 @@ class OutboxTable:
     headers: str | None = attrs.field(default=None, kw_only=True)
     partition_key: str | None = attrs.field(default=None, kw_only=True)
     processed_at: str | None = attrs.field(default=None, kw_only=True)
+    times: str | Mapping[str, str] | None = attrs.field(default=None, kw_only=True, hash=False)
+    defaults: Mapping[str, Any] | None = attrs.field(default=None, kw_only=True, hash=False)
 
     def __attrs_post_init__(self) -> None:
         split_name(self.table)
         _check_roles(self.table, {role: getattr(self, role) for role in _OUTBOX_ROLES}, _OUTBOX_ROLES[:4])
+        _ = self.queue_table  # validates the options
 
     @property
     def roles(self) -> Mapping[str, str]:
@@ -375,6 +431,7 @@ class OutboxTable:
     @property
     def queue_table(self) -> Table[bytes]:
         """This table as a `Table` with one group per record name, which the outbox uses to insert records."""
+        stamped = isinstance(self.times, str) or self.sent_at in (self.times or ())
         return Table(
             self.table,
             id=self.id,
@@ -384,6 +441,8 @@ class OutboxTable:
             partition_key=self.partition_key,
             processed_at=self.processed_at,
             generated=[self.id],
+            times=self.times,
+            defaults={**({self.sent_at: NOW} if stamped else {}), **(self.defaults or {})},
         )
 
     # Released names; see docs/compatibility.md.

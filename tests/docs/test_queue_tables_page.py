@@ -88,14 +88,14 @@ def test_replay_resets_the_attempt(connection):
 
 
 @pytest.mark.sqlite
-async def test_group_keeps_a_dead_letter_in_place(connection, broker):
+async def test_dead_at_keeps_a_dead_letter_in_place(connection, broker):
     names = PAGE.load()
     connection.executescript(names["SALES"].ddl("sqlite"))
-    connection.execute("INSERT INTO sales (state) VALUES ('live')")
-    subscription = Subscription(names["live_sales"](broker), answering(Retry()), policy=names["IN_PLACE"])
+    connection.execute("INSERT INTO sales DEFAULT VALUES")
+    subscription = Subscription(broker.queue(names["SALES"]), answering(Retry()), policy=names["IN_PLACE"])
     async with open_runtime(subscription) as runtime:
-        await until(lambda: runtime.ledger("live").dead_lettered == 1)
-    assert connection.execute("SELECT id, state FROM sales").fetchall() == [(1, "dead")]
+        await until(lambda: runtime.ledger("sales").dead_lettered == 1)
+    assert connection.execute("SELECT id, failed_at > 0 FROM sales").fetchall() == [(1, 1)]
 
 
 @pytest.mark.sqlite

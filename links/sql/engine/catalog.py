@@ -21,6 +21,18 @@ NOT_UNIQUE: Final = (
 )
 
 
+def composite_key_problem(schema: TableSchema[Any], table: Table[Any]) -> str | None:
+    """Check an id that is only part of a unique key. A table that is partitioned by time can have no other."""
+    if not schema.partitioned:
+        return NOT_UNIQUE
+    if table.id in table.generated or callable(table.defaults.get(table.id)):
+        return None
+    return (
+        "is unique only together with other columns, so a settlement could affect more than one row; if every id comes "
+        f"from a sequence or is a UUID, declare that with generated=[{table.id!r}] or a function in defaults=…"
+    )
+
+
 class Catalog(ABC, Generic[N, S]):
     """Catalog queries, and the checks that are specific to a dialect. Stateless.
 

@@ -43,6 +43,7 @@ class ClaimedRow:
         payload: The payload column or, in row mode, a `dict` of the row before the claim. An exception if unavailable.
         headers: The headers column.
         key: The partition key column.
+        first_attempt: What the attempt column holds before the first delivery.
     """
 
     until: Any
@@ -51,6 +52,7 @@ class ClaimedRow:
     payload: Any
     headers: Any
     key: Any
+    first_attempt: int = 1
 
     @property
     def token(self) -> Token:
@@ -169,17 +171,20 @@ def dump_row(row: Mapping[str, Any]) -> bytes:
     return text.encode()
 
 
-def load_row(body: bytes) -> dict[str, Any]:
-    """Decode a body in row mode. Raises `ValueError` unless it is a JSON object of scalars."""
-    return {column: _cell(column, value) for column, value in _object("the body", json.loads(body)).items()}
+def load_row(body: bytes, holds_json: Callable[[str], bool] = lambda _: False) -> dict[str, Any]:
+    """Decode a body in row mode. Raises `ValueError` unless it is a JSON object whose values fit their columns."""
+    row = _object("the body", json.loads(body))
+    return {column: _cell(column, value, holds_json) for column, value in row.items()}
 
 
-def _cell(column: str, value: Any) -> Any:
+def _cell(column: str, value: Any, holds_json: Callable[[str], bool]) -> Any:
     match value:
         case None | int() | float() | str():
             return value
-        case {"base64": str()}:
+        case {"base64": str(), **rest} if not rest:
             return _bytes_from_json(value)
+        case _ if holds_json(column):
+            return json.dumps(value)
         case _:
             raise ValueError(f"the value for column {column!r} must be a JSON scalar, not {type(value).__name__}")
 
@@ -238,7 +243,7 @@ class RowReader(Generic[R]):
             unreadable = error
         redeliveries: int | None = None
         if type(count) is int:
-            number = count - 1 if count > 1 else 1
+            number = count - row.first_attempt if count > 1 else 1
             redeliveries = number - 1
         else:
             number = attempt(header_count(headers), None)

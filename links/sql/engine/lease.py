@@ -20,7 +20,7 @@ from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_claim, move_or_custom, run_for_row
-from links.sql.engine.session import Failure, NoRowsAffected, Operation, Session, StatementFailed
+from links.sql.engine.session import Busy, Failure, NoRowsAffected, Operation, Session, StatementFailed
 from links.sql.engine.statements import Statements
 from links.sql.engine.tables import ClaimFilter, PreparedQueue, retrying
 from links.sql.engine.timing import TIMING
@@ -387,4 +387,10 @@ class Release(_RowOperation):
         tokens = [received.token for received in batch]
         if batch[0].started:
             return await self._store.settle(session, [PutBack(count=False)] * len(batch), tokens)
-        return await self._store.refund(session, tokens)
+        try:
+            return await self._store.refund(session, tokens)
+        except BaseException as error:
+            # After a refund, the next claim can get the same coarse expiry and attempt. A repeat would end that lease.
+            if not isinstance(error, StatementFailed | Busy) and not self._store.queue.statements.lease.time.precise:
+                self.results.update(dict.fromkeys(batch, SettlementUnknown(RESULT_UNKNOWN)))
+            raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
@@ -10,6 +11,7 @@ from contextlib import nullcontext
 from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 from links.errors import LinkError, PublishNotAccepted
 from links.sql.engine.catalog import Catalog
@@ -17,8 +19,9 @@ from links.sql.engine.codec import dump_headers, load_row
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Failure, Operation, Result, Session, StatementFailed
 from links.sql.engine.tables import retrying, row_exists
-from links.sql.engine.validate import CREATE_TABLE
-from links.sql.table import Table, split_name
+from links.sql.engine.validate import CREATE_TABLE, times_hint
+from links.sql.table import Table, defaults_of, split_name
+from links.sql.times import NOW
 from settlement.delivery import OutgoingMessage
 from settlement.outcomes import Duration, seconds
 
@@ -58,6 +61,7 @@ class ApplicationRow(NamedTuple):
         due: When the row is due, or None to omit that column.
         once: Whether to skip the insert if the id exists.
         returning: Whether the caller needs the generated id.
+        stamped: The columns to set to the current time.
     """
 
     table: Table[Any]
@@ -65,6 +69,44 @@ class ApplicationRow(NamedTuple):
     due: When | None
     once: bool
     returning: bool = False
+    stamped: Sequence[str] = ()
+
+    @property
+    def times(self) -> dict[str, When]:
+        """The time columns to write."""
+        due = {} if self.due is None else {self.table.retry_after or "": self.due}
+        return {**dict.fromkeys(self.stamped, 0.0), **due}
+
+    @property
+    def omitted(self) -> list[str]:
+        """The attempt and due time columns, as far as they are left to the database."""
+        table, given = self.table, (*self.columns, *self.times, *self.table.generated)
+        return [name for name in (table.attempt, table.retry_after) if name and name not in given]
+
+    def completed(self, required: Sequence[str] = (), as_json: Container[type] = ()) -> ApplicationRow:
+        """Add the definition's defaults and the `required` ones of `omitted`, and encode some types as JSON."""
+        values = {name: json.dumps(each) if type(each) in as_json else each for name, each in self.columns.items()}
+        values |= _defaults(self.table, (*values, *self.times))
+        values |= {name: 1 if name == self.table.attempt else NOW for name in required}
+        stamped = [*self.stamped, *(name for name, value in values.items() if value is NOW)]
+        return self._replace(columns={name: values[name] for name in values if name not in stamped}, stamped=stamped)
+
+
+REQUIRED: Final = WeakKeyDictionary[Any, dict[tuple[str, str], bool]]()
+"""For each of the application's server connections, by table and column, whether an insert must supply a value."""
+
+
+def _defaults(table: Table[Any], given: Container[str]) -> NewRow:
+    """Evaluate the definition's defaults for the columns that have no value yet."""
+    row = NewRow()
+    for name, default in defaults_of(table).items():
+        if name not in given:
+            try:
+                value = default() if callable(default) else default
+                row[name] = json.dumps(value) if isinstance(value, dict | list) else value
+            except Exception as error:
+                raise PublishNotAccepted(f"table {table.name!r}: the default of {name!r} failed: {error!r}") from error
+    return row
 
 
 def due_time(delay: Duration | None, due: datetime | None) -> When | None:
@@ -153,8 +195,8 @@ class Inserter(ABC):
 class SchemaCache:
     """The schema of a table that is written without being validated as a queue."""
 
-    def __init__(self, catalog: Catalog[Any, Any], table: str, missing: type[LinkError]) -> None:
-        self._catalog, self._table, self._missing = catalog, table, missing
+    def __init__(self, catalog: Catalog[Any, Any], table: Table[Any], missing: type[LinkError]) -> None:
+        self._catalog, self._table, self._definition, self._missing = catalog, table.name, table, missing
         self.schema: TableSchema[Column] | None = None
         self._fingerprint: object = None
 
@@ -174,7 +216,8 @@ class SchemaCache:
                 if catalog.cheap_fingerprint or (isinstance(error, StatementFailed) and not error.failure & suspect):
                     raise
             session.forget_prepared()
-        schema = self.schema = await catalog.describe(session, self._table)
+        found = await catalog.describe(session, self._table)
+        schema = self.schema = None if found is None else found.with_times(self._definition)
         self._fingerprint = fingerprint
         if schema is None:
             raise self._missing(f"there is no table {self._table!r}; {CREATE_TABLE}")
@@ -288,12 +331,23 @@ def _is_rejection(error: Exception) -> bool:
     return not isinstance(error, StatementFailed) or bool(error.failure & _REJECTED)
 
 
+def _time(schema: TableSchema[Column], name: str, when: When | None) -> Any:
+    """Encode a due time, or with None a default of `NOW`."""
+    column = schema[name]
+    # PostgreSQL can write a due time to a `timestamp` in the session's zone.
+    if not column.temporal and (when is None or column.integer or not schema.typed):
+        raise PublishNotAccepted(
+            f"table {schema.name!r}: column {name!r} is {column.type}, with no known time format{times_hint(column)}"
+        )
+    return column.time.instant(when) if isinstance(when, datetime) else FromNow(column.time.offset(when or 0.0))
+
+
 class TableWriter:
     """Builds the rows for one table. Raises `PublishNotAccepted` if the table cannot store a message."""
 
     def __init__(self, catalog: Catalog[Any, Any], inserter: Inserter, table: Table[Any]) -> None:
         self.catalog, self.inserter, self.table = catalog, inserter, table
-        self.cache = SchemaCache(catalog, table.name, PublishNotAccepted)
+        self.cache = SchemaCache(catalog, table, PublishNotAccepted)
         self._checked: TableSchema[Column] | None = None
 
     @property
@@ -323,10 +377,13 @@ class TableWriter:
         if message.key is not None:
             row[column_for(table, "partition_key")] = message.key
         if new.when is not None:
-            codec = schema[name := column_for(table, "retry_after")].time
-            row[name] = codec.instant(new.when) if isinstance(new.when, datetime) else FromNow(codec.offset(new.when))
-        elif table.retry_after and table.retry_after not in row and schema[table.retry_after].required:
-            row[table.retry_after] = FromNow(schema[table.retry_after].time.offset(0.0))
+            name = column_for(table, "retry_after")
+            row[name] = _time(schema, name, new.when)
+        if table.defaults or table.times:
+            for name, value in _defaults(table, row).items():
+                row[name] = _time(schema, name, None) if value is NOW else value
+        if table.retry_after and table.retry_after not in row and schema[table.retry_after].required:
+            row[table.retry_after] = _time(schema, table.retry_after, 0.0)
         if table.attempt and schema[table.attempt].required:
             row.setdefault(table.attempt, 1)
         for name in table.generated:
@@ -346,13 +403,14 @@ class TableWriter:
     def _content(self, schema: TableSchema[Column], body: bytes) -> NewRow:
         if (name := self.table.payload) is None:
             try:
-                return load_row(body)
+                return load_row(body, lambda name: schema[name].textual or schema[name].json)
             except (ValueError, RecursionError) as error:
                 raise PublishNotAccepted(
                     f"table {schema.name!r} has no payload column, so the body must be a JSON object of column values: "
                     f"{error}"
                 ) from error
-        if schema[name].textual:
+        # In a JSON column without a text type, text that looks like a number would be converted to one.
+        if schema[name].textual or (schema[name].json and body.lstrip()[:1] not in b"+-.0123456789"):
             with contextlib.suppress(UnicodeDecodeError):
                 return {name: body.decode()}
         return {name: body}
@@ -364,7 +422,7 @@ class TableWriter:
                 f"table {table.name!r}: column {table.id!r} (id) is listed in generated=(…), but the database does not "
                 f"generate it; declare it {self.catalog.advice['id']}"
             )
-        if not schema[table.id].textual:
+        if not schema[table.id].textual and schema[table.id].type != "uuid":
             raise PublishNotAccepted(
                 f"table {table.name!r}: column {table.id!r} (id) needs a value; use publish_once(id, …), or let the "
                 "database generate it and list it in generated=(…)"

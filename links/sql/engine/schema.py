@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Mapping
 from datetime import datetime
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import attrs
 
 from links.sql.engine.session import Failure, StatementFailed
+from links.sql.table import Table, time_format
+from links.sql.times import TimeFormat
 
 C = TypeVar("C", bound="Column")
 
@@ -19,8 +22,28 @@ class TimeCodec(ABC):
 
     now: str
     """SQL for the current time, as the column stores it."""
-    precise = True
-    """Whether the column keeps microseconds."""
+    unit = 1
+    """The column's resolution in microseconds."""
+    stored: TimeFormat | None = None
+    """The format, if `Table.times` has decided it."""
+
+    @property
+    def precise(self) -> bool:
+        """Whether the column keeps microseconds, so that no two leases of a row have the same expiry."""
+        return self.unit == 1
+
+    @property
+    def decimals(self) -> int:
+        """The number of decimal places of a second that the column keeps."""
+        return 6 - round(math.log10(self.unit))
+
+    def bias(self, duration: float) -> int:
+        """Return the microseconds to add so that rounding to the nearest unit rounds a delay up, and all else down."""
+        return (self.unit - 1) // 2 if duration > 0 else -(self.unit // 2)
+
+    def reached(self, expression: str) -> str:
+        """Return a condition that holds if a time is not in the future."""
+        return f"{expression} <= {self.now}"
 
     @abstractmethod
     def from_now(self, placeholder: str) -> str:
@@ -61,6 +84,8 @@ class Column:
         integer: Whether it holds integers.
         temporal: Whether its type is accepted for a time role.
         time: How it stores times.
+        json: Whether it is declared as JSON without being `textual`.
+        labels: The values of an enum type that cannot be compared with any other text.
     """
 
     name: str
@@ -76,6 +101,12 @@ class Column:
     integer: bool
     temporal: bool
     time: TimeCodec
+    json: bool = False
+    labels: tuple[str, ...] = ()
+
+    def time_in(self, stored: TimeFormat) -> TimeCodec | None:
+        """Return the codec for a value of `Table.times`, or None if that does not apply to this column's type."""
+        raise NotImplementedError
 
     @property
     def required(self) -> bool:
@@ -123,12 +154,16 @@ class TableSchema(Generic[C]):
         sql: The quoted name, with percent signs doubled.
         columns: In the table's order, keyed by `fold(name)`.
         triggers: Whether a trigger or rule can change what is written.
+        partitioned: Whether it has partitions, so that each unique key must include their columns.
+        first_attempt: What the attempt column holds before the first delivery, 0 or 1.
     """
 
     name: str
     sql: str
     columns: Mapping[str, C]
     triggers: bool
+    partitioned: bool = False
+    first_attempt: int = 1
 
     typed: ClassVar[bool] = True
     """Whether a column accepts only values of its type."""
@@ -149,6 +184,14 @@ class TableSchema(Generic[C]):
 
     def __contains__(self, name: str) -> bool:
         return self.fold(name) in self.columns
+
+    def with_times(self, table: Table[Any]) -> Self:
+        """Apply a definition's `times` to the columns."""
+        columns = dict(self.columns)
+        for name in self.names if isinstance(table.times, str) else table.times or ():
+            if name in self and (stored := time_format(table, name)) and (codec := self[name].time_in(stored)):
+                columns[self.fold(name)] = attrs.evolve(self[name], time=codec, temporal=True)
+        return attrs.evolve(self, columns=columns)
 
     def get(self, name: str | None) -> C | None:
         """Return the column for an optional role."""

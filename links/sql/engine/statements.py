@@ -16,8 +16,18 @@ import attrs
 from links.sql.engine.codec import ClaimedRow
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Parameters, StatementFailed
-from links.sql.table import Table
-from settlement.sql import AdvisoryLock, ClaimStrategy, Delay, Finish, MoveToGroup, PutBack, RowLock, SettlementAction
+from links.sql.table import Table, defaults_of
+from settlement.sql import (
+    AdvisoryLock,
+    ClaimStrategy,
+    Delay,
+    Finish,
+    MarkDead,
+    MoveToGroup,
+    PutBack,
+    RowLock,
+    SettlementAction,
+)
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -55,7 +65,7 @@ def all_of(*conditions: str | None) -> str:
 
 def null_or_past(column: Column) -> str:
     """Return a condition that holds unless the column has a future time."""
-    past = f"{column.sql} <= {column.time.now}"
+    past = column.time.reached(column.sql)
     return f"({column.sql} IS NULL OR {past})" if column.nullable else past
 
 
@@ -70,28 +80,37 @@ class Statements(ABC, Generic[S]):
         self.retry_after: Column | None = schema.get(table.retry_after)
         self.locked_until: Column | None = schema.get(table.locked_until)
         self.processed_at: Column | None = schema.get(table.processed_at)
+        self.dead_at: Column | None = schema.get(table.dead_at)
         self.group: Column | None = schema.get(table.group)
         self.counts_on_claim = not isinstance(spec.strategy, RowLock)
         """Under a row lock, the settlement increments the attempt instead."""
-        ordering = (table.priority, table.retry_after)
-        self.order = (*(name for name in ordering if name and not schema[name].nullable), table.id)
+        ordering, filled = filter(None, (table.priority, table.retry_after)), defaults_of(table)
+        self.order = (*(name for name in ordering if name in filled or not schema[name].nullable), table.id)
+        self.clock_column = self.locked_until or self.retry_after or self.processed_at or self.dead_at
+        """The column whose format `:now` has in a custom statement."""
 
         self.order_by = "ORDER BY " + ", ".join(schema[name].ref for name in self.order)
         self.unfinished = all_of(
             f"{self.group.sql} = %(group)s" if self.group else None,
             f"{self.processed_at.sql} IS NULL" if self.processed_at else None,
+            f"{self.dead_at.sql} IS NULL" if self.dead_at else None,
             f"{self.id.sql} IS NOT NULL" if self.id.nullable else None,
         )
         self.due = all_of(self.unfinished, null_or_past(self.retry_after) if self.retry_after else None)
         self.claimable = all_of(self.due, null_or_past(self.locked_until) if self.locked_until else None)
         self.by_ids = self.id.among("ids")
-        self.next_attempt = f"COALESCE({self.attempt.ref}, 1) + 1" if self.attempt else "NULL"
         self.stored_attempt = self.attempt.ref if self.attempt else "NULL"
-        self.increment = f"{self.attempt.sql} = {self.next_attempt}" if self.attempt else ""
+        self.next_attempt, self.increment = "NULL", ""
+        if self.attempt:
+            # An ORM may write 0 to a column that counts from 1. A row lock's claim writes nothing, so it reads that 0.
+            counted = f"COALESCE(NULLIF({self.attempt.ref}, 0), {schema.first_attempt}) + 1"
+            uncounted = f"COALESCE({self.attempt.ref}, {schema.first_attempt}) + 1"
+            self.next_attempt = counted if self.counts_on_claim else uncounted
+            self.increment = f"{self.attempt.sql} = {counted}"
 
         roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key)
         present = [name for name in roles if name]
-        self._fields = itemgetter(*(present.index(name) if name else -1 for name in roles))
+        self._fields = itemgetter(*(present.index(name) if name else -2 for name in roles), -1)
         self._width, self._names = len(present), schema.names
 
     # --- reading
@@ -112,7 +131,7 @@ class Statements(ABC, Generic[S]):
 
     def row(self, values: Sequence[Any], until: Any = None, *, counted: bool = False) -> ClaimedRow:
         """Parse the values of `selected`."""
-        row = ClaimedRow(until, *self._fields((*values, None)))
+        row = ClaimedRow(until, *self._fields((*values, None, self.schema.first_attempt)))
         if self.table.payload is None:
             row.payload = columns = dict(zip(self._names, values[self._width :], strict=True))
             if self.locked_until:
@@ -248,6 +267,11 @@ class Statements(ABC, Generic[S]):
         """Move rows to the group `to`."""
         return self._end_claim(self.group, "%(to)s") if self.group else ""
 
+    @cached_property
+    def mark_dead(self) -> str:
+        """Mark rows as dead letters."""
+        return self._end_claim(self.dead_at, self.dead_at.time.now) if self.dead_at else ""
+
     def settlement(self, action: SettlementAction) -> tuple[str, dict[str, Any]]:
         """Return the statement and parameters for a single-statement action. The caller identifies the rows."""
         match action:
@@ -259,6 +283,8 @@ class Statements(ABC, Generic[S]):
                 return self.delay, {"delay": self.retry_after.time.offset(duration)}
             case MoveToGroup(group) if self.group:
                 return self.regroup, {"to": group}
+            case MarkDead() if self.dead_at:
+                return self.mark_dead, {}
             case _:
                 raise StatementFailed(f"table {self.table.name!r} lacks the column that this settlement action needs")
 
@@ -288,7 +314,7 @@ class Statements(ABC, Generic[S]):
 
     def built_in(self) -> dict[str, str]:
         """Return the statements that this queue can run, by name."""
-        names = (*self.checked, "candidates", "finish", "put_back", "refund", "delay", "regroup")
+        names = (*self.checked, "candidates", "finish", "put_back", "refund", "delay", "regroup", "mark_dead")
         return {name: sql for name in names if (sql := getattr(self, name))}
 
     def sample_parameters(self) -> dict[str, Any]:
@@ -312,12 +338,13 @@ _COMMENTS: Final = {
     "attempt": "number of the next delivery attempt, starting at 1",
     "locked_until": "lease expiry{unit} (NULL or in the past if the row is not leased)",
     "processed_at": "when the message was processed{unit} (NULL until then)",
+    "dead_at": "when the message became a dead letter{unit} (otherwise NULL)",
     "partition_key": "message key",
     "headers": "message headers, as a JSON object",
     "payload": "the message body",
 }
 """In the order of the columns. The payload is last, so that the other columns can be read without it."""
-_SAME_TYPE_AS: Final = {"name": "group", "sent_at": "retry_after"}
+_SAME_TYPE_AS: Final = {"name": "group", "sent_at": "retry_after", "dead_at": "processed_at"}
 
 
 class IndexSpec(NamedTuple):
@@ -326,7 +353,7 @@ class IndexSpec(NamedTuple):
     suffix: str
     comment: str
     equal: Sequence[str]
-    tested: str | None
+    tested: Sequence[str]
     order: Sequence[str]
     test: str = "IS NULL"
 
@@ -336,13 +363,17 @@ def claim_index(roles: Mapping[str, str], order: Sequence[str]) -> IndexSpec:
     comment = "index in claim order (omits the lease and attempt columns, which every claim updates)"
     if "processed_at" in roles:
         comment += "\n-- it keeps finished rows from slowing down claims"
-    return IndexSpec("due", comment, [roles["group"]] if "group" in roles else [], roles.get("processed_at"), order)
+    return IndexSpec("due", comment, [roles["group"]] if "group" in roles else [], _end_marks(roles), order)
+
+
+def _end_marks(roles: Mapping[str, str]) -> list[str]:
+    return [roles[role] for role in ("processed_at", "dead_at") if role in roles]
 
 
 def lease_index(roles: Mapping[str, str]) -> IndexSpec:
     """Return the index that finds the leased rows of a FIFO group."""
     comment = "lets a FIFO claim check whether a row of its group is in flight"
-    return IndexSpec("in_work", comment, [roles["group"]], roles["locked_until"], (), "IS NOT NULL")
+    return IndexSpec("in_work", comment, [roles["group"]], [roles["locked_until"]], (), "IS NOT NULL")
 
 
 class Ddl(ABC):
@@ -375,7 +406,7 @@ class Ddl(ABC):
         if "payload" not in roles:
             comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
         statements = self._table(comment, name, self._columns(roles), indexes, self.queue_options)
-        if "group" not in roles:
+        if "group" not in roles and "dead_at" not in roles:
             comment = "dead-letter table with the same columns (needs an index only if it is consumed as a queue)"
             statements += self._table(comment, (*name[:-1], f"dead_{name[-1]}"), self._columns(roles), ())
         return statements
@@ -383,7 +414,7 @@ class Ddl(ABC):
     def outbox(self, name: Name, roles: Mapping[str, str]) -> list[str]:
         """Return the statements for an outbox table and its index."""
         comment = "index for finding the records to republish"
-        index = IndexSpec("waiting", comment, (), roles.get("processed_at"), [roles["id"]])
+        index = IndexSpec("waiting", comment, (), _end_marks(roles), [roles["id"]])
         return self._table("outbox table", name, self._columns(roles), [index] if index.tested else [])
 
     def _columns(self, roles: Mapping[str, str]) -> list[str]:
@@ -411,5 +442,7 @@ class Ddl(ABC):
         return f"{self.quote(f'{name[-1]}_{index.suffix}')} ON {self.qualified(name)}"
 
     def _index_definition(self, index: IndexSpec) -> str:
-        where = f" WHERE {self.quote(index.tested)} {index.test}" if index.tested else ""
+        where = (
+            " WHERE " + all_of(*(f"{self.quote(name)} {index.test}" for name in index.tested)) if index.tested else ""
+        )
         return f"({', '.join(map(self.quote, (*index.equal, *index.order)))}){where}"

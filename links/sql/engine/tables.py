@@ -15,7 +15,7 @@ from links.sql.engine.schema import Column, ForeignKey, TableSchema
 from links.sql.engine.session import Failure, NoRowsAffected, Result, Session, StatementFailed
 from links.sql.engine.statements import QueueSpec, Statements, all_of, null_or_past
 from links.sql.engine.timing import TIMING
-from links.sql.engine.validate import CREATE_TABLE, Validator, blocked_move, destructive_move, listed
+from links.sql.engine.validate import CREATE_TABLE, Validator, blocked_move, destructive_move, listed, times_hint
 from links.sql.table import Table
 from settlement.sql import RowLock
 
@@ -287,12 +287,14 @@ class Purge:
         schema: TableSchema[Column] | None = await catalog.describe(session, table.name)
         if schema is None:
             raise LinkRefused("there is no such table")
+        schema = schema.with_times(table)
         for name in (*table.roles.values(), self._column):
             if name not in schema:
                 raise LinkRefused(f"there is no column {name!r}; {schema.listing}")
         for name in filter(None, (self._column, table.locked_until)):
             if not schema[name].temporal:
-                raise LinkRefused(f"column {name!r} is {schema[name].type}, but must be {catalog.time_types}")
+                hint = times_hint(schema[name])
+                raise LinkRefused(f"column {name!r} is {schema[name].type}, but must be {catalog.time_types}{hint}")
             if problem := catalog.column_problem(schema, "dead_since", name):
                 raise LinkRefused(f"column {name!r} {problem}")
         return schema
@@ -317,7 +319,7 @@ class Purge:
 
 def _age_column(table: Table[Any], group: str | None, dead_since: str | None) -> str:
     """Return the column that gives a row's age. Raises `ValueError`."""
-    if group is not None or (dead_since is not None and table.group is not None):
+    if group is not None or (dead_since not in (None, table.dead_at) and table.group is not None):
         table.check_group(group)
     if dead_since is None:
         if table.processed_at is None:
@@ -328,7 +330,7 @@ def _age_column(table: Table[Any], group: str | None, dead_since: str | None) ->
         return table.processed_at
     if not isinstance(dead_since, str) or not dead_since or "\0" in dead_since:
         raise ValueError(f"dead_since must be a non-empty column name, not {dead_since!r}")
-    if role := next((role for role, column in table.roles.items() if column == dead_since), None):
+    if role := next((role for role, column in table.roles.items() if column == dead_since != table.dead_at), None):
         raise ValueError(
             f"dead_since must name a column that records when the row was dead-lettered, not {dead_since!r}, which "
             f"is the {role} column"

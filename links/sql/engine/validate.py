@@ -17,18 +17,34 @@ from links.sql.engine.catalog import GRANT, Catalog
 from links.sql.engine.schema import Column, ForeignKey, TableSchema
 from links.sql.engine.session import Failure, Parameters, Session, StatementFailed
 from links.sql.engine.statements import QueueSpec, Statements, claim_index, lease_index
-from links.sql.table import OutboxTable, Table, fields_of, split_name
+from links.sql.table import OutboxTable, Table, fields_of, split_name, time_format
+from links.sql.times import parse_format
 from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
 
 CREATE_TABLE: Final = "create it first, for example with the SQL from ddl()"
 _MOVE: Final = "the statement that moves dead letters"
-_TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "sent_at")
+_TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at")
 _IN_PLACE: Final = (
-    "keep dead letters in this table: add a text column with the default 'live', and use Table(…, group=that column), "
-    "queue(…, group='live') and Policy(…, dead_letter='dead')"
+    "keep dead letters in this table: name a nullable time column in both Table(…, dead_at=…) and "
+    "Policy(…, dead_letter=…)"
 )
 _KEEP_ROWS: Final = "keep finished rows in this table with Table(…, processed_at=…)"
+
+
+def times_hint(column: Column) -> str:
+    """Name the values of `times` that apply to a column, if there are any, to end a message."""
+    names = ("UTC", "iso8601", "seconds", "milliseconds", "microseconds")
+    options = " or ".join(f"times={name!r}" for name in names if column.time_in(parse_format(name)))
+    options = options.replace("'UTC'", "'UTC' (or another zone)")
+    return options and f"; to use the column as it is, state what it holds in the table definition: {options}"
+
+
+def label_problem(column: Column | None, group: object) -> str | None:
+    """Check that a group column can hold a name."""
+    if column is None or not column.labels or not isinstance(group, str) or group in column.labels:
+        return None
+    return f"column {column.name!r} (group) is an enum without the value {group!r}; use one of {list(column.labels)}"
 
 
 class Validator:
@@ -56,7 +72,7 @@ class Validator:
     async def queue(self, spec: QueueSpec) -> TableSchema[Column]:
         """Check the columns of a queue table."""
         table, strategy = spec.table, spec.strategy
-        schema = await self.describe(table.name, table.roles.values())
+        schema = (await self.describe(table.name, table.roles.values())).with_times(table)
         problems = await self._role_problems(schema, table, table.roles, "Table")
         if table.row is not None:
             problems += [
@@ -71,12 +87,35 @@ class Validator:
                 for name in strategy.columns
                 if name not in schema
             ]
-        self._refuse(problems)
-        return schema
+        present = {role: schema[name] for role, name in table.roles.items() if name in schema}
+        lease = present.get("locked_until")
+        if lease and lease.temporal and not lease.time.precise and (not table.attempt or "claim" in spec.custom):
+            problems.append(
+                f"column {lease.name!r} (locked_until) is {lease.type}, but needs microsecond precision to distinguish "
+                "one lease from the next, unless the built-in claim counts attempts; "
+                + ("remove custom['claim']" if table.attempt else "name a column with Table(…, attempt=…)")
+                + f", or declare it {self._catalog.declaration('locked_until', lease)}"
+            )
+        first = await self._first_attempt(table, present.get("attempt"))
+        if first not in (0, 1, None):
+            problems.append(
+                f"column {table.attempt!r} (attempt) has the default {present['attempt'].default}, but must start at 0 "
+                f"or 1, so max_attempts would be miscounted; declare it {self._catalog.advice['attempt']}"
+            )
+        self._refuse([*problems, label_problem(present.get("group"), spec.group)])
+        return attrs.evolve(schema, first_attempt=0 if first == 0 else 1)
+
+    async def _first_attempt(self, table: Table[Any], column: Column | None) -> Any:
+        if table.attempt and table.attempt in table.defaults:
+            return table.defaults[table.attempt]
+        with contextlib.suppress(StatementFailed):  # some defaults can be evaluated only by an insert
+            if column and column.integer and column.default:
+                return await self._catalog.default_value(self._session, column)
+        return None
 
     async def outbox(self, table: OutboxTable) -> TableSchema[Column]:
         """Check an outbox table."""
-        schema = await self.describe(table.table, table.roles.values())
+        schema = (await self.describe(table.table, table.roles.values())).with_times(table.queue_table)
         problems, roles = [self._catalog.durability_problem(schema)], dict(table.roles)
         if table.id in schema and not self._catalog.generates_integer_id(schema, table.id):
             problems.append(
@@ -89,7 +128,11 @@ class Validator:
     async def _role_problems(
         self, schema: TableSchema[Column], table: Table[Any], roles: Mapping[str, str], definition: str
     ) -> list[str]:
-        problems: list[str] = []
+        problems = [
+            f"there is no column {name!r}, which times or defaults lists; {schema.listing}"
+            for name in (*table.defaults, *(table.times if isinstance(table.times, Mapping) else ()))
+            if name not in schema
+        ]
         for role, name in roles.items():
             if name not in schema:
                 problems.append(
@@ -100,9 +143,9 @@ class Validator:
             if role == "id":
                 problem = await self._id_problem(schema, table)
             elif role in _TIME_ROLES:
-                problem = await self._time_problem(schema, role, schema[name])
+                problem = await self._time_problem(schema, table, role, name)
             else:
-                problem = await self._value_problem(schema, role, schema[name])
+                problem = self._value_problem(schema, role, schema[name])
                 problem = problem or self._catalog.column_problem(schema, role, name, fifo=table.fifo)
             if problem:
                 problems.append(f"column {name!r} ({role}) {problem}")
@@ -120,23 +163,32 @@ class Validator:
             )
         return None
 
-    async def _time_problem(self, schema: TableSchema[Column], role: str, column: Column) -> str | None:
-        catalog = self._catalog
-        remedy = f"declare it {catalog.declaration(role, column)}"
+    async def _knows_zone(self, column: Column) -> bool:
+        try:
+            return (await self._session.execute(f"SELECT {column.time.exact(column.time.now)}")).value is not None
+        except StatementFailed as error:
+            if Failure.BAD_ROW not in error.failure:
+                raise
+            return False
+
+    async def _time_problem(self, schema: TableSchema[Column], table: Table[Any], role: str, name: str) -> str | None:
+        catalog, column, stored = self._catalog, schema[name], time_format(table, name)
+        remedy = f"declare it {catalog.declaration('processed_at' if role == 'dead_at' else role, column)}"
         if not column.temporal:
-            return f"is {column.type}, but must be {catalog.time_types}; {remedy}"
-        if role == "locked_until" and not column.time.precise:
-            return f"is {column.type}, but needs microsecond precision to distinguish one lease from the next; {remedy}"
+            return f"is {column.type}, but must be {catalog.time_types}; {remedy}{times_hint(column)}"
+        if stored and stored.zone and not await self._knows_zone(column):
+            return f"is in the zone {stored.name!r}, which the server does not know; load its time zone data"
         if column.computed:
             return f"is a generated column, so the library cannot write it; use an ordinary column and {remedy}"
         if problem := catalog.column_problem(schema, role, column.name):
             return problem
-        if role == "sent_at":
+        if role == "sent_at" and name not in table.defaults:
+            remedy += f", or pass defaults={{{name!r}: links.sql.NOW}}"
             if column.default is None:
                 return f"has no default, so the age of a record would be unknown; {remedy}"
             if not await catalog.default_is_now(self._session, column):
                 return f"has the default {column.default}, which is not the current time; {remedy}"
-        elif role != "retry_after":
+        elif role not in ("retry_after", "sent_at"):
             leased = role == "locked_until"
             if not column.nullable:
                 row = "a row that is not leased" if leased else "an unfinished row"
@@ -146,19 +198,13 @@ class Validator:
                 return f"has the default {column.default}, so every new row would count as {state}; remove the default"
         return None
 
-    async def _value_problem(self, schema: TableSchema[Column], role: str, column: Column) -> str | None:
+    def _value_problem(self, schema: TableSchema[Column], role: str, column: Column) -> str | None:
         remedy = f"declare it {self._catalog.advice.get('group' if role == 'name' else role)}"
         if role == "attempt":
             if not column.integer:
                 return f"is {column.type}, but must have an integer type; {remedy}"
-            with contextlib.suppress(StatementFailed):  # some defaults can be evaluated only by an insert
-                if column.default and await self._catalog.default_value(self._session, column) not in (1, None):
-                    return (
-                        f"has the default {column.default}, but the first delivery is attempt 1, so max_attempts would "
-                        f"be miscounted; {remedy}"
-                    )
         elif schema.typed and not column.textual:
-            if role in ("group", "name"):
+            if role in ("group", "name") and not column.labels:
                 return f"is {column.type}, but must have a text type; {remedy}"
             if role == "headers" or (role == "payload" and not column.binary):
                 return f"is {column.type}; {remedy}"
@@ -176,14 +222,14 @@ class Validator:
         table, schema = spec.table, statements.schema
         warnings = [catalog.durability_problem(schema)]
         for role, cost in (("priority", ""), ("retry_after", ", and claims cannot use an index on it")):
-            if (column := schema.get(table.roles.get(role))) and column.nullable:
+            if (column := schema.get(table.roles.get(role))) and table.roles[role] not in statements.order:
                 warnings.append(
                     f"column {table.roles[role]!r} ({role}) is nullable, so it is ignored when ordering the queue"
                     f"{cost}; declare it {catalog.declaration(role, column)}"
                 )
         parts = split_name(table.name)
         if "claim" not in spec.custom and (scan := await catalog.claim_scan(session, statements)):
-            nullable = statements.retry_after is not None and statements.retry_after.nullable
+            nullable = table.retry_after is not None and table.retry_after not in statements.order
             warnings.append(
                 f"each claim {scan}, so claims slow down as the table grows; create the index"
                 f"{' (and declare retry_after NOT NULL)' if nullable else ''}: "
@@ -283,7 +329,8 @@ def listed(keys: Iterable[ForeignKey]) -> str:
 
 def moves_dead_letters(table: Table[Any], policy: Policy, custom: Collection[str]) -> bool:
     """Return whether the library moves this queue's dead letters to another table."""
-    return isinstance(policy.dead_letter, str) and table.group is None and "dead_letter" not in custom
+    to = policy.dead_letter
+    return isinstance(to, str) and to != table.dead_at and table.group is None and "dead_letter" not in custom
 
 
 def _destructive(keys: Iterable[ForeignKey], action: str, remedy: str) -> str | None:

@@ -10,10 +10,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, cast
 
 from links.errors import LinkRefused
-from links.sql.engine.catalog import GRANT, NOT_UNIQUE, Catalog
+from links.sql.engine.catalog import GRANT, NOT_UNIQUE, Catalog, composite_key_problem
 from links.sql.engine.schema import Column, ForeignKey
 from links.sql.engine.session import Failure, Parameters, StatementFailed
 from links.sql.engine.statements import Name, Statements, claim_index
+from links.sql.engine.validate import times_hint
 from links.sql.mysql.session import NO_SUCH_TABLE, MysqlSession, code_of, literal
 from links.sql.mysql.statements import DDL, MAX_NAME, Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime
 from links.sql.table import Table, split_name
@@ -34,7 +35,7 @@ COLLATION_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %(schema)s A
 ORDER BY ORDINAL_POSITION"""
 _INDEXES = """SELECT * FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = %(schema)s
 AND TABLE_NAME = %(table)s ORDER BY INDEX_NAME, SEQ_IN_INDEX"""
-_TABLE = """SELECT ENGINE, TABLE_TYPE, (SELECT COUNT(*) FROM information_schema.TRIGGERS
+_TABLE = """SELECT ENGINE, TABLE_TYPE, CREATE_OPTIONS, (SELECT COUNT(*) FROM information_schema.TRIGGERS
 WHERE EVENT_OBJECT_SCHEMA = %(schema)s AND EVENT_OBJECT_TABLE = %(table)s) FROM information_schema.TABLES
 WHERE TABLE_SCHEMA = %(schema)s AND TABLE_NAME = %(table)s"""
 _TRIGGERS = """SELECT TRIGGER_NAME, CREATED FROM information_schema.TRIGGERS
@@ -104,6 +105,7 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         **DDL.types,
         "id": "BIGINT AUTO_INCREMENT PRIMARY KEY",
         "sent_at": DDL.types["retry_after"],
+        "dead_at": DDL.types["processed_at"],
         "dead_since": DDL.types["retry_after"],
         "payload": "LONGBLOB, LONGTEXT or JSON",
         "headers": "JSON or LONGTEXT",
@@ -113,13 +115,14 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
     async def describe(self, session: MysqlSession, table: str) -> MysqlSchema | None:
         where = _locate(session, table)
         tables, columns, indexes = await session.batch((_TABLE, where), (_COLUMNS, where), (_INDEXES, where))
-        for engine, kind, triggers in tables.rows:
+        for engine, kind, options, triggers in tables.rows:
             if kind in ("BASE TABLE", "SYSTEM VERSIONED"):
                 return MysqlSchema(
                     name=table,
                     sql=DDL.qualified(split_name(table)).replace("%", "%%"),
                     columns={column.name.lower(): column for column in map(_column, columns.rows)},
                     triggers=bool(triggers),
+                    partitioned="partitioned" in (options or ""),
                     indexes=_indexes([dict(zip(indexes.columns, row, strict=True)) for row in indexes.rows]),
                     engine=engine or "",
                 )
@@ -192,8 +195,8 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
     async def id_problem(self, session: MysqlSession, schema: MysqlSchema, table: Table[Any]) -> str | None:
         if (column := schema[table.id]).base_type not in _ID_TYPES:
             return f"is {column.type}, which is not supported for ids; use a type such as BIGINT or VARCHAR(190)"
-        unique = (index.columns for index in schema.indexes if index.unique and index.complete)
-        return None if (table.id.lower(),) in unique else NOT_UNIQUE
+        width = schema.narrowest_key(table.id)
+        return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
 
     def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found, remedy = schema[column], f"declare it {self.advice.get(role)}"
@@ -202,13 +205,13 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
                 "has a collation that can treat different names as equal, but FIFO groups need exact comparison; "
                 f"{remedy}"
             )
-        if role in ("locked_until", "retry_after", "processed_at", "sent_at") and found.on_update:
+        if role in ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at") and found.on_update:
             return f"has ON UPDATE CURRENT_TIMESTAMP, so every write to the row would overwrite it; {remedy}"
-        local = found.base_type == "datetime" and _LOCAL_TIME.search(found.default or "")
+        local = found.base_type == "datetime" and not found.time.stored and _LOCAL_TIME.search(found.default or "")
         if role in ("retry_after", "sent_at", "dead_since") and local:
             return (
                 f"is {found.type} with the default {found.default}, which uses the session's time zone, but the "
-                f"library reads DATETIME values as UTC; {remedy}, or TIMESTAMP(6)"
+                f"library reads DATETIME values as UTC; {remedy}, or TIMESTAMP(6){times_hint(found)}"
             )
         return None
 

@@ -14,11 +14,11 @@ import pymysql
 from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
-from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When
+from links.sql.engine.publish import REQUIRED, ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When
 from links.sql.engine.session import Failure, Result
 from links.sql.mysql.session import MysqlSession, classify
-from links.sql.mysql.statements import DDL, FIRST_TIMESTAMP, MysqlSchema, MysqlTime
-from links.sql.table import Table, split_name
+from links.sql.mysql.statements import DDL, FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
+from links.sql.table import Table, split_name, time_format
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -30,21 +30,44 @@ _TRUNCATES: Final = (
 _ZONE: Final = "@@session.time_zone"
 
 
-def _due(table: Table[Any], due: When, bind: Binding) -> str:
+def _column(table: Table[Any], column: str, bind: Binding) -> str:
+    """Return the FROM and WHERE clauses that find a column in the catalog."""
+    *schema, name = split_name(table.name)
+    where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(name)}"
+    return f"FROM information_schema.COLUMNS WHERE {where} AND COLUMN_NAME = {bind.value(column)}"
+
+
+def _completed(cursor: Cursor, row: ApplicationRow) -> ApplicationRow:
+    known, table = REQUIRED.setdefault(cursor.connection, {}), row.table
+    for name in row.omitted:
+        if (table.name, name) not in known:
+            bind = Binding("pyformat", DDL.quote)
+            required = "IS_NULLABLE = 'NO' AND COLUMN_DEFAULT IS NULL AND EXTRA = ''"
+            if cursor.execute(f"SELECT {required} {_column(table, name, bind)}", bind.values):
+                known[table.name, name] = bool(int(cursor.fetchall()[0][0]))
+    return row.completed([name for name in row.omitted if known.get((table.name, name))], (dict, list))
+
+
+def _due(table: Table[Any], name: str, due: When, bind: Binding) -> str:
     """Return an expression for a due time that is right for any column type, time zone and SQL mode."""
     codec = MysqlTime(f"table {table.name!r}")
     if isinstance(due, datetime):
         utc = f"CAST({bind.value(codec.instant(due).isoformat(' ', 'microseconds'))} AS DATETIME(6))"
     else:
         utc = codec.from_now(bind.value(codec.offset(due)))
-    *schema, name = split_name(table.name)
-    where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(name)}"
-    column = f"FROM information_schema.COLUMNS WHERE {where} AND COLUMN_NAME = {bind.value(table.retry_after)}"
+    column, stored, integers = _column(table, name, bind), time_format(table, name), ""
     rounding = f"GREATEST(CAST(POW(10, 6 - DATETIME_PRECISION) / IF({_TRUNCATES}, 1, 2) AS SIGNED) - 1, 0)"
+    if not due:
+        rounding = f"IF({_TRUNCATES}, 0, -(POW(10, 6 - DATETIME_PRECISION) DIV 2))"
     utc = f"{utc} + INTERVAL (SELECT {rounding} {column}) MICROSECOND"  # so that the row is never due early
+    if stored and stored.unit:
+        unix = MysqlUnixTime(stored)
+        value = unix.instant(due) if isinstance(due, datetime) else unix.from_now(bind.value(unix.offset(due)))
+        integers = f"WHEN 'int' THEN {value} WHEN 'bigint' THEN {value} "
+    local = MysqlTime(name, stored=stored).convert(utc)
     # Any other type must fail: NULL would make the row due at once.
     return (
-        f"COALESCE(CASE (SELECT LOWER(DATA_TYPE) {column}) WHEN 'datetime' THEN {utc} "
+        f"COALESCE(CASE (SELECT LOWER(DATA_TYPE) {column}) WHEN 'datetime' THEN {local} {integers}"
         f"WHEN 'timestamp' THEN {_in_session_zone(utc)} END, 'no time')"
     )
 
@@ -90,6 +113,10 @@ class MysqlInserter(Inserter):
         once: str | None,
         returning: str | None,
     ) -> Result:
+        if once and schema.partitioned and schema.narrowest_key(once) != 1:
+            raise PublishNotAccepted(
+                f"table {schema.name!r} has no unique constraint on {once!r} alone to detect a duplicate; use publish()"
+            )
         bind = Binding("pyformat", DDL.quote)
 
         def expression(name: str, value: Any) -> str:
@@ -101,8 +128,7 @@ class MysqlInserter(Inserter):
     def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
         table, bind = row.table, Binding(style, DDL.quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
-        if row.due is not None and table.retry_after:
-            columns[bind.name(table.retry_after)] = _due(table, row.due, bind)
+        columns |= {bind.name(name): _due(table, name, when, bind) for name, when in row.times.items()}
         name = bind.name(*split_name(table.name))
         return f"INSERT INTO {name} ({', '.join(columns)}) VALUES ({', '.join(columns.values())})", bind.values
 
@@ -110,7 +136,7 @@ class MysqlInserter(Inserter):
         with connection.cursor(Cursor) as cursor:
             _check_modes(cursor, row)
             try:
-                cursor.execute(*self.statement(row, "pyformat"))
+                cursor.execute(*self.statement(_completed(cursor, row), "pyformat"))
             except pymysql.MySQLError as error:
                 bind = Binding("pyformat", DDL.quote)
                 # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.

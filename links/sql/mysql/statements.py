@@ -19,6 +19,7 @@ from links.sql.engine.custom import CUSTOM_PARAMETERS, to_pyformat
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters
 from links.sql.engine.statements import Ddl, IndexSpec, Name, QueueSpec, Statements, all_of
+from links.sql.times import TimeFormat, to_micros
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -26,7 +27,7 @@ NOW: Final = "UTC_TIMESTAMP(6)"
 FIRST_TIMESTAMP: Final = datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- as stored
 _LAST_TIMESTAMP: Final = datetime(2038, 1, 19, 3, 14, 7)  # noqa: DTZ001 -- as stored
 _YEAR: Final = 365 * 86_400.0
-_CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {"now": NOW}
+_CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS}
 _TOKENS: Final = re.compile(
     r"""'(?:[^'\\]|\\.|'')*' | "(?:[^"\\]|\\.|"")*" | `[^`]*` | --\s[^\n]* | \#[^\n]* | /\*.*?\*/
     | :(?P<name>[A-Za-z_]\w*)""",
@@ -36,30 +37,37 @@ _TOKENS: Final = re.compile(
 
 
 class MysqlTime(TimeCodec):
-    """A DATETIME column in UTC, or a TIMESTAMP column. `subject` names it in errors."""
+    """A DATETIME column, by default in UTC, or a TIMESTAMP column. `subject` names it in errors."""
 
-    now = NOW
+    def __init__(
+        self, subject: str, decimals: int = 6, *, timestamp: bool = False, stored: TimeFormat | None = None
+    ) -> None:
+        self._subject, self._timestamp, self.stored, self.unit = subject, timestamp, stored, 10 ** (6 - decimals)
+        self._zone = (stored and stored.zone) or UTC
+        self.now = self.convert(NOW)
+        if stored and stored.shifts:
+            self.now = f"LEAST({self.now}, {self.convert(f'{NOW} + INTERVAL 1 HOUR')} - INTERVAL 1 HOUR)"
 
-    def __init__(self, subject: str, decimals: int = 6, *, timestamp: bool = False) -> None:
-        self._subject, self._timestamp = subject, timestamp
-        self._unit: int = 10 ** (6 - decimals)
-        self.precise = self._unit == 1
+    def convert(self, utc: str) -> str:
+        """Convert an expression to the column's zone. The result is NULL if the server does not know the zone."""
+        return f"CONVERT_TZ({utc}, '+00:00', '{self.stored.name}')" if self.stored and self._zone != UTC else utc
 
     def from_now(self, placeholder: str) -> str:
         when = f"{NOW} + INTERVAL {placeholder} MICROSECOND"
+        if self._zone != UTC:  # NULL would make the row due at once
+            return f"COALESCE({self.convert(when)}, 'unknown time zone')"
         return f"LEAST({when}, TIMESTAMP'{_LAST_TIMESTAMP}')" if self._timestamp else when
 
     def offset(self, duration: float) -> int:
         if math.copysign(1, duration) < 0:
             return math.floor(max(duration, -(50 if self._timestamp else 1000) * _YEAR) * 1_000_000)
-        # The column rounds to the nearest unit, so adding half a unit rounds up.
-        return math.ceil(min(duration, 1e11) * 1_000_000) + max(self._unit // 2 - 1, 0)
+        return math.ceil(min(duration, 1e11) * 1_000_000) + self.bias(duration)
 
     def instant(self, due: datetime) -> datetime:
         stored: datetime | None
         try:
-            stored = due.astimezone(UTC).replace(tzinfo=None)
-            stored += timedelta(microseconds=-stored.microsecond % self._unit)
+            stored = due.astimezone(self._zone).replace(tzinfo=None)
+            stored += timedelta(microseconds=-stored.microsecond % self.unit)
         except OverflowError:
             stored = datetime.min if due.year == 1 else None  # noqa: DTZ901 -- as stored
         if stored is None or (self._timestamp and stored > _LAST_TIMESTAMP):
@@ -67,7 +75,27 @@ class MysqlTime(TimeCodec):
         return max(stored, FIRST_TIMESTAMP) if self._timestamp else stored
 
     def exact(self, expression: str) -> str:
-        return f"CAST({expression} AS CHAR)"
+        rounded = expression if self.precise else f"CAST({expression} AS DATETIME({self.decimals}))"
+        return f"CAST({rounded} AS CHAR)"
+
+
+class MysqlUnixTime(TimeCodec):
+    """An integer column whose values go up to `largest`."""
+
+    _MICROS = f"TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {NOW})"
+
+    def __init__(self, stored: TimeFormat, largest: int = 2**63 - 1) -> None:
+        self.stored, self.unit, self._largest = stored, stored.unit, largest
+        self.now = f"({self._MICROS} DIV {self.unit})"
+
+    def from_now(self, placeholder: str) -> str:
+        return f"LEAST(({self._MICROS} + {placeholder} + {self.unit // 2}) DIV {self.unit}, {self._largest})"
+
+    def offset(self, duration: float) -> int:
+        return math.ceil(max(min(duration, 1e11), -1e11) * 1_000_000) + self.bias(duration)
+
+    def instant(self, due: datetime) -> int:
+        return max(to_micros(due, self.unit) // self.unit, 0)
 
 
 @attrs.frozen(kw_only=True)
@@ -83,6 +111,15 @@ class MysqlColumn(Column):
     base_type: str
     on_update: bool
     folds: bool
+
+    def time_in(self, stored: TimeFormat) -> TimeCodec | None:
+        if stored.unit and self.base_type == "bigint":
+            return MysqlUnixTime(stored)
+        if stored.name == "seconds" and self.base_type == "int":
+            return MysqlUnixTime(stored, 2 ** (32 if "unsigned" in self.type else 31) - 1)
+        if stored.zone and self.base_type == "datetime":
+            return MysqlTime(f"column {self.name!r}", self.time.decimals, stored=stored)
+        return None
 
     def unchanged(self, name: str) -> str:
         return f"CAST({self.sql} AS CHAR) <=> %({name})s"
@@ -110,6 +147,11 @@ class MysqlSchema(TableSchema[MysqlColumn]):
 
     indexes: Sequence[Index]
     engine: str
+
+    def narrowest_key(self, column: str) -> int | None:
+        """Return the number of columns of the smallest unique key that includes this one."""
+        keys = (index.columns for index in self.indexes if index.unique and index.complete)
+        return min((len(key) for key in keys if column.lower() in key), default=None)
 
     @property
     def suppresses_writes(self) -> bool:
@@ -142,7 +184,7 @@ class MysqlStatements(Statements[MysqlSchema]):
         super().__init__(spec, schema)
         self.not_skipped = f"({self.id.among('skip')}) IS NOT TRUE"  # an empty list is written as (NULL)
         self.next_attempt = f"CAST({self.next_attempt} AS SIGNED)"  # for an UNSIGNED column it would be a DECIMAL
-        constant = [name for name in (self.table.group, self.table.processed_at) if name]
+        constant = [name for name in (self.table.group, self.table.processed_at, self.table.dead_at) if name]
         index, leading = choose_index(schema.indexes, constant, self.order)
         self.index_hint = f" FORCE INDEX ({DDL.quote(index).replace('%', '%%')})" if index else ""
         self.index_is_selective = leading == len(constant)
@@ -156,7 +198,8 @@ class MysqlStatements(Statements[MysqlSchema]):
         return super().literal(text.replace("\\", "\\\\"))
 
     def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
-        known = {name: placeholder for name, placeholder in _CUSTOM.items() if name in parameters or name == "now"}
+        known = {name: placeholder for name, placeholder in _CUSTOM.items() if name in parameters}
+        known["now"] = self.clock_column.time.now if self.clock_column else NOW
         return to_pyformat(sql, known, _TOKENS), parameters
 
 
@@ -180,7 +223,7 @@ class LeaseStatements(MysqlStatements):
     def __init__(self, spec: QueueSpec, schema: MysqlSchema) -> None:
         super().__init__(spec, schema)
         expiry, until = (
-            self.lease.time.exact(f"{NOW} + INTERVAL %(lease)s MICROSECOND"),
+            self.lease.time.exact(self.lease.time.from_now("%(lease)s")),
             f"{self.lease.sql} = %(until)s",
         )
         self.expiry = f"SELECT {expiry}"
@@ -197,7 +240,8 @@ class LeaseStatements(MysqlStatements):
             leased = f"FROM {schema.sql} AS j WHERE {self.unfinished} AND {self.lease.sql}"
             self.count_leased = f"SELECT COUNT(*) {leased} IS NOT NULL"
             self.lock_expired = (
-                f"SELECT {self.id.ref} {leased} <= {NOW} AND ({self.id.among('held')}) IS NOT TRUE{self.claim_lock}"
+                f"SELECT {self.id.ref} {leased} <= {self.lease.time.now} "
+                f"AND ({self.id.among('held')}) IS NOT TRUE{self.claim_lock}"
             )
 
 
@@ -221,7 +265,7 @@ class AdvisoryStatements(MysqlStatements):
         wide = f"LENGTH(CONVERT({name} USING utf16)) > 2 * CHAR_LENGTH({name})"
         name = f"IF(CHAR_LENGTH({name}) > 64 OR {wide}, SHA2({name}, 256), {name})"
         free = self.next_rows(f"IS_FREE_LOCK({name})")
-        self.unlocked = f"SELECT {self.id.ref}, {name}, COALESCE({self.stored_attempt}, 1) {free}"
+        self.unlocked = f"SELECT {self.id.ref}, {name}, COALESCE({self.stored_attempt}, {schema.first_attempt}) {free}"
         won = all_of(self.id.equals("id"), self.claimable, "@won = 1", f"HEX(CONVERT({name} USING utf8mb4)) = %(key)s")
         self.take = schema.update(self.increment, won) if self.attempt else ""
         self.read = f"SELECT {', '.join(self.selected(counted=True))} FROM {schema.sql} AS j WHERE {won}"
@@ -277,7 +321,7 @@ class MysqlDdl(Ddl):
 
     def _index_definition(self, index: IndexSpec) -> str:
         """There are no partial indexes, so the tested column is part of the key."""
-        return f"({', '.join(map(self.quote, filter(None, (*index.equal, index.tested, *index.order))))})"
+        return f"({', '.join(map(self.quote, (*index.equal, *index.tested, *index.order)))})"
 
 
 DDL: Final = MysqlDdl()

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, ClassVar, Final
 
-from links.sql.engine.catalog import NOT_UNIQUE, Catalog
+from links.sql.engine.catalog import NOT_UNIQUE, Catalog, composite_key_problem
 from links.sql.engine.schema import Column, ForeignKey
 from links.sql.engine.session import Disconnected, Failure, Parameters, StatementFailed
 from links.sql.engine.statements import Statements
@@ -24,7 +24,8 @@ SELECT a.attname, COALESCE(b.typname, t.typname), n.nspname, t.typname, t.typcat
        CASE WHEN a.attgenerated = '' THEN COALESCE(pg_get_expr(d.adbin, d.adrelid), t.typdefault) END,
        NOT (a.attnotnull OR t.typnotnull), a.attgenerated <> '',
        a.attidentity <> '' OR d.adbin IS NOT NULL OR t.typdefault IS NOT NULL,
-       CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END
+       CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END,
+       ARRAY(SELECT enumlabel::text FROM pg_catalog.pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder)
 FROM pg_catalog.pg_attribute a
 JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
 JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
@@ -37,7 +38,7 @@ SELECT c.oid,
     c.relhasrules OR EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal),
     EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 18 = 16),
     c.relrowsecurity, c.relkind = 'r' AND EXISTS (SELECT FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid),
-    c.relpersistence = 'u'
+    c.relpersistence = 'u', c.relkind = 'p'
 FROM pg_catalog.pg_class c WHERE c.oid = to_regclass(%(name)s) AND c.relkind IN ('r', 'p')"""
 _KIND = "SELECT relkind::text FROM pg_catalog.pg_class WHERE oid = to_regclass(%(name)s)"
 _KINDS = {"v": "a view", "m": "a materialized view", "f": "a foreign table", "S": "a sequence", "c": "a type"}
@@ -64,10 +65,10 @@ WITH keys AS (
 )
 SELECT conrelid::regclass::text, confdeltype::text FROM keys WHERE conparentid NOT IN (SELECT oid FROM keys)"""
 _ON_DELETE = {"a": "NO ACTION", "r": "RESTRICT", "c": "CASCADE", "n": "SET NULL", "d": "SET DEFAULT"}
-_UNIQUE_INDEX = """
-SELECT 1 FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
-WHERE i.indrelid = %(oid)s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indnkeyatts = 1
-  AND a.attname = %(name)s LIMIT 1"""
+_NARROWEST_KEY = """
+SELECT min(i.indnkeyatts) FROM pg_catalog.pg_index i
+JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey[0:i.indnkeyatts - 1])
+WHERE i.indrelid = %(oid)s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND a.attname = %(name)s"""
 _LEASE_INDEX = """
 SELECT 1 FROM pg_catalog.pg_index i
 JOIN pg_catalog.pg_attribute g ON g.attrelid = i.indrelid AND g.attnum = i.indkey[0] AND g.attname = %(group)s
@@ -91,12 +92,13 @@ def regclass(table: str) -> str:
 
 
 def _column(row: Sequence[Any]) -> PostgresColumn:
-    name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier = row
+    name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier, labels = row
+    rounds = base in ("timestamp", "timestamptz") and modifier >= 0
     qualified, temporal = DDL.qualified((type_schema, type_name)).replace("%", "%%"), base == "timestamptz"
     return PostgresColumn(
         name=name,
         sql=DDL.quote(name).replace("%", "%%"),
-        type=f"{base}({modifier})" if temporal and modifier >= 0 else base,
+        type=f"{base}({modifier})" if rounds else base,
         storage=(qualified, modifier),
         nullable=nullable,
         default=default,
@@ -106,7 +108,8 @@ def _column(row: Sequence[Any]) -> PostgresColumn:
         binary=base == "bytea",
         integer=base in ("int2", "int4", "int8"),
         temporal=temporal,
-        time=PostgresTime(precise=modifier in (-1, 6)),
+        time=PostgresTime(10 ** (6 - modifier) if rounds else 1),
+        labels=tuple(labels),
         base_type=base,
         cast=qualified,
         category=category,
@@ -128,7 +131,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def describe(self, session: PostgresSession, table: str) -> PostgresSchema | None:
         if any(map(self.name_problem, split_name(table))):
             return None
-        for oid, triggers, after_update, secured, children, unlogged in (
+        for oid, triggers, after_update, secured, children, unlogged, partitioned in (
             await session.execute(_TABLE, {"name": regclass(table)})
         ).rows:
             columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
@@ -142,6 +145,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 row_security=secured,
                 children=children,
                 unlogged=unlogged,
+                partitioned=partitioned,
             )
         return None
 
@@ -206,12 +210,11 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 f"is {column.type} in a database whose encoding is SQL_ASCII, so an id that is not valid UTF-8 would "
                 "block the queue; declare it bigint or uuid"
             )
-        return (
-            None if (await session.execute(_UNIQUE_INDEX, {"oid": schema.oid, "name": table.id})).rows else NOT_UNIQUE
-        )
+        width = (await session.execute(_NARROWEST_KEY, {"oid": schema.oid, "name": table.id})).value
+        return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
 
     def column_problem(self, schema: PostgresSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
-        if role != "group" or not fifo or schema[column].base_type in _EXACT_TEXT_TYPES:
+        if role != "group" or not fifo or schema[column].base_type in _EXACT_TEXT_TYPES or schema[column].labels:
             return None
         return (
             f"is {schema[column].type}, which can treat different names as equal, but FIFO groups need exact "

@@ -45,9 +45,13 @@ def _changed(result: Result) -> dict[int, Any]:
 class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     """Leases. A settlement and the next claim share one pipeline."""
 
+    @property
+    def _lease(self) -> float:
+        return self.duration + self.queue.statements.lease.time.bias(self.duration) / 1e6
+
     def _claim(self, limit: int, skip: ClaimFilter, only: Any = None) -> list[tuple[str, Parameters]]:
         statements = self.queue.statements
-        parameters = {"group": self.queue.group, "lease": self.duration, "skip": array(skip.ids()), "id": only}
+        parameters = {"group": self.queue.group, "lease": self._lease, "skip": array(skip.ids()), "id": only}
         claim = with_limit(statements.claim if only is None else statements.claim_one, limit)
         if not statements.guard:
             return [(claim, parameters)]
@@ -90,7 +94,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return _changed(settled), None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
-        result = await session.execute(self.queue.statements.extend, _token_arrays(tokens) | {"lease": self.duration})
+        result = await session.execute(self.queue.statements.extend, _token_arrays(tokens) | {"lease": self._lease})
         return {index: tokens[index]._replace(until=until) for index, until in _changed(result).items()}
 
     async def refund(self, session: PostgresSession, tokens: Sequence[Token]) -> Collection[int]:
@@ -100,7 +104,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return _changed(await session.execute(self.queue.statements.lock, _token_arrays(tokens)))
 
     async def expiry(self, session: PostgresSession) -> Any:
-        return (await session.execute(self.queue.statements.expiry, {"lease": self.duration})).value
+        return (await session.execute(self.queue.statements.expiry, {"lease": self._lease})).value
 
 
 class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):

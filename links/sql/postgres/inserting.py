@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
 import psycopg
+from psycopg.adapt import PyFormat
 from psycopg.pq import PipelineStatus
 from psycopg.rows import tuple_row
 
-from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, insert_suppressed
+from links.sql.engine.publish import (
+    REQUIRED,
+    ApplicationRow,
+    Binding,
+    FromNow,
+    Inserter,
+    NewRow,
+    Style,
+    When,
+    insert_suppressed,
+)
 from links.sql.engine.runner import run_blocking
 from links.sql.engine.session import Parameters, Result
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import DDL, PostgresColumn, PostgresSchema, PostgresTime
-from links.sql.table import split_name
+from links.sql.table import Table, split_name, time_format
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -36,6 +48,48 @@ def _expression(column: PostgresColumn, value: Any, placeholder: str) -> str:
         return column.time.from_now(placeholder)
     # With the cast, a column whose type has changed causes an error instead of a silent conversion.
     return "NULL" if value is None else f"{placeholder}::{column.cast}" if isinstance(value, str) else placeholder
+
+
+def _attribute(table: Table[Any], column: str, bind: Binding) -> str:
+    """Return the FROM and WHERE clauses that find a column and its type in the catalog."""
+    return (
+        "FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type t ON t.oid = atttypid "
+        f"WHERE attrelid = to_regclass({bind.value(DDL.qualified(split_name(table.name)))}) "
+        f"AND attname = {bind.value(column)}"
+    )
+
+
+def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
+    """Return an expression for a time that is right for any precision of the column, with or without a zone."""
+    stored = time_format(table, column)
+    codec = PostgresTime(stored.unit, stored) if stored and stored.unit else PostgresTime()
+    if isinstance(when, datetime):
+        moment = f"CAST({bind.value(codec.instant(when))} AS {codec.type})"
+    else:
+        moment = codec.from_now(f"CAST({bind.value(codec.offset(when))} AS double precision)")
+    if codec.stored:
+        return moment
+    half = "COALESCE(floor(10 ^ (6 - NULLIF(GREATEST(atttypmod, typtypmod), -1)) / 2), 0)"
+    moment += f" + {f'GREATEST({half} - 1, 0)' if when else f'-{half}'} * INTERVAL '1 microsecond'"  # see `bias`
+    if stored and stored.zone:
+        naive = PostgresTime(stored=stored).convert(moment)
+        moment = f"CASE WHEN CAST('timestamp' AS regtype) IN (atttypid, typbasetype) THEN {naive} ELSE {moment} END"
+    return f"(SELECT {moment} {_attribute(table, column, bind)})"
+
+
+async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
+    known, table = REQUIRED.setdefault(connection, {}), row.table
+    for name in row.omitted:
+        if (table.name, name) not in known:
+            bind = Binding("pyformat", DDL.quote)
+            query = f"SELECT attnotnull AND NOT atthasdef AND typdefault IS NULL {_attribute(table, name, bind)}"
+            for (required,) in (await _execute(connection, query, bind.values)).rows:
+                known[table.name, name] = required
+    as_json = [dict]  # a list is an array
+    with contextlib.suppress(psycopg.ProgrammingError):
+        connection.adapters.get_dumper(dict, PyFormat.AUTO)  # the application has its own, such as for hstore
+        as_json = []
+    return row.completed([name for name in row.omitted if known.get((table.name, name))], as_json)
 
 
 class PostgresInserter(Inserter):
@@ -83,11 +137,7 @@ class PostgresInserter(Inserter):
             elif column == table.payload:  # text and JSON allow this cast, and bytea does not
                 guard = f"WITH a_text AS (SELECT CAST({typed} AS json)) "
             columns[bind.name(column)] = placeholder
-        if isinstance(row.due, datetime):
-            columns[bind.name(table.retry_after or "")] = bind.value(row.due)
-        elif row.due is not None:
-            delay = f"CAST({bind.value(PostgresTime().offset(row.due))} AS double precision)"
-            columns[bind.name(table.retry_after or "")] = PostgresTime().from_now(delay)
+        columns |= {bind.name(column): _time(table, column, when, bind) for column, when in row.times.items()}
         source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
         conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
         returning = f" RETURNING {bind.name(table.id)}" if row.returning else ""
@@ -104,7 +154,7 @@ class PostgresInserter(Inserter):
 
     async def _insert(self, connection: Any, row: ApplicationRow) -> Any:
         try:
-            result = await _execute(connection, *self.statement(row, "pyformat"))
+            result = await _execute(connection, *self.statement(await _completed(connection, row), "pyformat"))
         except psycopg.errors.CannotCoerce as error:
             if isinstance(row.columns.get(row.table.payload or ""), str):
                 error.add_note(f"Nothing was inserted. If column {row.table.payload!r} is bytea, pass body.encode().")

@@ -9,8 +9,8 @@ the guard. An earlier snapshot could miss a lease that another consumer has just
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
-from typing import Any, ClassVar, Final
+from datetime import UTC, datetime
+from typing import Any, ClassVar, Final, cast
 
 import attrs
 
@@ -18,6 +18,7 @@ from links.sql.engine.custom import CUSTOM_PARAMETERS, to_pyformat
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters
 from links.sql.engine.statements import Ddl, QueueSpec, Statements, all_of
+from links.sql.times import TimeFormat, to_micros, wall_clock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -25,33 +26,47 @@ JSON_TYPES: Final = frozenset({"json", "jsonb"})
 _ROUND_TRIP_TYPES: Final = frozenset({"bpchar", "bytea", "int2", "int4", "int8", "text", "uuid", "varchar"})
 """Ids of other types are read as text, because Python's types cannot hold all of their values."""
 _GUARD_SETTING: Final = "trio_settlement.guard"
-_CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {
-    "now": "clock_timestamp()",
-    "until": "%(until)s::timestamptz",
-    "key": "%(key)s::text",
-}
+_CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {"key": "%(key)s::text"}
 
 
 class PostgresTime(TimeCodec):
-    """A timestamptz column."""
+    """A timestamptz column or, with `stored`, a timestamp or an integer up to `largest`."""
 
-    # `now()` would be the time of BEGIN. As a subquery, the clock is read once, so an index can serve the comparison.
-    now = "(SELECT clock_timestamp())"
+    def __init__(self, unit: int = 1, stored: TimeFormat | None = None, largest: int = 2**63 - 1) -> None:
+        self.unit, self.stored, self._largest = unit, stored, largest
+        self.type = "timestamptz" if stored is None else "bigint" if stored.unit else "timestamp"
+        self.clock = self.convert("clock_timestamp()")  # `now()` would be the time of BEGIN
+        if stored and stored.shifts:
+            hour = "INTERVAL '1 hour'"
+            self.clock = f"LEAST({self.clock}, {self.convert(f'clock_timestamp() + {hour}')} - {hour})"
+        # As a subquery, the clock is read once, so an index can serve the comparison.
+        self.now = f"(SELECT {self.clock})"
 
-    def __init__(self, *, precise: bool = True) -> None:
-        self.precise = precise
+    def convert(self, moment: str) -> str:
+        """Convert a timestamptz expression to the column's type. An integer is rounded down."""
+        if self.stored is None:
+            return moment
+        if self.stored.unit:
+            return f"LEAST(CAST(extract(epoch FROM {moment}) * 1000000 AS bigint) / {self.unit}, {self._largest})"
+        return f"(({moment}) AT TIME ZONE {'' if self.stored.shifts else 'INTERVAL '}'{self.stored.name}')"
 
-    def from_now(self, placeholder: str) -> str:
-        return f"clock_timestamp() + make_interval(secs => {placeholder})"
+    def from_now(self, placeholder: str, clock: str = "clock_timestamp()") -> str:
+        moment = f"{clock} + make_interval(secs => {placeholder})"
+        return self.convert(moment if self.precise else f"CAST({moment} AS timestamptz({self.decimals}))")
 
     def offset(self, duration: float) -> float:
         """Limit the duration to about 1,000 years back and 3,000 years ahead."""
-        return max(min(float(duration), 1e11), -3e10)
+        return max(min(float(duration), 1e11), -3e10) + self.bias(duration) / 1e6
 
-    def instant(self, due: datetime) -> datetime:
-        return due
+    def instant(self, due: datetime) -> datetime | int | str:
+        micros = to_micros(due, self.unit)
+        if self.stored is None:
+            return due if self.precise else wall_clock(micros).replace(tzinfo=UTC)
+        return str(wall_clock(micros, self.stored.zone)) if self.stored.zone else max(micros // self.unit, 0)
 
     def exact(self, expression: str) -> str:
+        if self.stored:  # JSON does not depend on DateStyle
+            return f"(to_json({expression}) #>> '{{}}')"
         # Not 'UTC': from PostgreSQL 18, a session's time zone such as 'UTC+12' redefines that abbreviation.
         return f"""to_char(({expression}) AT TIME ZONE INTERVAL '0', 'YYYY-MM-DD"T"HH24:MI:SS.US"+00"')"""
 
@@ -69,6 +84,13 @@ class PostgresColumn(Column):
     base_type: str
     cast: str
     category: str
+
+    def time_in(self, stored: TimeFormat) -> TimeCodec | None:
+        if stored.unit and self.base_type == "int8":
+            return PostgresTime(stored.unit, stored)
+        if stored.name == "seconds" and self.base_type == "int4":
+            return PostgresTime(stored.unit, stored, 2**31 - 1)
+        return PostgresTime(self.time.unit, stored) if stored.zone and self.base_type == "timestamp" else None
 
     @property
     def as_id(self) -> str:
@@ -144,6 +166,7 @@ class PostgresStatements(Statements[PostgresSchema]):
 
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
+        self._time = cast("PostgresTime", self.clock_column.time) if self.clock_column else PostgresTime()
         self.not_skipped = f"NOT ({self.id.among('skip')})"
         self.given_order = f" ORDER BY array_position({self.id.bound('ids')}[], {self.id.ref})"
         if self.table.fifo:
@@ -153,7 +176,8 @@ class PostgresStatements(Statements[PostgresSchema]):
             self.guarded = f"current_setting('{_GUARD_SETTING}', true) = 'true'"
 
     def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
-        return to_pyformat(sql, _CUSTOM), parameters
+        times = {"now": self._time.clock, "until": f"%(until)s::{self._time.type}"}
+        return to_pyformat(sql, _CUSTOM | times), parameters
 
     def sample_parameters(self) -> dict[str, Any]:
         empty: list[Any] = []
@@ -185,14 +209,17 @@ class LeaseStatements(PostgresStatements):
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
         lease, expiry = self.lease, self.lease.time.from_now("%(lease)s")
-        live = f"{lease.ref} > clock_timestamp()"
+        live = f"{lease.ref} > {self._time.clock}"
         self._renew, self._new_token = (
             f"{lease.sql} = {expiry}",
             f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END",
         )
         self.claim, self.claim_one = self._claim(), self._claim(f"{self.id.ref} = {self.id.bound('id')}")
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
-        renewed = f"CASE WHEN {lease.ref} <> held.token THEN {self._new_token} END"
+        written = f"{lease.ref} <> held.token"  # unless a trigger has undone the change
+        if not lease.time.precise:  # a rounded expiry may already be late enough
+            written += f" OR {lease.ref} >= {self._time.from_now('%(lease)s', 'statement_timestamp()')}"
+        renewed = f"CASE WHEN {written} THEN {self._new_token} END"
         self.extend = self._update(self._renew, renewed, live if self.table.fifo else "")
         # The queue's other work waits for a custom statement, so that must not wait long for a lock.
         self.expiry = f"SELECT {lease.time.exact(expiry)}, set_config('lock_timeout', '1s', true)"
@@ -219,7 +246,9 @@ class LeaseStatements(PostgresStatements):
 
     def _held(self, strength: str, condition: str = "") -> str:
         """Return a CTE that locks the rows that still have their tokens."""
-        arrays = f"{self.id.bound('ids')}[], %(tokens)s::timestamptz[], %(attempts)s::bigint[], %(delays)s::float8[]"
+        arrays = (
+            f"{self.id.bound('ids')}[], %(tokens)s::{self._time.type}[], %(attempts)s::bigint[], %(delays)s::float8[]"
+        )
         same_attempt = f"{self.attempt.ref} IS NOT DISTINCT FROM g.attempt" if self.attempt else None
         return (
             f"WITH held AS MATERIALIZED (SELECT {self.id.ref} AS id, g.n, g.token, g.delay FROM {self.schema.sql} j "

@@ -18,6 +18,7 @@ from links.sql.engine.catalog import NOT_UNIQUE, Catalog
 from links.sql.engine.schema import Column, ForeignKey
 from links.sql.engine.session import Parameters, Result, StatementFailed
 from links.sql.engine.statements import Statements, all_of
+from links.sql.engine.validate import times_hint
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import (
     DDL,
@@ -149,6 +150,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
                 integer=affinity == "INTEGER",
                 temporal=declared in TIMES,
                 time=TIMES.get(declared, NOT_A_TIME),
+                json=declared in ("JSON", "JSONB"),
                 rowid=rowid,
             )
         triggers = any(
@@ -251,25 +253,26 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
 
     def column_problem(self, schema: SqliteSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found = schema[column]
-        if role not in ("locked_until", "retry_after", "sent_at"):
+        # With `times`, inserts do not use the defaults of the last two.
+        if role != "locked_until" and (role not in ("retry_after", "sent_at") or found.time.stored):
             return None
         value = evaluate_default(found.type, found.default)
-        if value is None or TIMES[found.type].is_plausible(value):
+        if value is None or found.time.is_plausible(value):
             return None
         return (
-            f"is {found.type}, which holds {TIMES[found.type].description}, but its default {found.default} gives "
-            f"{value!r}; declare it {self.declaration(role, found)}"
+            f"is {found.type}, which holds {found.time.description}, but its default {found.default} gives "
+            f"{value!r}; declare it {self.declaration(role, found)}{times_hint(found)}"
         )
 
     def default_sets_time(self, role: str, column: Column) -> bool:
-        return role == "processed_at" and evaluate_default(column.type, column.default) is not None
+        return role != "locked_until" and evaluate_default(column.type, column.default) is not None
 
     async def default_is_now(self, session: SqliteSession, column: Column) -> bool:
         """`column_problem` has already checked that the value is plausible."""
         return evaluate_default(column.type, column.default) is not None
 
     def declaration(self, role: str, column: Column) -> str:
-        declared = column.type if column.temporal else "REAL"
+        declared = column.type if column.type in DEFAULTS else "REAL"
         if role in ("retry_after", "sent_at"):
             return f"{declared} NOT NULL DEFAULT {DEFAULTS[declared]}"
         return declared if role in ("locked_until", "processed_at") else self.advice[role]
@@ -313,7 +316,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
                 for (value,) in (await session.execute(query)).rows:
                     warnings[role] = (
                         f"column {column.name!r} ({role}) is {column.type}, which holds "
-                        f"{TIMES[column.type].description}, but a row has {value!r}; such rows may be delivered at "
-                        "the wrong time or never; correct them and the program that writes them"
+                        f"{schema[column.name].time.description}, but a row has {value!r}; such rows may be delivered "
+                        f"at the wrong time or never; correct them and the program that writes them{times_hint(column)}"
                     )
         return warnings

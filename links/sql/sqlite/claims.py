@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from links.errors import LinkRefused
 from links.sql.engine.codec import ClaimedRow, Token
@@ -16,7 +16,7 @@ from links.sql.engine.tables import ClaimFilter, PreparedQueue
 from links.sql.sqlite.catalog import canonical_name
 from links.sql.sqlite.files import HeldKeys
 from links.sql.sqlite.session import SqliteSession
-from links.sql.sqlite.statements import TIMES, AdvisoryStatements, LeaseStatements, from_now
+from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements, SqliteTime, from_now
 from settlement.sql import Delay, SettlementAction
 
 _TOKEN: Final = ("id", "token", "attempt")
@@ -33,7 +33,7 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         if self._last_expiry - 1_000_000 < expiry <= self._last_expiry:
             expiry = self._last_expiry + 1
         self._last_expiry = expiry
-        return TIMES[self.queue.statements.lease.type].encode(expiry)
+        return cast("SqliteTime", self.queue.statements.lease.time).not_before(expiry)
 
     async def _select(
         self, session: SqliteSession, sql: str, limit: int, skip: ClaimFilter, only: Any = None

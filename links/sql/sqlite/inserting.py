@@ -9,20 +9,32 @@ from datetime import datetime
 from typing import Any, Final
 
 from links.errors import PublishNotAccepted
-from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, insert_suppressed
+from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, insert_suppressed
 from links.sql.engine.session import Result
 from links.sql.sqlite.session import SqliteSession
-from links.sql.sqlite.statements import TIMES, SqliteSchema, quote
-from links.sql.table import split_name
+from links.sql.sqlite.statements import TIMES, SqliteSchema, quote, time_codec
+from links.sql.table import Table, split_name, time_format
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 
-def _declared_type(row: ApplicationRow, bind: Binding) -> str:
-    """Return an expression for the declared type of `retry_after`."""
-    arguments = ", ".join(bind.value(part) for part in reversed(split_name(row.table.name)))  # table, then schema
-    column = bind.value(row.table.retry_after)
-    return f"(SELECT upper(trim(type)) FROM pragma_table_info({arguments}) WHERE lower(name) = lower({column}))"
+def _column(table: Table[Any], name: str, bind: Binding, what: str = "upper(trim(type))") -> str:
+    """Return an expression for a property of a column, by default its declared type."""
+    arguments = ", ".join(bind.value(part) for part in reversed(split_name(table.name)))  # table, then schema
+    return f"(SELECT {what} FROM pragma_table_info({arguments}) WHERE lower(name) = lower({bind.value(name)}))"
+
+
+def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
+    """Return an expression for a time in the format that the column's declared type calls for."""
+    stored = time_format(table, name)
+
+    def value(affinity: str) -> str:
+        if codec := (stored and time_codec(affinity, stored)) or TIMES.get(affinity):
+            return bind.value(codec.instant(when) if isinstance(when, datetime) else codec.offset(when))
+        return "abs(-9223372036854775807 - 1)"  # fails with "integer overflow": NULL would make the row due at once
+
+    cases = " ".join(f"WHEN '{declared}' THEN {value(declared)}" for declared in TIMES)
+    return f"CASE {_column(table, name, bind)} {cases} ELSE {value('NUMERIC')} END"
 
 
 class SqliteInserter(Inserter):
@@ -52,16 +64,7 @@ class SqliteInserter(Inserter):
         """The statement chooses the time format itself. A delay counts from this call."""
         table, bind = row.table, Binding(style, quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
-        if (due := row.due) is not None and table.retry_after:
-            cases = " ".join(
-                f"WHEN '{declared}' THEN "
-                f"{bind.value(codec.instant(due) if isinstance(due, datetime) else codec.offset(due))}"
-                for declared, codec in TIMES.items()
-            )
-            # Any other type must fail, here with "integer overflow": NULL would make the row due at once.
-            columns[bind.name(table.retry_after)] = (
-                f"CASE {_declared_type(row, bind)} {cases} ELSE abs(-9223372036854775807 - 1) END"
-            )
+        columns |= {bind.name(name): _time(table, name, when, bind) for name, when in row.times.items()}
         source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})" if columns else "DEFAULT VALUES"
         conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
         return f"INSERT OR ABORT INTO {bind.name(*split_name(table.name))} {source}{conflict}", bind.values
@@ -69,12 +72,19 @@ class SqliteInserter(Inserter):
     def insert(self, connection: sqlite3.Connection, row: ApplicationRow) -> Any:
         bind = Binding("named", quote)
         with contextlib.closing(sqlite3.Cursor(connection)) as cursor:
-            if row.due is not None:
-                supported = f"SELECT 1 WHERE {_declared_type(row, bind)} IN ({', '.join(map(bind.value, TIMES))})"
-                if cursor.execute(supported, bind.values).fetchone() is None:
+
+            def holds(name: str, condition: str) -> bool:
+                query = f"SELECT 1 WHERE {_column(row.table, name, bind, condition)}"
+                return bool(cursor.execute(query, bind.values).fetchall())
+
+            required = [name for name in row.omitted if holds(name, "`notnull` AND dflt_value IS NULL")]
+            unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
+            row = row.completed(required, unadapted)
+            for name in row.times:
+                if not time_format(row.table, name) and not holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
                     raise PublishNotAccepted(
-                        f"table {row.table.name!r} cannot store a delay: column {row.table.retry_after!r} "
-                        "(retry_after) must exist and be declared REAL, INTEGER or TEXT"
+                        f"table {row.table.name!r} cannot store a time: column {name!r} must exist and be declared "
+                        "REAL, INTEGER or TEXT, unless Table(…, times=…) states what it holds"
                     )
             if cursor.execute(*self.statement(row, "named")).rowcount > 0:
                 return cursor.lastrowid if row.returning else True

@@ -32,7 +32,7 @@ from links.sql.engine.session import (
     StatementFailed,
 )
 from links.sql.sqlite.files import FileWatch
-from links.sql.sqlite.statements import NOT_A_TIME, TIMES, SqliteTime
+from links.sql.sqlite.statements import CLOCKS, SqliteTime
 
 _BUSY_TIMEOUT: Final = 0.05
 """How long the thread waits for a lock. Longer waits happen in trio, where they can be cancelled."""
@@ -76,7 +76,7 @@ def _compile(sql: str, bad_text: Container[str] = ()) -> tuple[str, Sequence[tup
     def convert(match: re.Match[str]) -> str:
         return "%" if match[1] is None else f"CAST(:{match[1]} AS TEXT)" if match[1] in bad_text else f":{match[1]}"
 
-    clocks = [(f"now_{codec.declared}", codec) for codec in (*TIMES.values(), NOT_A_TIME) if codec.now in sql]
+    clocks = [(name, CLOCKS[name]) for name in set(_PLACEHOLDER.findall(sql)) if name in CLOCKS]
     return _PLACEHOLDER.sub(convert, sql), clocks
 
 
@@ -86,7 +86,7 @@ def _bind(sql: str, parameters: Parameters) -> tuple[str, dict[str, Any]]:
     if BadText in map(type, bound.values()):  # it would be bound as a BLOB
         text, _ = _compile(sql, tuple(name for name, value in bound.items() if type(value) is BadText))
     for name, codec in clocks:
-        bound[name] = codec.offset(0)
+        bound[name] = codec.current()
     return text, bound
 
 

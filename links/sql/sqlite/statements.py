@@ -3,7 +3,7 @@
 Every write transaction is IMMEDIATE, so nobody writes between a SELECT and the UPDATE that follows it. RETURNING is not
 used: up to SQLite 3.40, it returns integers as floats if the table's first column is REAL.
 
-Times come from this machine's clock, as Unix microseconds. A column's declared type decides how they are stored.
+Times come from this machine's clock, as Unix microseconds. A column's type and `Table.times` decide their format.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
+from functools import cache
 from typing import Any, ClassVar, Final, NoReturn
 
 import attrs
@@ -21,16 +22,17 @@ import attrs
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters, StatementFailed
 from links.sql.engine.statements import Ddl, IndexSpec, Name, QueueSpec, Statements, all_of
+from links.sql.times import TimeFormat, to_micros, wall_clock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
-LAST: Final = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
-_FIRST: Final = (datetime(1980, 1, 1, tzinfo=UTC) - _EPOCH) // _MICROSECOND
+LAST: Final = to_micros(datetime.max.replace(tzinfo=UTC))
+_FIRST: Final = to_micros(datetime(1980, 1, 1, tzinfo=UTC))
 """A smaller positive number is taken to be in another unit, such as Julian days."""
-_TEN_YEARS: Final = timedelta(days=3653) // _MICROSECOND
-_ISO_PATTERN: Final = "dddd-dd-ddTdd:dd:dd.ddddddZ".replace("d", "[0-9]")
+_HOUR: Final = 3_600_000_000
+_TEN_YEARS: Final = 3653 * 24 * _HOUR
+CLOCKS: Final[dict[str, SqliteTime]] = {}
+"""Each codec, by the name of the parameter in its `now`."""
 
 
 def now() -> int:
@@ -46,21 +48,50 @@ def from_now(duration: float) -> int:
 class SqliteTime(TimeCodec):
     """One storage format. The session binds the current time to the parameter in `now`."""
 
-    def __init__(self, declared: str, description: str, encode: Callable[[int], Any]) -> None:
+    def __init__(
+        self,
+        declared: str,
+        description: str,
+        encode: Callable[[int], Any],
+        stored: TimeFormat | None = None,
+        *,
+        unit: int = 1,
+        pattern: str = "dddd-dd-ddTdd:dd:dd.ddddddZ",
+    ) -> None:
         self.declared, self.description, self.encode = declared, description, encode
-        self.now = f"%(now_{declared})s"
+        self.stored, self.unit, self._pattern = stored, unit, pattern.replace("d", "[0-9]")
+        name = f"now_{declared}{stored.name.encode().hex() if stored else ''}"
+        self.now, CLOCKS[name] = f"%({name})s", self
+
+    def current(self) -> Any:
+        """Return the value of `now`."""
+        micros = now()
+        if self.stored and self.stored.zone and self.stored.shifts:
+            set_back = wall_clock(micros + _HOUR, self.stored.zone) - timedelta(hours=1)
+            return min(self.encode(micros), set_back.isoformat(" ", "microseconds"))
+        return self.encode(micros)
+
+    def not_before(self, micros: int) -> Any:
+        """Encode a time, rounded up."""
+        return self.encode(min(micros + self.unit - 1, LAST))
+
+    def reached(self, expression: str) -> str:
+        """If the unit is only assumed, also wait for a value that is a future time in seconds or milliseconds."""
+        units = (1_000_000, 1000) if self.declared == "INTEGER" and not self.stored else ()
+        others = (f"{expression} NOT BETWEEN {self.now} / {unit} + 1 AND {10**16 // unit}" for unit in units)
+        return all_of(super().reached(expression), *others)
 
     def from_now(self, placeholder: str) -> str:
         return placeholder
 
     def offset(self, duration: float) -> Any:
-        return self.encode(from_now(duration) if duration else now())
+        return (self.not_before if duration > 0 else self.encode)(from_now(duration))
 
     def instant(self, due: datetime) -> Any:
-        return self.encode(min(max((due - _EPOCH) // _MICROSECOND, _FIRST), LAST))
+        return self.not_before(max(to_micros(due), _FIRST))
 
     def malformed(self, expression: str) -> str:
-        wrong = f"{expression} NOT GLOB '{_ISO_PATTERN}'"
+        wrong = f"{expression} NOT GLOB '{self._pattern}'"
         if self.declared != "TEXT":
             wrong = f"({expression} > 0 AND NOT {expression} BETWEEN {self.encode(_FIRST)!r} AND {self.encode(LAST)!r})"
         return f"{expression} IS NOT NULL AND (typeof({expression}) <> '{self.declared.lower()}' OR {wrong})"
@@ -70,12 +101,12 @@ class SqliteTime(TimeCodec):
         if type(value) is not type(self.encode(0)):
             return False
         if isinstance(value, str):
-            return fnmatchcase(value, _ISO_PATTERN)
+            return fnmatchcase(value, self._pattern)
         return bool(value <= 0 or self.encode(_FIRST) <= value <= self.encode(now() + _TEN_YEARS))
 
 
 def _iso(micros: int) -> str:
-    return (_EPOCH + timedelta(microseconds=micros)).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return wall_clock(micros).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def _unsupported(_: int) -> NoReturn:
@@ -88,6 +119,28 @@ TIMES: Final = {
     "TEXT": SqliteTime("TEXT", "ISO 8601 in UTC with six decimals, such as 2026-11-29T12:00:00.000000Z", _iso),
 }
 NOT_A_TIME: Final = SqliteTime("OTHER", "no time", _unsupported)
+
+
+@cache
+def time_codec(affinity: str, stored: TimeFormat) -> SqliteTime | None:
+    """Return the codec for a value of `Table.times`, or None if a column with this affinity would convert it."""
+    name, unit, zone = stored
+    if affinity in (("TEXT",) if unit else ("INTEGER", "REAL")):
+        return None
+    if affinity == "REAL":
+        return SqliteTime("REAL", f"Unix {name}", lambda micros: micros / unit, stored)
+    if unit:
+        return SqliteTime("INTEGER", f"Unix {name}", lambda micros: micros // unit, stored, unit=unit)
+
+    def encode(micros: int) -> str:
+        if zone:
+            return wall_clock(micros, zone).isoformat(" ", "microseconds")
+        return wall_clock(micros).isoformat("T", "milliseconds") + "+00:00"
+
+    pattern = f"dddd-dd-dd{' ' if zone else 'T'}dd:dd:dd*"
+    return SqliteTime(
+        "TEXT", f"text such as {encode(_FIRST)}", encode, stored, unit=1 if zone else 1000, pattern=pattern
+    )
 
 
 def quote(name: str) -> str:
@@ -104,6 +157,16 @@ class SqliteColumn(Column):
     """
 
     rowid: bool
+    time: SqliteTime
+
+    def time_in(self, stored: TimeFormat) -> TimeCodec | None:
+        return time_codec(str(self.storage), stored)
+
+    @property
+    def as_content(self) -> str:
+        """A JSON column stores a document that is a number as a number."""
+        text = f"CASE typeof({self.ref}) WHEN 'blob' THEN {self.ref} ELSE CAST({self.ref} AS TEXT) END"
+        return text if self.json else self.ref
 
     def among(self, name: str) -> str:
         """The session runs the statement once for each element of a list."""
@@ -159,8 +222,8 @@ class SqliteStatements(Statements[SqliteSchema]):
     claim_lock = ""
 
     def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
-        column = self.locked_until or self.retry_after or self.processed_at
-        return sql.replace("%", "%%"), {**parameters, "now": column.time.offset(0) if column else now()}
+        column = self.schema[self.clock_column.name] if self.clock_column else None
+        return sql.replace("%", "%%"), {**parameters, "now": column.time.current() if column else now()}
 
     def sample_parameters(self) -> dict[str, Any]:
         return dict.fromkeys(super().sample_parameters(), 0)
