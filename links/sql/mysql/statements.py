@@ -192,7 +192,7 @@ class MysqlStatements(Statements[MysqlSchema]):
         constant = [name for name in (self.table.group, self.table.processed_at, self.table.dead_at) if name]
         index, leading = choose_index(schema.indexes, constant, self.order)
         self.index_hint = f" FORCE INDEX ({DDL.quote(index).replace('%', '%%')})" if index else ""
-        self.index_is_selective = leading == len(constant)
+        self.index_is_selective = leading >= len(constant) - bool(self.dead_at)  # dead letters are few
         # The guard's name is shared between versions. It may have at most 64 characters.
         group = f"CONCAT(DATABASE(), '.', {self.literal(self.table.name)}, ':', %(group)s)"
         guard = f"CONCAT('trio-settlement.', LEFT(SHA2({group}, 256), 40))"

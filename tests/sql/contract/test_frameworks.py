@@ -179,7 +179,7 @@ async def test_a_model_as_outbox_table(backend, orm, sent_at):
     defaults = {} if sent_at == "created_at" else {"created_at": recipes().NOW}
     table = OutboxTable("events", id="id", name="name", payload="body", sent_at=sent_at, times="UTC", defaults=defaults)
     start, broker, target = orm.now(), backend.broker(), MemoryBroker()
-    outbox = Outbox(broker, table)
+    outbox = Outbox(table, broker)
     publisher = outbox.register("orders", target.publisher("orders"))
     async with connected(broker), connected(target):
         await publisher.publish(b'{"n": 1}')

@@ -259,7 +259,7 @@ async def test_an_enum_as_group(backend):
 
 
 @backends("postgres lease", *MYSQL)
-async def test_a_table_partitioned_by_time(backend, caplog):
+async def test_a_table_partitioned_by_time(backend):
     columns = "body text, tries int, due bigint NOT NULL, lease bigint, PRIMARY KEY (id, due)) PARTITION BY RANGE (due)"
     script = backend.choose(
         postgres=f"""CREATE TABLE jobs (id serial, {columns}; CREATE TABLE recent PARTITION OF jobs DEFAULT;
