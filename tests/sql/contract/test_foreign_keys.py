@@ -58,7 +58,7 @@ async def test_a_move_that_would_damage_referring_rows_is_refused(variant: str, 
     backend.run("ALTER TABLE dead ADD parent bigint")
     constraint = ", ADD FOREIGN KEY (parent)" if backend.mysql else ""
     backend.run(f"ALTER TABLE jobs ADD parent bigint{constraint} REFERENCES jobs (id) ON DELETE CASCADE")
-    with pytest.raises(LinkRefused, match=r"jobs' \(ON DELETE CASCADE.*notes' .*tags' \(ON DELETE SET NULL.*group="):
+    with pytest.raises(LinkRefused, match=r"jobs' \(ON DELETE CASCADE.*notes' .*tags' \(ON DELETE SET NULL.*dead_at="):
         async with serving(backend, fail_bad, MOVE):
             pass
     assert backend.payloads() == [b"bad", b"good"]
@@ -98,7 +98,7 @@ async def test_a_restricting_key_warns_and_keeps_only_the_referenced_row(
     queue = backend.queue()
     async with queue.broker.connect(), attached(queue, 30, MOVE) as link:
         (warning,) = [line for line in caplog.messages if "notes'" in line]
-        assert "group=" in warning
+        assert "dead_at=" in warning
         blocked, moved = await link.settle([order(queue, each, Retry(), MOVE) for each in await link.receive(2)])
     assert "notes" in str(blocked)
     assert moved is None

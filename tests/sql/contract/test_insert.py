@@ -273,11 +273,11 @@ def test_sqlite_insert_failures_are_raised(lite: sqlite3.Connection) -> None:
         insert(lite, ORDERS, "bad")
     with pytest.raises(sqlite3.OperationalError, match="no column named heads"):
         insert(lite, ORDERS, "x", {"a": b"b"})
-    with pytest.raises(PublishNotAccepted, match=r"'due' .retry_after. must exist and be declared REAL"):
+    with pytest.raises(PublishNotAccepted, match=r"'due' must exist and be declared REAL"):
         insert(lite, ORDERS, "x", delay=1.0)
     with pytest.raises(sqlite3.OperationalError, match="integer overflow"):
         lite.execute(*insert_statement("sqlite", ORDERS, "x", delay=1.0, style="named"))
-    with pytest.raises(PublishNotAccepted, match=r"'due' .retry_after. must exist"):
+    with pytest.raises(PublishNotAccepted, match=r"'due' must exist"):
         insert(lite, ORDERS.renamed("none"), "x", delay=1.0)
     assert insert(lite, ORDERS, "x", id=1)
     with pytest.raises(sqlite3.IntegrityError, match="UNIQUE"):

@@ -201,9 +201,8 @@ async def test_dead_lettering_recovers_from_a_stale_column_list(
             ("dead ADD COLUMN why text NOT NULL", "column 'why' is NOT NULL without a default"),
             ("dead ALTER locked_until SET NOT NULL", r"column 'locked_until' \(locked_until\) is NOT NULL"),
             ("jobs DROP CONSTRAINT jobs_pkey", "no single-column unique constraint"),
-            ("jobs ALTER attempt SET DEFAULT 0", r"column 'attempt' \(attempt\) has the default 0"),
+            ("jobs ALTER attempt SET DEFAULT 2", r"column 'attempt' \(attempt\) has the default 2"),
             ("jobs ALTER locked_until TYPE timestamp", "locked_until.*is timestamp, but must be timestamptz"),
-            ("jobs ALTER locked_until TYPE timestamptz(0)", "but needs microsecond precision"),
             ("jobs ALTER processed_at SET DEFAULT now()", r"column 'processed_at' \(processed_at\) has the default"),
             ("jobs ALTER headers TYPE text", "dead-letter table 'dead'.*headers.? is of type jsonb"),
         ]

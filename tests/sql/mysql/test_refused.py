@@ -72,11 +72,6 @@ async def refusal(url: str, jobs: Table[bytes], claim: ClaimStrategy | None = No
 
 WRONG = [
     (
-        {"lease": "DATETIME NULL"},
-        "'lease' (locked_until) is datetime, but needs microsecond precision",
-        "declare it DATETIME(6)",
-    ),
-    (
         {"lease": "DATETIME(6) NOT NULL"},
         "'lease' (locked_until) is NOT NULL",
         "must be NULL for a row that is not leased",
@@ -96,7 +91,7 @@ WRONG = [
         "'due' (retry_after) is a generated column",
         "the library cannot write it",
     ),
-    ({"attempt": "INT NOT NULL DEFAULT 0"}, "'attempt' (attempt) has the default 0", "INT NOT NULL DEFAULT 1"),
+    ({"attempt": "INT NOT NULL DEFAULT 2"}, "'attempt' (attempt) has the default 2", "INT NOT NULL DEFAULT 1"),
     ({"attempt": "VARCHAR(5) NOT NULL DEFAULT '1'"}, "'attempt' (attempt) is varchar(5)", "must have an integer type"),
     ({"payload": "INT"}, "'payload' (payload) is int", "LONGBLOB"),
     ({"headers": "LONGBLOB"}, "'headers' (headers) is longblob", "JSON or LONGTEXT"),

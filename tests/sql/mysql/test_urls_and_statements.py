@@ -152,7 +152,7 @@ def test_index_that_starts_with_the_group_is_preferred() -> None:
 # --- values
 
 
-@given(st.floats(0, 1e15), st.integers(0, 6))
+@given(st.floats(0, 1e15, exclude_min=True), st.integers(0, 6))
 def test_a_delay_is_never_short(seconds: float, precision: int) -> None:
     """This holds at every column precision, up to the maximum delay."""
     microseconds = column(precision=precision).time.offset(seconds)

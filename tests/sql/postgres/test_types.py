@@ -339,11 +339,11 @@ async def test_non_integer_attempt_column_is_refused(kind: str, database: str) -
     assert "declare it integer NOT NULL DEFAULT 1" in message
 
 
-@pytest.mark.parametrize("declared", ["integer DEFAULT 0", "integer DEFAULT (1 + 1)", "counter"])
-async def test_attempt_default_other_than_one_is_refused(declared: str, database: str) -> None:
+@pytest.mark.parametrize("declared", ["integer DEFAULT -1", "integer DEFAULT (1 + 1)", "counter"])
+async def test_attempt_default_other_than_zero_or_one_is_refused(declared: str, database: str) -> None:
     """The retry limit would apply at the wrong attempt. Domain defaults are checked too."""
     tables = PostgresTables(database)
-    tables.run("CREATE DOMAIN counter AS integer DEFAULT 0")
+    tables.run("CREATE DOMAIN counter AS integer DEFAULT 2")
     tables.run(f"CREATE TABLE jobs (id serial PRIMARY KEY, body bytea, lock timestamptz, tries {declared})")
     assert "column 'tries' (attempt) has the default" in await refusal(tables, COUNTED)
 

@@ -62,11 +62,14 @@ STILL_HELD = f"{SAME_LEASE} AND `tries` IS %(attempt)s"
 def test_the_claim_filters_and_orders_by_every_configured_role(build: Build) -> None:
     statements = build(EVERY_ROLE)
     assert statements.claim == (
-        "SELECT j.`id`, COALESCE(j.`tries`, 1) + 1, j.`body`, j.`heads`, j.`lane` FROM `jobs` AS j "
+        "SELECT j.`id`, COALESCE(NULLIF(j.`tries`, 0), 1) + 1, j.`body`, j.`heads`, j.`lane` FROM `jobs` AS j "
         f"WHERE `grp` = %(group)s AND `done` IS NULL AND `due` <= %(now_REAL)s AND {UNLEASED} "
         "ORDER BY j.`prio`, j.`due`, j.`id` LIMIT %(limit)s"
     )
-    assert statements.take == f"{UPDATE} `lease` = %(until)s, `tries` = COALESCE(j.`tries`, 1) + 1 WHERE `id` = %(ids)s"
+    assert (
+        statements.take
+        == f"{UPDATE} `lease` = %(until)s, `tries` = COALESCE(NULLIF(j.`tries`, 0), 1) + 1 WHERE `id` = %(ids)s"
+    )
 
 
 def test_nullable_columns_are_left_out_of_order_by(build: Build) -> None:
@@ -87,7 +90,9 @@ def test_the_claim_omits_conditions_for_absent_roles(build: Build) -> None:
 def test_row_mode_selects_every_column(build: Build) -> None:
     table = Table("jobs", id="id", locked_until="lease", attempt="tries")
     text = build(table, "CREATE TABLE jobs (id, a, lease REAL, tries)").claim
-    assert text.startswith("SELECT j.`id`, COALESCE(j.`tries`, 1) + 1, j.`id`, j.`a`, j.`lease`, j.`tries` FROM")
+    assert text.startswith(
+        "SELECT j.`id`, COALESCE(NULLIF(j.`tries`, 0), 1) + 1, j.`id`, j.`a`, j.`lease`, j.`tries` FROM"
+    )
 
 
 @pytest.mark.parametrize(

@@ -82,7 +82,7 @@ async def test_a_default_in_the_wrong_format_is_refused(kind: str, default: str,
     assert (
         f"its default {default.removeprefix('(').removesuffix(')')}" in message or f"its default {default}" in message
     )
-    assert message.endswith(f"declare it {kind} NOT NULL DEFAULT {DEFAULTS[kind]}")
+    assert f"declare it {kind} NOT NULL DEFAULT {DEFAULTS[kind]}; to use the column as it is" in message
 
 
 RIGHT = [
@@ -146,8 +146,8 @@ async def test_an_unsuitable_time_column_is_refused(others: dict[str, str], reas
     assert reason in await attach_error(make_database(tmp_path, **others))
 
 
-@pytest.mark.parametrize("default", ["0", "2", "(0)", "'none'", "1.5", "-1"])
-async def test_an_attempt_default_other_than_one_is_refused(default: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("default", ["2", "(2)", "'none'", "1.5", "-1"])
+async def test_an_attempt_default_other_than_zero_or_one_is_refused(default: str, tmp_path: Path) -> None:
     """It would change the number of handler calls that `max_attempts` allows."""
     message = await attach_error(make_database(tmp_path, tries=f"INTEGER NOT NULL DEFAULT {default}"))
     assert "column 'tries' (attempt) has the default" in message
