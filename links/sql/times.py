@@ -14,7 +14,7 @@ _UNITS: Final = {"seconds": 1_000_000, "milliseconds": 1000, "microseconds": 1}
 
 
 class _Default(enum.Enum):
-    NOW = "now"
+    NOW = "the current time"
 
 
 NOW: Final = _Default.NOW

@@ -92,8 +92,15 @@ class ApplicationRow(NamedTuple):
         return self._replace(columns={name: values[name] for name in values if name not in stamped}, stamped=stamped)
 
 
-REQUIRED: Final = WeakKeyDictionary[Any, dict[tuple[str, str], bool]]()
-"""For each of the application's server connections, by table and column, whether an insert must supply a value."""
+_REQUIRED: Final = WeakKeyDictionary[Any, dict[tuple[str, str], bool]]()
+
+
+def known_required(connection: Any) -> dict[tuple[str, str], bool]:
+    """Return an application connection's cache, by table and column, of whether an insert must supply a value."""
+    try:
+        return _REQUIRED.setdefault(connection, {})
+    except TypeError:  # a proxy that cannot be a key
+        return {}
 
 
 def _defaults(table: Table[Any], given: Container[str]) -> NewRow:

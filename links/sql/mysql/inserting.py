@@ -14,7 +14,7 @@ import pymysql
 from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
-from links.sql.engine.publish import REQUIRED, ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When
+from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, known_required
 from links.sql.engine.session import Failure, Result
 from links.sql.mysql.session import MysqlSession, classify
 from links.sql.mysql.statements import DDL, FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
@@ -38,7 +38,7 @@ def _column(table: Table[Any], column: str, bind: Binding) -> str:
 
 
 def _completed(cursor: Cursor, row: ApplicationRow) -> ApplicationRow:
-    known, table = REQUIRED.setdefault(cursor.connection, {}), row.table
+    known, table = known_required(cursor.connection), row.table
     for name in row.omitted:
         if (table.name, name) not in known:
             bind = Binding("pyformat", DDL.quote)

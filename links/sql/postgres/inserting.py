@@ -13,7 +13,6 @@ from psycopg.pq import PipelineStatus
 from psycopg.rows import tuple_row
 
 from links.sql.engine.publish import (
-    REQUIRED,
     ApplicationRow,
     Binding,
     FromNow,
@@ -22,6 +21,7 @@ from links.sql.engine.publish import (
     Style,
     When,
     insert_suppressed,
+    known_required,
 )
 from links.sql.engine.runner import run_blocking
 from links.sql.engine.session import Parameters, Result
@@ -78,7 +78,7 @@ def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
 
 
 async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
-    known, table = REQUIRED.setdefault(connection, {}), row.table
+    known, table = known_required(getattr(connection, "connection", connection)), row.table
     for name in row.omitted:
         if (table.name, name) not in known:
             bind = Binding("pyformat", DDL.quote)
@@ -86,7 +86,7 @@ async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
             for (required,) in (await _execute(connection, query, bind.values)).rows:
                 known[table.name, name] = required
     as_json = [dict]  # a list is an array
-    with contextlib.suppress(psycopg.ProgrammingError):
+    with contextlib.suppress(psycopg.ProgrammingError, AttributeError):
         connection.adapters.get_dumper(dict, PyFormat.AUTO)  # the application has its own, such as for hstore
         as_json = []
     return row.completed([name for name in row.omitted if known.get((table.name, name))], as_json)

@@ -154,6 +154,7 @@ class SqliteColumn(Column):
 
     Attributes:
         rowid: Whether it is an alias of the rowid, which SQLite numbers automatically.
+        time: How it stores times.
     """
 
     rowid: bool
