@@ -2,57 +2,29 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import trio
 from trio.testing import MockClock
 
 from links.abc import Broker
 from links.errors import LinkRefused
-from links.extras import missing_extra
 from links.sql.engine.database import Connections, Database
-from links.sql.engine.dialect import Dialect
+from links.sql.engine.dialect import fetch_password
 from links.sql.engine.tables import Purge
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
-from links.sql.table import Table, check_table, dialect_module
+from links.sql.table import Table, check_table
+from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
+from settlement.callables import sync_call_problem
 from settlement.outcomes import Duration, as_seconds, seconds
 from settlement.sql import ClaimStrategy
 
 R = TypeVar("R")
-_SCHEMES: Final = {
-    "sqlite": None,
-    "postgresql": "postgres",
-    "postgres": "postgres",
-    "mysql": "mysql",
-    "mariadb": "mysql",
-}
-"""The extra that provides each scheme's driver."""
-
-
-def _dialect_for(url: str) -> Dialect:
-    """Raises `ValueError`, which shows only the URL's scheme, since the rest may contain a password."""
-    scheme, separator, _ = url.partition("://") if isinstance(url, str) else ("", "", "")
-    if not separator or scheme not in _SCHEMES:
-        valid = separator and re.fullmatch(r"[A-Za-z][A-Za-z0-9+.-]*", scheme)
-        given = f"a URL with the scheme {scheme!r}" if valid else "a value without a scheme"
-        raise ValueError(
-            "url must be 'sqlite:///relative/path.db', 'sqlite:////absolute/path.db' or "
-            "'postgresql://user:password@host/database' or 'mysql://user:password@host/database' (or mariadb://…), "
-            f"not {given}"
-        )
-    try:
-        dialect: Dialect = dialect_module("postgresql" if scheme == "postgres" else scheme, "dialect").DIALECT(url)
-    except ModuleNotFoundError as error:
-        if (extra := _SCHEMES[scheme]) is None:  # Python was built without sqlite3
-            raise
-        raise missing_extra(extra, f"a {scheme}:// URL", error) from error
-    return dialect
 
 
 class SqlBroker(Broker):
@@ -60,31 +32,44 @@ class SqlBroker(Broker):
 
     The URL selects the database:
 
-    * `sqlite:///relative/path.db` or `sqlite:////absolute/path.db`. The file must exist and must not be on a network
-      file system. The broker switches it to WAL mode.
-    * `postgresql://user:password@host:5432/database`, optionally with libpq parameters. Needs the `postgres` extra.
-    * `mysql://user:password@host:3306/database` or `mariadb://…`, optionally with `unix_socket` and `ssl_…` query
-      parameters. Needs the `mysql` extra.
+    * `sqlite:///relative/path.db`, `sqlite:////absolute/path.db` or a `pathlib.Path`. The file must exist (see
+      `create`) and must not be on a network file system. The broker switches it to WAL mode.
+    * `postgresql://user:password@host:5432/database`, optionally with libpq parameters, or a libpq string such as
+      `host=db dbname=shop` or `service=shop`. Needs the `postgres` extra.
+    * `mysql://user:password@host:3306/database` or `mariadb://…`, optionally with parameters such as `unix_socket` and
+      `ssl-mode`. Needs the `mysql` extra.
 
     Args:
-        url: The database URL.
+        url: The database URL, or a `sqlalchemy.URL`. A scheme may name any driver, as in `postgresql+asyncpg://`.
         poll_interval: The time between polls of an empty queue, as positive seconds or a `timedelta`. Each wait varies
             randomly by up to 20%.
         listen_notify: PostgreSQL only. Whether to announce and discover new rows with NOTIFY and LISTEN, on a channel
             named after the table. Polling continues as a fallback.
         direct_url: PostgreSQL only. If `url` points to a pooler that shares sessions, a URL of the same database that
             bypasses it. LISTEN and advisory locks need a dedicated session.
+        password: A synchronous function that returns the current password, which overrides those in both URLs. It is
+            called in a worker thread for every new connection. If it raises, that is a transient connection failure.
 
     Raises:
-        ValueError: A URL or `poll_interval` is invalid, or a PostgreSQL option is used with another database.
+        ValueError: An argument is invalid, or the database does not support an option.
         ModuleNotFoundError: The database driver is not installed.
     """
 
     def __init__(
-        self, url: str, *, poll_interval: Duration = 1.0, listen_notify: bool = False, direct_url: str | None = None
+        self,
+        url: Url,
+        *,
+        poll_interval: Duration = 1.0,
+        listen_notify: bool = False,
+        direct_url: Url | None = None,
+        password: Callable[[], str] | None = None,
     ) -> None:
-        dialect = _dialect_for(url)
-        dialect.configure(direct_url, listen_notify=listen_notify)
+        dialect = dialect_for(url_text(url))
+        dialect.configure(None if direct_url is None else url_text(direct_url), listen_notify=listen_notify)
+        if password is not None:
+            if not callable(password) or sync_call_problem(password):
+                raise ValueError("password must be a synchronous function that takes no arguments and returns a str")
+            dialect.use_password(partial(fetch_password, password, dialect.name))
         super().__init__(dialect.name)
         self._database = Database(self, dialect)
         self.poll_interval = seconds("poll_interval", poll_interval, zero=False)

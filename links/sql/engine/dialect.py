@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import trio
 
-from links.errors import ConnectionBroken
+from links.errors import ConnectionBroken, LinkRefused
 from links.sql.engine.catalog import Catalog
 from links.sql.engine.executor import Executor
 from links.sql.engine.lease import LeaseStore
@@ -92,6 +92,10 @@ class Dialect(ABC):
                 f"{what} for {self.title}: only PostgreSQL supports this option; lower poll_interval to find new rows "
                 "sooner"
             )
+
+    def use_password(self, fetch: Callable[[], str]) -> None:
+        """Log in with the result of a blocking function, which raises only `LinkRefused` or `ConnectionBroken`."""
+        raise ValueError(f"password must be None for {self.title}")
 
     @abstractmethod
     def session(self, *, durable: bool = False, exclusive: bool = False) -> Session:
@@ -177,6 +181,10 @@ HIDDEN_DETAILS: Final = (
     f"cannot connect. Details are hidden because the URL's host or database may contain part of a password; {ESCAPING}"
 )
 """Replaces the driver's message when connecting to an ambiguous URL fails."""
+KEY_VALUE: Final = re.compile(r"\s*\w+\s*=")
+"""The start of a connection string that is not a URL."""
+POOL_OPTIONS: Final = ("connection_limit", "pgbouncer", "pool", "pool_timeout", "reconnect", "serverVersion")
+"""Parameters that only configure Prisma, Rails or Doctrine, and are ignored."""
 _MISPLACED_PARAMETER: Final = re.compile(r"[?&;]\w*password=", re.IGNORECASE)
 
 
@@ -189,3 +197,16 @@ def is_ambiguous(credentials: str, location: str) -> bool:
     """
     before, at, _ = location.rpartition("@")
     return bool(at and ":" in credentials + before) or bool(_MISPLACED_PARAMETER.search(credentials + location))
+
+
+def fetch_password(callback: Callable[[], object], name: str) -> str:
+    """Call the user's function. Its error is neither quoted nor chained, because it may contain a secret."""
+    try:
+        password = callback()
+    except Exception as error:  # noqa: BLE001 -- reported below
+        kind = type(error).__name__
+    else:
+        if isinstance(password, str) and not re.search("[\0\ud800-\udfff]", password):
+            return password
+        raise LinkRefused(f"{name}: the password function must return a str without NUL characters or surrogates")
+    raise ConnectionBroken(f"{name}: the password function raised {kind}; log the error there to see its details")

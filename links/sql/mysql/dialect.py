@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import uuid
+from collections.abc import Callable
 from typing import Final, Self
+
+import attrs
 
 from links.errors import LinkError
 from links.sql.engine.dialect import Dialect, SessionMutex, Store
@@ -35,6 +38,9 @@ class MysqlDialect(Dialect):
             check_unix_socket_support()
         self.name = parsed.name
         self.location = (parsed.unix_socket or (parsed.host, parsed.port), parsed.database)
+
+    def use_password(self, fetch: Callable[[], str]) -> None:
+        self.url = attrs.evolve(self.url, fetch_password=fetch)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> MysqlSession:
         return MysqlSession(self.url)

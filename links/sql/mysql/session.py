@@ -226,20 +226,24 @@ class MysqlSession(Session):
 
     def _connect(self) -> None:
         url = self._url
+        password = url.fetch_password().encode() if url.fetch_password else url.password
         if url.unix_socket is not None:
             self._socket = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            link.settimeout(_CONNECT_TIMEOUT)
+            link.settimeout(url.connect_timeout or _CONNECT_TIMEOUT)
             link.connect(url.unix_socket)
         else:
-            self._socket = link = socket.create_connection((url.host, url.port), _CONNECT_TIMEOUT)
+            self._socket = link = socket.create_connection(
+                (url.host, url.port), url.connect_timeout or _CONNECT_TIMEOUT
+            )
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        context = url.tls.context_for(peek_greeting(link, TIMING.statement, lambda: self.closed), url.name)
+        greeting = peek_greeting(link, url.connect_timeout or TIMING.statement, lambda: self.closed)
+        context = url.tls.context_for(greeting, url.name)
         self._connection = connection = pymysql.Connection(
             host=url.host,
             port=url.port,
             user=url.user,
-            password=url.password,
+            password=password,
             database=url.database,
             ssl=context,
             ssl_disabled=context is None,

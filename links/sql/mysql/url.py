@@ -7,6 +7,7 @@ none. So the server's greeting is inspected before anything is sent, and PyMySQL
 from __future__ import annotations
 
 import enum
+import re
 import socket
 import ssl
 import time
@@ -18,13 +19,20 @@ import attrs
 from pymysql.constants import CLIENT
 
 from links.errors import LinkRefused
-from links.sql.engine.dialect import ESCAPING, HIDDEN_LOCATION, is_ambiguous
+from links.sql.engine.dialect import ESCAPING, HIDDEN_LOCATION, POOL_OPTIONS, is_ambiguous
 
 _URL_FORM: Final = "'mysql://user:password@host:3306/database' (or mariadb://…)"
 _PORT: Final = 3306
 _FILES: Final = ("ssl_ca", "ssl_cert", "ssl_key")
 _FLAGS: Final = ("ssl_verify_cert", "ssl_verify_identity", "ssl_disabled")
-_OPTIONS: Final = ("unix_socket", *_FILES, *_FLAGS)
+_OPTIONS: Final = ("unix_socket", *_FILES, *_FLAGS, "ssl_mode", "charset", "connect_timeout")
+_ALIASES: Final = {
+    "encoding": "charset",
+    "socket": "unix_socket",
+    "ssl_check_hostname": "ssl_verify_identity",
+    "sslmode": "ssl_mode",
+}
+_BOOLEANS: Final = {"1": "1", "true": "1", "0": "0", "false": "0"}
 _HEADER: Final = 4
 _MAX_GREETING: Final = 1024
 """Bytes. A real greeting has about 100, and an error packet at most 521."""
@@ -145,6 +153,8 @@ class MysqlUrl:
         password: Its password in UTF-8; PyMySQL would encode a `str` as Latin-1.
         database: The default database.
         tls: The TLS settings.
+        connect_timeout: Seconds allowed for connecting, and again for the greeting; 0 for the defaults.
+        fetch_password: See `Dialect.use_password`.
     """
 
     name: str
@@ -156,11 +166,15 @@ class MysqlUrl:
     password: bytes
     database: str
     tls: Tls
+    connect_timeout: float
+    fetch_password: Callable[[], str] | None = None
 
 
 def parse(url: str) -> MysqlUrl:
     """Parse `url`. Raises `ValueError` if it is malformed, names no database or has contradictory options."""
-    parts = _split(url)
+    scheme, _, rest = url.partition("://")
+    scheme, _, driver = scheme.partition("+")
+    parts = _split(f"{scheme}://{rest}")
     if parts is None:
         raise ValueError(f"url must be {_URL_FORM}; {ESCAPING}")
     database = unquote(parts.path.lstrip("/"))
@@ -169,6 +183,8 @@ def parse(url: str) -> MysqlUrl:
     credentials, _, address = parts.netloc.rpartition("@")
     ambiguous = is_ambiguous(credentials, address + parts.path + parts.fragment)
     options = _options(parts.query, show_names=not ambiguous and "@" not in parts.query)
+    if driver == "pymysql" and options.get("ssl_ca") and not options.keys() & {"ssl_mode", "ssl_verify_cert"}:
+        options.setdefault("ssl_verify_identity", "1")  # SQLAlchemy checks the host name for this URL
     shown = HIDDEN_LOCATION if ambiguous else f"{address}/{quote(database)}"
     return MysqlUrl(
         name=f"{parts.scheme}://{shown}",
@@ -180,6 +196,7 @@ def parse(url: str) -> MysqlUrl:
         password=unquote(parts.password or "").encode(),
         database=database,
         tls=Tls(_tls_mode(options), *(options.get(name) or None for name in _FILES)),
+        connect_timeout=float(options.get("connect_timeout", 0)),
     )
 
 
@@ -195,18 +212,31 @@ def _split(url: str) -> SplitResult | None:
 
 
 def _options(query: str, *, show_names: bool) -> dict[str, str]:
-    options = dict(parse_qsl(query, keep_blank_values=True))
-    for name, value in options.items():
-        if name not in _OPTIONS:
-            detail = f", not {name!r}" if show_names else f"; {ESCAPING}"
+    options, spellings = dict[str, str](), dict[str, str]()
+    for given, value in parse_qsl(query, keep_blank_values=True):
+        name = _ALIASES.get(given, given.replace("-", "_"))
+        if name not in (*_OPTIONS, *POOL_OPTIONS):
+            detail = f", not {given!r}" if show_names else f"; {ESCAPING}"
             raise ValueError(f"url must be {_URL_FORM}, with only {', '.join(_OPTIONS)} after a '?'{detail}")
-        if name in _FLAGS and value not in ("0", "1"):
-            raise ValueError(f"{name} in the url must be 1 or 0")
+        if name in options and (name == "ssl_mode" or spellings[name] != given):
+            raise ValueError(f"url sets {name} twice; remove one of the two parameters")
+        options[name], spellings[name] = value, given
+    for name in options.keys() & _FLAGS:
+        if options[name].lower() not in _BOOLEANS:
+            raise ValueError(f"{name} in the url must be 1 or 0 (or true or false)")
+        options[name] = _BOOLEANS[options[name].lower()]
+    if options.get("charset", "utf8").lower() not in ("utf8", "utf8mb3", "utf8mb4"):
+        raise ValueError("charset in the url must be utf8mb4 or utf8: the library's connections always use utf8mb4")
+    if not re.fullmatch(r"\d{1,8}(\.\d+)?", options.get("connect_timeout", "0")):
+        raise ValueError("connect_timeout in the url must be a number of seconds")
     return options
 
 
 def _tls_mode(options: Mapping[str, str]) -> TlsMode:
     """Return the strictest mode that the options ask for. Raises `ValueError` if they also disable TLS."""
+    named = TlsMode.__members__.get(options.get("ssl_mode", "preferred").upper())
+    if named is None:
+        raise ValueError(f"ssl-mode in the url must be one of {', '.join(TlsMode.__members__)}")
     verify = options.get("ssl_verify_cert")
     if options.get("ssl_verify_identity") == "1":
         mode = TlsMode.VERIFY_IDENTITY
@@ -216,8 +246,9 @@ def _tls_mode(options: Mapping[str, str]) -> TlsMode:
         mode = TlsMode.REQUIRED
     else:
         mode = TlsMode.PREFERRED
-    if options.get("ssl_disabled") != "1":
+    mode = max(mode, named)
+    if options.get("ssl_disabled") != "1" and named is not TlsMode.DISABLED:
         return mode
     if mode is not TlsMode.PREFERRED:
-        raise ValueError("url has both ssl_disabled=1 and ssl_ options that ask for TLS; remove one or the other")
+        raise ValueError("url has ssl_disabled=1 or ssl-mode=DISABLED, but also asks for TLS; remove one or the other")
     return TlsMode.DISABLED

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Self, cast
 
+import attrs
 import psycopg
 
+from links.errors import LinkError
 from links.sql.engine.dialect import Dialect, SessionMutex, Store, Wake
 from links.sql.engine.executor import Executor
 from links.sql.engine.runner import Runner
@@ -21,6 +24,7 @@ from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, P
 from links.sql.postgres.trio_connection import HandlerConnection
 from links.sql.postgres.url import URL_FORM, PostgresUrl, parse
 from links.sql.table import split_name
+from links.sql.urls import dialect_name
 from settlement.sql import AdvisoryLock, Lease, RowLock
 
 _OUTBOX_LOCK: Final = (
@@ -47,7 +51,8 @@ class PostgresDialect(Dialect):
     def __init__(self, url: str) -> None:
         self.url = parse(url)
         self.name = self.url.name
-        self.location = tuple(self.url.parameters.get(key) for key in ("host", "hostaddr", "port", "dbname"))
+        keys = ("host", "hostaddr", "port", "service", "dbname" if "dbname" in self.url.parameters else "user")
+        self.location = tuple(map(self.url.parameters.get, keys))
         self._direct: PostgresUrl | None = None
         self._listen_notify = False
 
@@ -55,12 +60,16 @@ class PostgresDialect(Dialect):
         self._listen_notify = listen_notify
         if direct_url is None:
             return
-        if not isinstance(direct_url, str) or direct_url.partition("://")[0] not in {"postgresql", "postgres"}:
+        if dialect_name(direct_url) != "postgresql":
             raise ValueError(f"direct_url must be {URL_FORM} and name the same database as url")
         try:
             self._direct = parse(direct_url)
         except ValueError as error:
             raise ValueError(f"direct_{error}") from None
+
+    def use_password(self, fetch: Callable[[], str]) -> None:
+        self.url = attrs.evolve(self.url, fetch_password=fetch)
+        self._direct = self._direct and attrs.evolve(self._direct, fetch_password=fetch)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> PostgresSession:
         return PostgresSession(self._direct if exclusive and self._direct else self.url, exclusive=exclusive)
@@ -100,7 +109,7 @@ class PostgresDialect(Dialect):
 
         try:
             return identity(self.url) == identity(other.url)
-        except psycopg.Error:
+        except (psycopg.Error, LinkError):
             return False
 
 

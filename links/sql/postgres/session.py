@@ -44,7 +44,7 @@ from links.sql.engine.session import (
 )
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
-from links.sql.postgres.trio_connection import TrioConnection, flush, next_result
+from links.sql.postgres.trio_connection import TrioConnection, flush, in_own_thread, next_result
 from links.sql.postgres.url import PostgresUrl
 
 _OLDEST: Final = 120000
@@ -87,6 +87,9 @@ _REFUSALS = (
     "unsupported frontend protocol",
     "received invalid response",
     "expected authentication request",
+    "definition of service",
+    "service file",
+    "invalid sslmode value",
 )
 """Connection errors have no SQLSTATE. These are permanent, and all others transient."""
 
@@ -177,8 +180,9 @@ class PostgresSession(Session):
             raise ConnectionBroken(f"{self.url.name}: {str(error) or 'timed out'}") from error.__cause__
 
     async def _connect(self) -> TrioConnection:
+        conninfo = await in_own_thread(lambda: self.url.conninfo) if self.url.fetch_password else self.url.conninfo
         try:
-            return await TrioConnection.open(self.url.conninfo)
+            return await TrioConnection.open(conninfo)
         except psycopg.OperationalError as error:
             kind = LinkRefused if any(text in str(error) for text in _REFUSALS) else ConnectionBroken
             reason = HIDDEN_DETAILS if self.url.ambiguous else " ".join(str(error).split())

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import select
 import time
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar, cast
 
 import trio
@@ -88,12 +90,18 @@ async def _either(socket: int) -> Ready:
     return Ready.RW if len(found) > 1 else found[0]
 
 
+async def in_own_thread(function: Callable[[], R]) -> R:
+    """Run a step of connecting, even if handlers occupy all of trio's threads. Cancellation: it is abandoned."""
+    return await trio.to_thread.run_sync(function, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+
+
 async def _connect(conninfo: str) -> PGconn:
     """Open a non-blocking libpq connection. Raises `psycopg.OperationalError`.
 
     Cancellation: the socket is closed.
     """
-    pgconn = pq.PGconn.connect_start(conninfo.encode())
+    start = partial(pq.PGconn.connect_start, conninfo.encode())
+    pgconn = start() if "host=" in conninfo else await in_own_thread(start)  # libpq looks up a service's host itself
     try:
         status: int = pq.PollingStatus.WRITING
         while status != pq.PollingStatus.OK:
@@ -443,7 +451,14 @@ def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:
                 raise errors.ProgrammingError(f"{name} has {len(values)} value(s), but there are {count} hosts")
             one[name] = values[number] if len(values) > 1 else values[0]
         found.append(one)
-    return found
+    return _balanced(given, found)
+
+
+def _balanced(given: dict[str, Any], choices: list[R]) -> list[R]:
+    """Apply `load_balance_hosts`. libpq cannot, because it gets one address at a time."""
+    if given.get("load_balance_hosts", os.environ.get("PGLOADBALANCEHOSTS")) == "random":
+        random.shuffle(choices)
+    return choices
 
 
 async def _addresses(one: dict[str, Any]) -> list[dict[str, Any]]:
@@ -452,7 +467,7 @@ async def _addresses(one: dict[str, Any]) -> list[dict[str, Any]]:
     if not host or host.startswith(("/", "@")) or one.get("hostaddr"):
         return [one]
     answers = await trio.socket.getaddrinfo(host, one.get("port") or 5432, type=trio.socket.SOCK_STREAM)
-    return [{**one, "hostaddr": answer[4][0]} for answer in answers]
+    return _balanced(one, [{**one, "hostaddr": answer[4][0]} for answer in answers])
 
 
 class HandlerConnection(TrioConnection):

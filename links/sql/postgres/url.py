@@ -6,7 +6,7 @@ See https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-CONNSTRING-
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 from urllib.parse import quote, unquote
 
@@ -14,7 +14,8 @@ import attrs
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from links.sql.engine.dialect import ESCAPING, HIDDEN_LOCATION, is_ambiguous
+from links.sql.engine.dialect import ESCAPING, HIDDEN_LOCATION, KEY_VALUE, POOL_OPTIONS, is_ambiguous
+from links.sql.postgres.statements import DDL
 
 URL_FORM: Final = "'postgresql://user:password@host:5432/database'"
 _CREDENTIALS: Final = re.compile(r"\A[^@/]*@")
@@ -30,44 +31,84 @@ class PostgresUrl:
         name: The URL without credentials and query, for logs and errors.
         ambiguous: The host, port or database may contain part of a password, so they must not be shown.
         parameters: libpq's connection parameters.
+        fetch_password: See `Dialect.use_password`.
     """
 
     name: str
     ambiguous: bool
     parameters: Mapping[str, str] = attrs.field(repr=False)
+    fetch_password: Callable[[], str] | None = attrs.field(default=None, repr=False)
 
     @property
     def conninfo(self) -> str:
-        """The connection string, including the password."""
+        """The connection string, including the password. Blocks if that has to be fetched."""
+        fetched = {"password": self.fetch_password()} if self.fetch_password else {}
         return make_conninfo(
-            "", **{"application_name": "trio-settlement", **self.parameters, "client_encoding": "UTF8"}
+            "", **{"application_name": "trio-settlement", **self.parameters, **fetched, "client_encoding": "UTF8"}
         )
 
 
 def parse(url: str) -> PostgresUrl:
-    """Parse `url`. Raises `ValueError` if it is malformed or names no database."""
-    rest = url.partition("://")[2]
-    parameters = _parameters(rest)
+    """Parse a URL or a key=value string. Raises `ValueError` if it is malformed."""
+    if KEY_VALUE.match(url):
+        return _parse_pairs(url)
+    scheme, _, rest = url.partition("://")
+    remainder = _CREDENTIALS.sub("", rest)
+    credentials, (location, _, query) = rest.removesuffix(remainder), remainder.partition("?")
+    query = _libpq_query(query.replace("+", "%20") if "+" in scheme else query)  # as SQLAlchemy reads it
+    parameters = _parameters(f"postgresql://{credentials}{location}?{query}")
     if parameters is None:
         raise ValueError(f"url must be {URL_FORM}, with only libpq parameters after a '?'; {ESCAPING}")
     if not _has_valid_address(parameters):
         raise ValueError(f"url must be {URL_FORM}: its host or port is not valid; {ESCAPING}")
-    if not parameters.get("dbname"):
-        raise ValueError(f"url must be {URL_FORM}: the database name is missing")
-    remainder = _CREDENTIALS.sub("", rest)
-    location = remainder.partition("?")[0]
-    ambiguous = is_ambiguous(rest.removesuffix(remainder), location)
+    ambiguous = is_ambiguous(credentials, location)
     hosts, _, path = location.partition("/")
-    shown = HIDDEN_LOCATION if ambiguous else f"{hosts}/{quote(unquote(path.lstrip('/')) or parameters['dbname'])}"
-    return PostgresUrl(f"postgresql://{shown}", ambiguous, parameters)
+    name = f"postgresql://{HIDDEN_LOCATION}" if ambiguous else _name(hosts, unquote(path.lstrip("/")), parameters)
+    return PostgresUrl(name, ambiguous, parameters)
 
 
-def _parameters(rest: str) -> dict[str, str] | None:
+def _name(hosts: str, database: str, parameters: Mapping[str, str]) -> str:
+    database = quote(database or parameters.get("dbname", ""))
+    service = f"?service={quote(parameters['service'])}" if "service" in parameters else ""
+    return f"postgresql://{hosts}/{database or service}"
+
+
+def _parse_pairs(text: str) -> PostgresUrl:
+    """After an empty value or a wrong separator, libpq reads the password as part of a value that errors quote."""
+    parameters = _parameters(text)
+    shown = " ".join(value for key, value in (parameters or {}).items() if not key.endswith(("password", "issuer")))
+    if parameters is None or not _has_valid_address(parameters) or re.search(r"(?i)(pass\w*|pwd)\s*=|://", shown):
+        raise ValueError(
+            "url must be libpq parameters separated by spaces, as in 'host=db dbname=shop'; put a value in single "
+            "quotes if it is empty or contains spaces"
+        )
+    address = ":".join(quote(parameters[key], safe=",:") for key in ("host", "port") if key in parameters)
+    return PostgresUrl(_name(address, "", parameters), False, parameters)
+
+
+def _libpq_query(query: str) -> str:
+    """Translate the parameters of asyncpg, Prisma and SQLAlchemy. Values stay percent-encoded."""
+    pairs = [pair.partition("=") for pair in query.split("&") if pair]
+    given = {key: value for key, _, value in pairs}
+    added, removed = dict[str, str](), {*POOL_OPTIONS, "schema"}
+    if given.get("ssl", "true") != "true" and "sslmode" not in given:  # libpq knows only ssl=true
+        added["sslmode"] = given["ssl"]
+        removed.add("ssl")
+    if (schema := unquote(given.get("schema", "public"))) != "public":
+        escaped = re.sub(r"[\s\\]", r"\\\g<0>", DDL.quote(schema))
+        added["options"] = given.get("options", "") + quote(f" -csearch_path={escaped}", errors="replace")
+    hosts = [re.fullmatch(r"([\w.-]+)(?::|%3A)(\d+)", value) for key, _, value in pairs if key == "host"]
+    if hosts and all(hosts):
+        added["host"], added["port"] = (",".join(each[part] for each in hosts if each) for part in (1, 2))
+    return "&".join([*("".join(pair) for pair in pairs if pair[0] not in removed), *map("=".join, added.items())])
+
+
+def _parameters(text: str) -> dict[str, str] | None:
     """Return None for a malformed URL: the driver's exception quotes it, and so must not be chained."""
-    if "\0" in rest:  # libpq would ignore what follows
+    if "\0" in text:  # libpq would ignore what follows
         return None
     try:
-        return {key: str(value) for key, value in conninfo_to_dict(f"postgresql://{rest}").items()}
+        return {key: str(value) for key, value in conninfo_to_dict(text).items()}
     except (psycopg.ProgrammingError, UnicodeError):
         return None
 

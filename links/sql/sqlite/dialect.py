@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import quote
@@ -19,11 +20,13 @@ from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements
 from settlement.sql import Lease
 
 _URL_FORMS = "'sqlite:///relative/path.db' or 'sqlite:////absolute/path.db'"
+_DRIVER_OPTIONS: Final = re.compile(r"\?(?:(?:timeout|check_same_thread)=[\w.]+(?:&|\Z))+\Z")
+"""These concern only the application's connections, and are ignored."""
 
 
 def _path(url: str) -> Path:
     """Return the file that a URL names."""
-    rest = url.removeprefix("sqlite://")
+    rest = _DRIVER_OPTIONS.sub("", url.partition("://")[2])
     if not rest.startswith("/"):
         raise ValueError(f"url must be {_URL_FORMS}: a SQLite URL cannot have a host")
     path = rest[1:]

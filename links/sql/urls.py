@@ -1,0 +1,73 @@
+"""Choose a dialect for any of the usual ways of naming a database."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Any, Final, Protocol, TypeAlias
+from urllib.parse import quote, urlencode
+
+from links.extras import missing_extra
+from links.sql.engine.dialect import KEY_VALUE, Dialect
+from links.sql.table import dialect_module
+
+_SCHEMES: Final = {
+    "sqlite": "sqlite",
+    **dict.fromkeys(("postgresql", "postgres", "postgis", "pgsql"), "postgresql"),
+    **dict.fromkeys(("mysql", "mariadb", "mysql2", "trilogy"), "mysql"),
+}
+_EXTRAS: Final = {"postgresql": "postgres", "mysql": "mysql"}
+_SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9.-]*)(?:\+\w+)?://")
+
+
+class UrlObject(Protocol):
+    """A `sqlalchemy.URL`."""
+
+    def render_as_string(self) -> str:
+        """Format the URL."""
+        ...
+
+
+Url: TypeAlias = str | os.PathLike[str] | UrlObject
+
+
+def url_text(url: Any) -> str:
+    """Convert a `Url` to a string, and anything else to an empty one."""
+    if hasattr(url, "__fspath__"):
+        path = os.fsdecode(url)
+        return "" if re.match(r"[\w+]{2,}:/", path) else f"sqlite:///{path}"  # a URL in a `Path` may have a password
+    if not hasattr(url, "render_as_string"):
+        return url if isinstance(url, str) else ""
+    # SQLAlchemy's own rendering leaves characters unescaped that libpq does not accept.
+    parts = (url.username, url.password, url.host, url.database)
+    user, password, host, database = (quote(str(each or ""), safe="", errors="surrogatepass") for each in parts)
+    credentials = f"{user}:{password}@" if user or password else ""
+    address = (f"[{url.host}]" if ":" in (url.host or "") else host) + (f":{url.port}" if url.port else "")
+    path = (url.database or "") if url.get_backend_name() == "sqlite" else database
+    query = urlencode(url.query, doseq=True, quote_via=quote, errors="surrogatepass")
+    return f"{url.drivername}://{credentials}{address}/{path}{query and '?'}{query}"
+
+
+def dialect_name(url: str) -> str | None:
+    """Return the dialect that a URL or libpq connection string is for."""
+    scheme = _SCHEME.match(url)
+    return _SCHEMES.get(scheme[1]) if scheme else "postgresql" if KEY_VALUE.match(url) else None
+
+
+def dialect_for(url: str) -> Dialect:
+    """Raises `ValueError`, which shows only the URL's scheme, since the rest may contain a password."""
+    scheme, name = _SCHEME.match(url), dialect_name(url)
+    if name is None:
+        given = f"a URL with the scheme {scheme[1]!r}" if scheme else "a value without a scheme"
+        raise ValueError(
+            "url must be 'sqlite:///relative/path.db', 'sqlite:////absolute/path.db' or "
+            "'postgresql://user:password@host/database' or 'mysql://user:password@host/database' (or mariadb://…), "
+            f"or the pathlib.Path of a SQLite file, not {given}"
+        )
+    try:
+        dialect: Dialect = dialect_module(name, "dialect").DIALECT(url)
+    except ModuleNotFoundError as error:
+        if name not in _EXTRAS:  # Python was built without sqlite3
+            raise
+        raise missing_extra(_EXTRAS[name], f"a {scheme[1] if scheme else name}:// URL", error) from error
+    return dialect
