@@ -1,31 +1,12 @@
 """Use tables in SQLite, PostgreSQL, MySQL or MariaDB as message queues.
 
-Describe a table with `Table`, then get a queue and a publisher for it from a `SqlBroker`::
+Define a table, then get a queue and a publisher for it from a `SqlBroker`::
 
-    orders = Table(
-        "orders", id="id", payload="body", headers="headers", partition_key="customer", attempt="attempt",
-        retry_after="retry_after", locked_until="locked_until", processed_at="processed_at", generated=["id"],
-    )
-    broker = SqlBroker("sqlite:///shop.db")
+    orders, broker = Table.standard("orders"), SqlBroker("sqlite:///shop.db")
+    await broker.create(orders)
     queue, publisher = broker.queue(orders), broker.publisher(orders)
 
-The library never creates or alters tables. `Table.ddl` returns suitable SQL for each database. On SQLite, this schema
-matches the definition above::
-
-    CREATE TABLE orders (
-        id INTEGER PRIMARY KEY AUTOINCREMENT,
-        body BLOB NOT NULL,
-        headers TEXT,
-        customer TEXT,
-        attempt INTEGER NOT NULL DEFAULT 1,
-        retry_after REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
-        locked_until REAL,
-        processed_at REAL
-    );
-    CREATE INDEX orders_due ON orders (retry_after, id) WHERE processed_at IS NULL;
-
-If the table has group or priority columns, put them first in the index, in that order. Leave `locked_until` and
-`attempt` out of it, because every claim updates them.
+For an existing table, name its columns with `Table`. Only `SqlBroker.create` creates tables, and nothing alters them.
 
 A consumer claims rows with one of three strategies: `Lease`, `RowLock` or `AdvisoryLock`. A handler can use
 `transaction` to commit its writes together with its `Ack`.

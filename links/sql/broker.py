@@ -12,12 +12,13 @@ from trio.testing import MockClock
 
 from links.abc import Broker
 from links.errors import LinkRefused
+from links.sql.engine.create import create_tables
 from links.sql.engine.database import Connections, Database
 from links.sql.engine.dialect import fetch_password
 from links.sql.engine.tables import Purge
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
-from links.sql.table import Table, check_table
+from links.sql.table import OutboxTable, Table, check_table
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
 from settlement.callables import sync_call_problem
@@ -118,6 +119,30 @@ class SqlBroker(Broker):
                 "(autojump_clock)"
             )
         await self._database.run(as_seconds(close_timeout), task_status.started)
+
+    async def create(self, table: Table[Any] | OutboxTable) -> None:
+        """Create those tables of `Table.ddl` or `Outbox.ddl` that are missing, and a missing SQLite file.
+
+        Several processes can call this at once. An existing table is neither changed nor checked. The call uses a
+        connection of its own, so the broker need not be open.
+
+        Args:
+            table: The definition of a queue table or an outbox table.
+
+        Raises:
+            TypeError: `table` is neither.
+            ValueError: The table is in row mode, so its definition lacks the message's columns.
+            LinkRefused: The database refused the connection or a statement, for example for lack of a privilege.
+            ConnectionBroken: The database is unreachable or stayed locked. It is safe to call again.
+
+        Cancellation:
+            Each table is either created with its indexes, or not at all.
+        """
+        if not isinstance(table, OutboxTable):
+            check_table(table)
+        if table.payload is None:
+            raise ValueError(f"table {table.name!r} has no payload column; add your columns to its ddl() and run that")
+        await create_tables(self._database.dialect, table)
 
     def queue(
         self,

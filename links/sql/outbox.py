@@ -90,7 +90,15 @@ class Outbox:
         Returns:
             A commented script. It uses IF NOT EXISTS, so it leaves an existing table unchanged.
         """
-        return script(self._dialect.catalog.ddl.outbox(split_name(self.table.table), self.table.roles))
+        return script(self.ddl_statements())
+
+    def ddl_statements(self) -> list[str]:
+        """Generate the same SQL as `ddl`, for a driver or migration tool that runs one statement at a time.
+
+        Returns:
+            The statements, in order.
+        """
+        return self._dialect.catalog.ddl.outbox(split_name(self.table.table), self.table.roles)
 
     # --- registering
 

@@ -103,8 +103,8 @@ def fields_of(row: type[Any]) -> Mapping[str, tuple[str, bool]]:
 class Table(Generic[R]):
     """The definition of a queue table: its name, and the name of the column for each role.
 
-    Only `name` and `id` are required. Omit a role if the table has no column for it. The library never creates or
-    alters the table; `ddl` returns SQL that creates it.
+    Only `name` and `id` are required. Omit a role if the table has no column for it. `standard` defines a new table, and
+    `SqlBroker.create` or the SQL from `ddl` creates it.
 
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
@@ -265,6 +265,22 @@ class Table(Generic[R]):
                 f"fifo=True needs a group column, but {self.name!r} has none; name one with Table(…, group=…)"
             )
 
+    @staticmethod
+    def standard(name: str) -> Table[bytes]:
+        """Define a table that supports leases, delays, retry limits, headers and keys. Finished rows are deleted.
+
+        Args:
+            name: The table's name.
+
+        Returns:
+            A definition with the columns `id`, `body`, `headers`, `partition_key`, `due`, `attempt` and `locked_until`.
+
+        Raises:
+            ValueError: The name is empty or malformed.
+        """
+        same: dict[str, Any] = {role: role for role in ("headers", "partition_key", "attempt", "locked_until")}
+        return Table(name, id="id", payload="body", retry_after="due", **same)
+
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates this table, its indexes and a dead-letter table.
 
@@ -273,7 +289,7 @@ class Table(Generic[R]):
         seconds.
 
         The script uses IF NOT EXISTS, so it leaves existing tables unchanged. Run it from one process, for example in a
-        migration: concurrent first runs can fail on PostgreSQL.
+        migration: unlike `SqlBroker.create`, concurrent first runs can fail on PostgreSQL.
 
         Args:
             dialect: `"sqlite"`, `"postgresql"`, `"mysql"` or `"mariadb"`.
@@ -284,9 +300,21 @@ class Table(Generic[R]):
         Raises:
             ValueError: The dialect is unknown.
         """
-        return script(
-            dialect_module(dialect, "statements").DDL.queue(split_name(self.name), self.roles, fifo=self.fifo)
-        )
+        return script(self.ddl_statements(dialect))
+
+    def ddl_statements(self, dialect: str) -> list[str]:
+        """Generate the same SQL as `ddl`, for a driver or migration tool that runs one statement at a time.
+
+        Args:
+            dialect: `"sqlite"`, `"postgresql"`, `"mysql"` or `"mariadb"`.
+
+        Returns:
+            The statements, in order.
+
+        Raises:
+            ValueError: The dialect is unknown.
+        """
+        return [*dialect_module(dialect, "statements").DDL.queue(split_name(self.name), self.roles, fifo=self.fifo)]
 
     def renamed(self, name: str) -> Table[R]:
         """Define another table with the same columns, such as a dead-letter table.
@@ -335,7 +363,7 @@ def check_table(table: object) -> None:
 class OutboxTable:
     """The definition of an outbox table: its name, and the name of the column for each role.
 
-    The library never creates or alters the table. `Outbox.ddl` returns SQL that creates it.
+    `SqlBroker.create` or the SQL from `Outbox.ddl` creates the table.
 
     Raises:
         ValueError: A name is empty or malformed, or one column has two roles.

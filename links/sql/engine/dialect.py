@@ -97,6 +97,9 @@ class Dialect(ABC):
         """Log in with the result of a blocking function, which raises only `LinkRefused` or `ConnectionBroken`."""
         raise ValueError(f"password must be None for {self.title}")
 
+    def create_database(self) -> None:  # noqa: B027 -- optional
+        """Create the database if it is a missing file. Blocks. Raises `LinkRefused`."""
+
     @abstractmethod
     def session(self, *, durable: bool = False, exclusive: bool = False) -> Session:
         """Return an unopened session.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import sqlite3
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import quote
 
+from links.errors import LinkRefused
 from links.sql.engine.dialect import Dialect, Store
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import PreparedQueue
@@ -56,6 +58,12 @@ class SqliteDialect(Dialect):
     def __init__(self, url: str) -> None:
         self.path = self.location = Path(os.path.abspath(_path(url)))  # noqa: PTH100 -- Path.absolute keeps ".."
         self.name = url
+
+    def create_database(self) -> None:
+        try:
+            sqlite3.connect(self.path).close()  # closing a descriptor of our own would release this process's locks
+        except sqlite3.Error as error:
+            raise LinkRefused(f"{self.name}: {error}; check that the directory exists and is writable") from error
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> SqliteSession:
         return SqliteSession(self.path, self.name, durable=durable)
