@@ -5,12 +5,16 @@ The columns to write are derived from the `Table` definition alone. Only `insert
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection, Mapping
+from collections.abc import Awaitable, Mapping
 from datetime import datetime
+from functools import partial
+from importlib import import_module
 from typing import Any, Final, Protocol, TypeAlias, overload
 
 from links.sql.engine.codec import dump_headers
 from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for, due_time
+from links.sql.engine.runner import BlockScoped, HandlerConnection
+from links.sql.engine.session import Parameters, ProxyCursor, Result, result_of
 from links.sql.table import Table, check_table, dialect_module
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 from settlement.outcomes import Duration
@@ -21,22 +25,18 @@ _DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sql
 
 
 class Blocking(Protocol):
-    """A `psycopg.Connection`, a `pymysql.Connection`, or a `sqlite3.Connection`."""
+    """A connection of psycopg, PyMySQL, sqlite3 or Django, or a SQLAlchemy session or connection."""
 
-    def __enter__(self) -> Any: ...
-
-    def cursor(self) -> Any:
-        """Return a cursor."""
+    def commit(self) -> None:
+        """Commit. The library never calls this."""
         ...
 
 
 class Awaited(Protocol):
-    """A `psycopg.AsyncConnection`."""
+    """A `psycopg.AsyncConnection`, or an async SQLAlchemy session or connection."""
 
-    async def __aenter__(self) -> Any: ...
-
-    def cursor(self) -> Any:
-        """Return a cursor."""
+    async def commit(self) -> None:
+        """Commit. The library never calls this."""
         ...
 
 
@@ -101,13 +101,62 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
     return dict(given)
 
 
-def driver_of(connection: object, accepted: Collection[str], described: str, alternative: str) -> str:
-    """Return the package that a connection comes from. Raises `TypeError` unless it is one of `accepted`."""
-    for base in type(connection).__mro__:
-        if (driver := base.__module__.partition(".")[0]) in accepted:
-            return driver
-    kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
-    raise TypeError(f"connection must be a {described} connection, not {kind}; for other drivers, use {alternative}(…)")
+def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None = None) -> Any:
+    """Run `Inserter.insert` on any supported connection. Raises `TypeError` unless it suits `required`."""
+    kind = connection.__class__
+    packages = {base.__module__.partition(".")[0] for base in kind.__mro__}
+    dialect = next((_DIALECTS[each] for each in packages if each in _DIALECTS), None)
+    if isinstance(connection, HandlerConnection):
+        dialect = _DIALECTS[connection.driver]
+    elif "django" in packages and hasattr(connection, "vendor"):
+        dialect, connection = connection.vendor, ProxyCursor(connection, partial(_run_in_django, connection))
+    elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
+        target = connection() if callable(connection) else connection  # a scoped session
+        return _insert_with_sqlalchemy(target, row, required)
+    inserter = _inserter(kind, dialect, required)
+    if isinstance(connection, HandlerConnection):
+        return connection.expect_await(partial(connection.with_cursor, partial(inserter.insert, row=row)))
+    run = partial(inserter.insert, connection, row)
+    return connection.expect_await(run) if isinstance(connection, BlockScoped) else run()
+
+
+def _inserter(kind: type, dialect: str | None, required: Inserter | None) -> Inserter:
+    dialect = "mysql" if dialect == "mariadb" else dialect
+    if dialect is None or dialect not in ([_DIALECTS[required.driver]] if required else _DIALECTS.values()):
+        drivers, function = (required.driver, "record") if required else ("psycopg, PyMySQL or sqlite3", "insert")
+        raise TypeError(
+            f"connection must be a {drivers} connection, not {kind.__module__}.{kind.__qualname__}. A SQLAlchemy "
+            "session or connection, or Django's connection, to such a database also works; for other drivers, use "
+            f"{function}_statement(…)"
+        )
+    inserter: Inserter = dialect_module(dialect, "inserting").INSERTER
+    return inserter
+
+
+def _run_in_django(connection: Any, sql: str, values: Parameters) -> Result:
+    with connection.cursor() as cursor:  # Django applies % formatting on SQLite too, and leaves :name alone
+        cursor.execute(sql.replace("%", "%%") if connection.vendor == "sqlite" else sql, values)
+        return result_of(cursor)
+
+
+def _insert_with_sqlalchemy(target: Any, row: ApplicationRow, required: Inserter | None) -> Any:
+    """Execute through SQLAlchemy, which would not commit a transaction that began on the driver's connection."""
+    if hasattr(target, "run_sync"):
+        return target.run_sync(_insert_with_sqlalchemy, row, required)
+    connection = target if hasattr(target, "dialect") else target.connection()
+    dialect = connection.dialect.name
+
+    def run(sql: str, values: Parameters) -> Result:
+        if dialect == "sqlite":
+            result = connection.exec_driver_sql(sql, values)
+        else:
+            named = sql.replace(":", "\\:") % {name: f":{name}" for name in values}
+            result = connection.execute(import_module("sqlalchemy").text(named), values)
+        if result.returns_rows:
+            return Result(rows := result.all(), len(rows))
+        return Result((), result.rowcount, (), result.lastrowid if row.returning else None)
+
+    return _inserter(target.__class__, dialect, required).insert(ProxyCursor(connection, run), row)
 
 
 def check_style(style: Style) -> None:
@@ -179,8 +228,8 @@ def insert(
     the hour that repeats when daylight saving time ends may become due up to an hour late, but never early.
 
     Args:
-        connection: A psycopg, PyMySQL or sqlite3 connection. On PostgreSQL, the connection from `transaction` also
-            works. For other drivers, use `insert_statement`.
+        connection: A psycopg, PyMySQL or sqlite3 connection, a SQLAlchemy session or connection, Django's connection,
+            or the connection from `transaction`. For other drivers, use `insert_statement`.
         table: The table's definition.
         body: `bytes` for a binary payload column, or `str` for a text or JSON column; PostgreSQL rejects a mismatch. In
             row mode, a mapping from column names to values.
@@ -193,22 +242,21 @@ def insert(
         once: Whether to skip the insert if a row with this id exists.
 
     Returns:
-        True if the row was inserted, or False if it was skipped because of `once`. With a `psycopg.AsyncConnection`,
-        you must await the result.
+        True if the row was inserted, or False if it was skipped because of `once`. With an async connection or
+        session, including the one from `transaction`, you must await the result.
 
     Raises:
         TypeError: `table` is not a `Table`, or the connection belongs to an unsupported driver.
         ValueError: The arguments are invalid or conflict. Nothing was written.
         PublishNotAccepted: The table has no column for a given value, a trigger suppressed the insert, or `sql_mode` is
             unsuitable. Nothing was written.
-        Exception: The driver's error, if the statement fails. The transaction is in whatever state the driver left it.
+        Exception: The driver's or framework's error, if the statement fails. The transaction is left as it is.
 
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
     row = application_row(table, body, headers, key=key, group=group, when=due_time(delay, due), row_id=id, once=once)
-    driver = driver_of(connection, _DIALECTS, "psycopg, PyMySQL or sqlite3", "insert_statement")
-    inserted: bool | Awaitable[bool] = dialect_module(_DIALECTS[driver], "inserting").INSERTER.insert(connection, row)
+    inserted: bool | Awaitable[bool] = insert_row(connection, row)
     return inserted
 
 

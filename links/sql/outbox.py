@@ -21,7 +21,7 @@ from links.sql.engine.codec import name_of
 from links.sql.engine.dialect import OutboxMutex
 from links.sql.engine.outbox_store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header
 from links.sql.engine.publish import ApplicationRow, Insert, NewMessage, Style
-from links.sql.inserting import Awaited, Blocking, application_row, check_style, driver_of
+from links.sql.inserting import Awaited, Blocking, application_row, check_style, insert_row
 from links.sql.publisher import check_inserted
 from links.sql.table import OutboxTable, script, split_name
 from links.sql.tracking import Tracking, check_name
@@ -174,15 +174,15 @@ class Outbox:
             await outbox.send(key)
 
         Args:
-            connection: A psycopg, PyMySQL or sqlite3 connection to the outbox's database. For other drivers, use
-                `record_statement`.
+            connection: A connection to the outbox's database, of any kind that `insert` accepts. For other drivers,
+                use `record_statement`.
             name: A name that was passed to `register`.
             body: `bytes` for a binary payload column, or `str` for a text or JSON column.
             headers: The message's headers.
             key: The message's partition key.
 
         Returns:
-            The record's id. With a `psycopg.AsyncConnection`, you must await the result.
+            The record's id. With an async connection or session, you must await the result.
 
         Raises:
             TypeError: The connection belongs to another driver.
@@ -194,9 +194,8 @@ class Outbox:
         Cancellation:
             With an async connection, the same as for any other statement on it.
         """
-        row, inserter = self._row(name, body, headers, key), self._dialect.inserter
-        driver_of(connection, [inserter.driver], inserter.driver, "record_statement")
-        record_id: int | Awaitable[int] = inserter.insert(connection, row)
+        row = self._row(name, body, headers, key)
+        record_id: int | Awaitable[int] = insert_row(connection, row, self._dialect.inserter)
         return record_id
 
     def record_statement(

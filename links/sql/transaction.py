@@ -6,8 +6,12 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from links.abc import log, log_fields
+from links.errors import TransactionUsageError
 from links.sql.engine.handler_tx import ClaimHandle, handle_of
 from settlement.delivery import Delivery
+
+_UNAWAITED = "insert(…) or Outbox.record(…) was never awaited and wrote nothing; await it inside the transaction block"
 
 
 @asynccontextmanager
@@ -44,7 +48,8 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
     Raises:
         ValueError: The delivery is not from a SQL queue, is part of a batch claimed with `RowLock` or `AdvisoryLock`,
             or is from a SQLite subscription that allows several deliveries in flight.
-        TransactionUsageError: The delivery is no longer in flight, or already has an open block.
+        TransactionUsageError: The delivery is no longer in flight, or already has an open block. Also raised at the
+            end of the block if an `insert` or `Outbox.record` on the connection was not awaited.
         OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds.
 
     Cancellation:
@@ -61,3 +66,9 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
         yield connection
     finally:
         handle.owner.exit_block(handle)
+        for insert in (forgotten := connection.unawaited()):
+            insert.close()
+        if forgotten:  # also logged, because the block may be ending with an exception that the handler catches
+            log.error("%s: delivery %s: %s", delivery.source, delivery.id, _UNAWAITED, extra=log_fields(None, delivery))
+    if forgotten:
+        raise TransactionUsageError(_UNAWAITED)

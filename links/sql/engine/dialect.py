@@ -118,8 +118,8 @@ class Dialect(ABC):
         """Return the primitives for a queue's claim strategy, with a `PreparedQueue` that has not been refreshed."""
 
     def handler_connection(self, runner: Runner) -> Any:
-        """Return what `links.sql.transaction` yields. Its `end()` method must invalidate it."""
-        return HandlerConnection(runner)
+        """Return what `links.sql.transaction` yields, a `BlockScoped`."""
+        return HandlerConnection(runner, self.inserter.driver)
 
     def notifier(self, publishing: Executor, wake: Wake) -> Notifier | None:
         """Return a notifier, if the database has one and it is enabled."""

@@ -94,7 +94,7 @@ def self_deadlock(dialect: Dialect) -> OperationFailed | None:
         return None
     return OperationFailed(
         "this handler's transaction has locked the database, so the call would deadlock; write through the connection "
-        "from transaction(delivery), for example with insert_statement(…), or make the call before the transaction "
+        "from transaction(delivery), for example with await insert(…), or make the call before the transaction "
         "begins"
     )
 

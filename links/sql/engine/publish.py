@@ -144,7 +144,7 @@ class Inserter(ABC):
 
     @abstractmethod
     def insert(self, connection: Any, row: ApplicationRow) -> Any:
-        """Run `statement` on the application's connection, whatever its cursor and row factories.
+        """Run `statement` on the application's connection, whatever its cursor and row factories, or a `ProxyCursor`.
 
         Returns the id if `row.returning`, and otherwise whether a row was written; awaitable for an async driver.
         """

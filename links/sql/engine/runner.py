@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
@@ -11,7 +12,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 import trio
 
 from links.errors import ConnectionBroken, TransactionUsageError
-from links.sql.engine.session import Busy, Disconnected, Session, SessionError
+from links.sql.engine.session import Busy, Disconnected, ProxyCursor, Session, SessionError
 from links.sql.engine.timing import TIMING, jitter
 
 T = TypeVar("T")
@@ -197,20 +198,37 @@ async def connect(session: Session, name: str) -> Runner:
     return runner
 
 
-class HandlerConnection:
+class BlockScoped:
+    """A connection that is valid for one `links.sql.transaction` block."""
+
+    _ended = False
+    _inserts: Sequence[Coroutine[Any, Any, Any]] = ()
+
+    def end(self) -> None:
+        """Invalidate this object. The library calls this when the `transaction` block ends."""
+        self._ended = True
+
+    def expect_await(self, insert: Work[T]) -> Coroutine[Any, Any, T]:
+        """Return an insert's coroutine, and remember it for `unawaited`. Called by the library."""
+        if self._ended:
+            raise used_outside_block()
+        self._inserts = [*self.unawaited(), coroutine := insert()]
+        return coroutine
+
+    def unawaited(self) -> list[Coroutine[Any, Any, Any]]:
+        """Return the inserts that have not started. Called by the library."""
+        return [each for each in self._inserts if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
+
+
+class HandlerConnection(BlockScoped):
     """The connection that `links.sql.transaction` yields on SQLite, MySQL and MariaDB.
 
     It runs one statement at a time, in a worker thread. On MySQL and MariaDB, the session has the server's default time
     zone, SQL mode and lock wait timeout, and uses READ COMMITTED unless `RowLock(isolation)` specifies another level.
     """
 
-    def __init__(self, runner: Runner) -> None:
-        self._runner = runner
-        self._ended = False
-
-    def end(self) -> None:
-        """Invalidate this object. The library calls this when the `transaction` block ends."""
-        self._ended = True
+    def __init__(self, runner: Runner, driver: str) -> None:
+        self._runner, self.driver = runner, driver
 
     async def execute(
         self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()
@@ -235,12 +253,24 @@ class HandlerConnection:
             The statement is interrupted. On MySQL and MariaDB, or if the statement writes, that rolls back the
             transaction.
         """
+        return [*(await self._run(partial(self._runner.session.execute_for_handler, statement, parameters))).rows]
+
+    async def with_cursor(self, function: Callable[[ProxyCursor], T]) -> T:
+        """Call a function in the worker thread. Called by the library. Cancellation: as for `execute`."""
+        session = self._runner.session
+
+        async def work() -> T:
+            return function(ProxyCursor(session, lambda *each: run_blocking(session.execute_for_handler(*each))))
+
+        return await self._run(work)
+
+    async def _run(self, work: Work[T]) -> T:
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._ended:
             raise used_outside_block()
         session = self._runner.session
         try:
-            return await self._runner.run(partial(session.execute_for_handler, statement, parameters))
+            return await self._runner.run(work)
         except Disconnected as error:
             raise session.driver_error(str(error)) from None
 

@@ -93,6 +93,39 @@ class Result(NamedTuple):
         return self.rows[0][0] if self.rows else None
 
 
+class ProxyCursor:
+    """A cursor for `Inserter.insert` whose statements go through a framework or a handler's session.
+
+    Args:
+        connection: What the statements run on.
+        run: Runs a statement that has the placeholders of the dialect's own driver. Blocks.
+    """
+
+    def __init__(self, connection: object, run: Callable[[str, Parameters], Result]) -> None:
+        self.connection, self.run = connection, run
+
+    def execute(self, sql: str, parameters: Parameters) -> ProxyCursor:
+        """Run a statement, and return this cursor, which is true if any row was found or written."""
+        self._rows, self.rowcount, _, self.lastrowid = self.run(sql, parameters)
+        return self
+
+    def __bool__(self) -> bool:
+        return bool(self._rows) or self.rowcount > 0
+
+    def fetchall(self) -> Sequence[tuple[Any, ...]]:
+        """Return the rows of the latest statement."""
+        return self._rows
+
+    def close(self) -> None:
+        """Do nothing, because results are read at once."""
+
+
+def result_of(cursor: Any) -> Result:
+    """Read the result from a DB-API cursor."""
+    rows: Sequence[Any] = cursor.fetchall() if cursor.description else ()
+    return Result(rows, cursor.rowcount, (), getattr(cursor, "lastrowid", None))
+
+
 class Session(ABC):
     """One connection, in autocommit mode. One task or thread uses it at a time, through a `Runner`.
 
@@ -284,7 +317,7 @@ class Session(ABC):
         """For how many seconds a handler's writes stay uncommitted while its failing ack is retried."""
         return math.inf if self.savepoints_release_locks else TIMING.refused_ack
 
-    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         """Run a statement for `HandlerConnection`, with the driver's own placeholders and errors."""
         raise NotImplementedError
 

@@ -7,6 +7,7 @@ match any unique key.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import datetime
 from typing import Any, Final
 
@@ -15,7 +16,7 @@ from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
 from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When
-from links.sql.engine.session import Failure, Result
+from links.sql.engine.session import Failure, ProxyCursor, Result
 from links.sql.mysql.session import MysqlSession, classify
 from links.sql.mysql.statements import DDL, FIRST_TIMESTAMP, MysqlSchema, MysqlTime
 from links.sql.table import Table, split_name
@@ -59,13 +60,13 @@ def _in_session_zone(utc: str) -> str:
 
 def _check_modes(cursor: Cursor, row: ApplicationRow) -> None:
     """The server does the comparing, since the application decides how strings are decoded."""
-    has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %s) > 0", row.table
-    if not cursor.execute(has_mode, ("STRICT_",)):
+    has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0", row.table
+    if not cursor.execute(has_mode, {"mode": "STRICT_"}):
         raise PublishNotAccepted(
             f"table {table.name!r}: this session's sql_mode is not strict, so a value that does not fit would be "
             "silently truncated; add STRICT_TRANS_TABLES to sql_mode"
         )
-    if row.columns.get(table.id) == 0 and not cursor.execute(has_mode, ("NO_AUTO_VALUE_ON_ZERO",)):
+    if row.columns.get(table.id) == 0 and not cursor.execute(has_mode, {"mode": "NO_AUTO_VALUE_ON_ZERO"}):
         raise PublishNotAccepted(
             f"table {table.name!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
             "NO_AUTO_VALUE_ON_ZERO to sql_mode, or use another id"
@@ -106,15 +107,17 @@ class MysqlInserter(Inserter):
         name = bind.name(*split_name(table.name))
         return f"INSERT INTO {name} ({', '.join(columns)}) VALUES ({', '.join(columns.values())})", bind.values
 
-    def insert(self, connection: pymysql.Connection[Any], row: ApplicationRow) -> Any:
-        with connection.cursor(Cursor) as cursor:
+    def insert(self, connection: pymysql.Connection[Any] | ProxyCursor, row: ApplicationRow) -> Any:
+        opened: Any = connection if isinstance(connection, ProxyCursor) else connection.cursor(Cursor)
+        with closing(opened) as cursor:
             _check_modes(cursor, row)
             try:
                 cursor.execute(*self.statement(row, "pyformat"))
-            except pymysql.MySQLError as error:
+            except Exception as error:
+                original = pymysql.MySQLError(*(getattr(error, "orig", None) or error).args)  # from any driver
                 bind = Binding("pyformat", DDL.quote)
                 # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
-                duplicate = row.once and Failure.DUPLICATE in classify(error)
+                duplicate = row.once and Failure.DUPLICATE in classify(original)
                 if duplicate and cursor.execute(f"{bind.exists(row)} LOCK IN SHARE MODE", bind.values):
                     return False
                 raise

@@ -37,6 +37,7 @@ from links.sql.engine.session import (
     SessionError,
     Statement,
     StatementFailed,
+    result_of,
 )
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.statements import DDL
@@ -452,7 +453,7 @@ class MysqlSession(Session):
             raise
         return True
 
-    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         if _TRANSACTION_CONTROL.match(sql):
             raise TransactionUsageError(EXPLICIT_TRANSACTION)
         if self._deadlocked:
@@ -465,7 +466,7 @@ class MysqlSession(Session):
         try:
             with connection.cursor() as cursor:
                 cursor.execute(sql, parameters or None)
-                return list(cursor.fetchall())
+                return result_of(cursor)
         except pymysql.MySQLError as error:
             self._deadlocked = code_of(error) in _DEADLOCK
             raise

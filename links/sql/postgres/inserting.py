@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import psycopg
 from psycopg.pq import PipelineStatus
@@ -12,13 +12,14 @@ from psycopg.rows import tuple_row
 
 from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, insert_suppressed
 from links.sql.engine.runner import run_blocking
-from links.sql.engine.session import Parameters, Result
+from links.sql.engine.session import Parameters, ProxyCursor, Result
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import DDL, PostgresColumn, PostgresSchema, PostgresTime
 from links.sql.table import split_name
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
+_Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any] | ProxyCursor
 _ARRAYS: Final[Mapping[type, str]] = {
     FromNow: "s::float8[]",
     bool: "s::bool[]",
@@ -93,8 +94,8 @@ class PostgresInserter(Inserter):
         returning = f" RETURNING {bind.name(table.id)}" if row.returning else ""
         return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
-    def insert(self, connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], row: ApplicationRow) -> Any:
-        if connection.pgconn.pipeline_status != PipelineStatus.OFF:
+    def insert(self, connection: _Connection, row: ApplicationRow) -> Any:
+        if not isinstance(connection, ProxyCursor) and connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise ValueError(
                 "connection must not be in pipeline mode, because the INSERT's result is needed immediately; use "
                 f"{'record' if row.returning else 'insert'}_statement(…)"
@@ -117,10 +118,10 @@ class PostgresInserter(Inserter):
         raise insert_suppressed(row.table.name)
 
 
-async def _execute(
-    connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], sql: str, values: Parameters
-) -> Result:
+async def _execute(connection: _Connection, sql: str, values: Parameters) -> Result:
     """Run a statement on the application's connection. With a blocking one, this does not suspend."""
+    if isinstance(connection, ProxyCursor):
+        return connection.run(sql, values)
     if isinstance(connection, psycopg.AsyncConnection):
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
             await cursor.execute(sql.encode(), values)

@@ -27,7 +27,7 @@ from psycopg.rows import TupleRow
 
 from links.abc import log
 from links.errors import TransactionUsageError
-from links.sql.engine.runner import Mutex, used_outside_block
+from links.sql.engine.runner import BlockScoped, Mutex, used_outside_block
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.psycopg_internals import Ready, Wait, clear_prepared, force_autocommit, wait_timeout
 
@@ -470,14 +470,12 @@ async def _addresses(one: dict[str, Any]) -> list[dict[str, Any]]:
     return _balanced(one, [{**one, "hostaddr": answer[4][0]} for answer in answers])
 
 
-class HandlerConnection(TrioConnection):
+class HandlerConnection(TrioConnection, BlockScoped):
     """A `psycopg.AsyncConnection` that runs on trio, inside the handler transaction.
 
     The handler's outcome commits or rolls back, so `commit`, `rollback` and `close` are not allowed. The connection and
     its cursors can run statements only until the `links.sql.transaction` block ends.
     """
-
-    _ended = False
 
     @classmethod
     def of(cls, connection: TrioConnection) -> HandlerConnection:
@@ -487,10 +485,6 @@ class HandlerConnection(TrioConnection):
         force_autocommit(wrapper)  # a transaction is already open
         wrapper.prepare_threshold = None  # the names would collide with the other object's
         return wrapper
-
-    def end(self) -> None:
-        """Invalidate this object. The library calls this when the `transaction` block ends."""
-        self._ended = True
 
     async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature
         """Run a psycopg operation on trio. psycopg calls this for every statement.

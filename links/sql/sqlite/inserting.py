@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from links.errors import PublishNotAccepted
 from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, insert_suppressed
-from links.sql.engine.session import Result
+from links.sql.engine.session import ProxyCursor, Result
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import TIMES, SqliteSchema, quote
 from links.sql.table import split_name
@@ -66,19 +66,20 @@ class SqliteInserter(Inserter):
         conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
         return f"INSERT OR ABORT INTO {bind.name(*split_name(table.name))} {source}{conflict}", bind.values
 
-    def insert(self, connection: sqlite3.Connection, row: ApplicationRow) -> Any:
+    def insert(self, connection: sqlite3.Connection | ProxyCursor, row: ApplicationRow) -> Any:
         bind = Binding("named", quote)
-        with contextlib.closing(sqlite3.Cursor(connection)) as cursor:
+        opened = connection if isinstance(connection, ProxyCursor) else sqlite3.Cursor(connection)
+        with contextlib.closing(opened) as cursor:
             if row.due is not None:
                 supported = f"SELECT 1 WHERE {_declared_type(row, bind)} IN ({', '.join(map(bind.value, TIMES))})"
-                if cursor.execute(supported, bind.values).fetchone() is None:
+                if not cursor.execute(supported, bind.values).fetchall():
                     raise PublishNotAccepted(
                         f"table {row.table.name!r} cannot store a delay: column {row.table.retry_after!r} "
                         "(retry_after) must exist and be declared REAL, INTEGER or TEXT"
                     )
             if cursor.execute(*self.statement(row, "named")).rowcount > 0:
                 return cursor.lastrowid if row.returning else True
-            if row.once and cursor.execute(bind.exists(row), bind.values).fetchone() is not None:
+            if row.once and cursor.execute(bind.exists(row), bind.values).fetchall():
                 return False
         raise insert_suppressed(row.table.name)
 

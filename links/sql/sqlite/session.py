@@ -30,6 +30,7 @@ from links.sql.engine.session import (
     Session,
     Statement,
     StatementFailed,
+    result_of,
 )
 from links.sql.sqlite.files import FileWatch
 from links.sql.sqlite.statements import NOT_A_TIME, TIMES, SqliteTime
@@ -331,14 +332,14 @@ class SqliteSession(Session):
         await self.batch(*after)
         return True
 
-    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         if not self.in_transaction:
             raise sqlite3.OperationalError(
                 "an earlier error rolled back the handler transaction; no further statements can run in it"
             )
         self._connection.set_authorizer(_deny_transactions)
         try:
-            return self._connection.execute(sql, parameters).fetchall()
+            return result_of(self._connection.execute(sql, parameters))
         except sqlite3.DatabaseError as error:
             if _code(error) == sqlite3.SQLITE_AUTH:
                 raise TransactionUsageError(EXPLICIT_TRANSACTION) from error
