@@ -19,6 +19,7 @@ from actors.startup import StartUp
 from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import Broker, Publisher, log, require_trio
+from links.background import OPEN_BROKER
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
@@ -170,7 +171,7 @@ class Runtime:
                 for connection in connections:
                     opened.enter_context(connection.broker.opened())
                 startup = StartUp([*self._subscriptions, *(connection.broker for connection in connections)])
-                await self._run(connections, startup, task_status.started)
+                await self._run(connections, startup, task_status.started, opened)
             if self._dispatch.failure is not None:  # an observer failed during the shutdown
                 raise ExceptionGroup("an observer failed", [self._dispatch.failure])
             failed = False
@@ -182,7 +183,15 @@ class Runtime:
                 self.block.cancel()
             self._finished.set()
 
-    async def _run(self, connections: list[Connection], startup: StartUp, started: Callable[[], None]) -> None:
+    async def _run(
+        self, connections: list[Connection], startup: StartUp, started: Callable[[], None], opened: contextlib.ExitStack
+    ) -> None:
+        def open_broker(broker: Broker) -> None:
+            opened.enter_context(broker.opened())
+            connections.append(Connection(broker, self._drain.step_timeout, self._drain, self._dispatch))
+            outer.start_soon(connections[-1].run, startup, lambda: True)
+
+        opened.callback(OPEN_BROKER.reset, OPEN_BROKER.set(open_broker))
         async with trio.open_nursery() as outer:
             for connection in connections:
                 outer.start_soon(connection.run, startup, self._publishing)

@@ -253,7 +253,7 @@ class SqlBroker(Broker):
 
     async def purge(
         self,
-        table: Table[Any],
+        table: Table[Any] | OutboxTable,
         *,
         older_than: Duration,
         group: str | None = None,
@@ -264,7 +264,7 @@ class SqlBroker(Broker):
         Each transaction deletes up to 1,000 rows. Leased and locked rows are kept.
 
         Args:
-            table: The table to purge.
+            table: The table to purge. In an `OutboxTable`, each record name counts as a group.
             older_than: The minimum age by the database's clock, as non-negative seconds or a `timedelta`. It counts
                 from `processed_at` unless `dead_since` is given.
             group: The group to purge. Defaults to all groups, but is required with `dead_since` if the table has a
@@ -277,7 +277,7 @@ class SqlBroker(Broker):
             The number of rows deleted.
 
         Raises:
-            TypeError: `table` is not a `Table`.
+            TypeError: `table` is not a `Table` or `OutboxTable`.
             ValueError: An argument is invalid, or there is neither a `processed_at` column nor `dead_since`.
             LinkRefused: The table or a column is missing, or a column has the wrong type.
             OperationFailed: The database rejected a deletion.
@@ -287,6 +287,7 @@ class SqlBroker(Broker):
         Cancellation:
             Batches that were already committed stay deleted.
         """
+        table = table.queue_table if isinstance(table, OutboxTable) else table
         check_table(table)
         purge = Purge(self._database.dialect.catalog, table, seconds("older_than", older_than), group, dead_since)
         total, after = 0, None

@@ -416,12 +416,12 @@ class Outbox:
 
         A message is acknowledged without calling the handler only if this consumer has already acknowledged its record.
         If the lookup fails, the handler is not called and the outcome is `Retry`. A message without a matching record
-        is handled as if there were no outbox.
+        is handled as if there were no outbox. Copies of one message wait for each other.
 
         `Ack`, `Drop` and None mark the record before the settlement or, if the handler used `transaction`, after the
-        settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry`, `RetryAfter`
-        and exceptions leave the record unmarked. Use `observe` to mark it if the policy then drops or dead-letters the
-        message.
+        settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry` and
+        `RetryAfter` leave the record unmarked, and make `min_age` count from when the retry is due. Use `observe` to
+        apply the policy's decisions to the record too.
 
         Args:
             handler: An async function that takes a delivery and returns an outcome.
@@ -444,10 +444,10 @@ class Outbox:
         return self._tracking.tracked(handler, name, consumer)
 
     def observe(self, event: object) -> None:
-        """Collect the records of messages that a policy dropped or dead-lettered, so that they can be marked.
+        """Collect the records of messages that a policy retried, dropped or dead-lettered, to be updated later.
 
         Pass this method as an observer: `open_runtime(…, observers=[outbox.observe])`. It does no I/O; `run` or
-        `mark_observed` marks the records. At most 10,000 can be pending. Further records stay unmarked and are
+        `mark_observed` updates the records. At most 10,000 can be pending. Further records stay unchanged and are
         republished.
 
         Args:
@@ -456,7 +456,7 @@ class Outbox:
         self._tracking.observe(event)
 
     async def mark_observed(self) -> None:
-        """Mark the records that `observe` collected as processed.
+        """Mark the records that `observe` collected as processed, or postpone those that await a retry.
 
         A record that cannot be marked is logged as a warning and may be republished.
 

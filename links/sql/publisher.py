@@ -8,6 +8,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from links.abc import Publisher
+from links.background import OPEN_BROKER
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql.engine.database import Database
 from links.sql.engine.executor import Job
@@ -207,7 +208,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
     causes a duplicate. With `concurrency=1`, messages keep their order unless they are retried.
 
     Args:
-        publisher: The destination.
+        publisher: The destination. If its broker is not open when a message arrives, the runtime opens it.
 
     Returns:
         A handler for a `Subscription`.
@@ -222,6 +223,9 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
         raise TypeError(f"publisher must be a Publisher, as returned by broker.publisher(…), not {publisher!r}")
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
+        # Not at start-up, because a program may open the broker itself inside `open_runtime`.
+        if (broker := getattr(publisher, "broker", None)) and not broker.is_open and (open_broker := OPEN_BROKER.get()):
+            open_broker(broker)
         await publisher.send(OutgoingMessage(delivery.body, delivery.headers, delivery.key, durable=True))
         return Ack()
 

@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -20,10 +21,11 @@ from links.sql.engine.codec import name_of
 from links.sql.engine.database import Database
 from links.sql.engine.handler_tx import after_transaction, handle_of
 from links.sql.engine.outbox_store import OutboxStore, RecordContent, fingerprint_header, receipt_for
+from links.sql.engine.timing import TIMING
 from links.sql.table import OutboxTable
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus
-from settlement.outcomes import Ack, Drop, Outcome, Retry
+from settlement.outcomes import Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
 _REMEMBERED: Final = 10_000
@@ -31,6 +33,7 @@ _REMEMBERED: Final = 10_000
 _RECEIPT_TRIES: Final = 16
 """Attempts to add a receipt while other consumers add theirs."""
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
+_NOT_POSTPONED: Final = "sent_at was not updated, so the record may be republished before its retry"
 _FINISHED: Final = (FinalStatus.ACKED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
 
@@ -64,6 +67,26 @@ class _Reference(NamedTuple):
     id: int
 
 
+class _Copies:
+    """Makes one consumer's copies of a message take turns, so that the later ones find the first one's receipt."""
+
+    def __init__(self) -> None:
+        self.lock = trio.Lock()
+        self.settling: tuple[str, trio.Event] | None = None
+        """The id of a delivery whose transaction has not ended, and an event that is set only if it commits."""
+
+    async def until_marked(self, delivery: Delivery[Any]) -> None:
+        """Wait for the previous copy's mark, for as long as a settlement may take. Cancellation: no effect."""
+        if self.settling is not None and self.settling[0] != delivery.id:
+            with trio.move_on_after(TIMING.locked_database):
+                await self.settling[1].wait()
+        self.settling = None
+
+
+def _retry_delay(outcome: object) -> float | None:
+    return outcome.delay if isinstance(outcome, RetryAfter) else 0.0 if isinstance(outcome, Retry) else None
+
+
 class Tracking:
     """Tracks the deliveries of one outbox. `registered`: the record names that the outbox sends."""
 
@@ -82,8 +105,10 @@ class Tracking:
         self._observing = False
         self._marked: set[tuple[str, str, _Reference]] = set()
         """Deliveries in flight whose records are marked. Filled only if there is an observer, which empties it."""
-        self._pending: dict[OutgoingMessage, _Reference] = {}
-        """Messages that the observer saw end, and whose records are not marked yet."""
+        self._pending: dict[OutgoingMessage, tuple[_Reference, float | None]] = {}
+        """Messages that the observer saw end, or be retried after a delay, and whose records are not updated yet."""
+        self._copies = WeakValueDictionary[tuple[_Reference, bytes], _Copies]()
+        self._misnamed: set[str] = set()
         self.observed = trio.Event()
         """Set when `_pending` grows."""
 
@@ -105,9 +130,14 @@ class Tracking:
                 self._named[delivery.source] = name
             reference = self._reference(delivery)
             if reference is None:
+                if self._header in delivery.headers and not self._is_known(name or delivery.source):
+                    self._warn_misnamed(delivery.source, "no such name is registered")
                 return await handler(delivery)
             receipt = _default_receipt(delivery, handler_name) if consumer is None else receipt_for(consumer)
-            return await self._handle(handler, delivery, reference, receipt)
+            copies = self._copies.setdefault((reference, receipt), _Copies())
+            async with copies.lock:
+                await copies.until_marked(delivery)
+                return await self._handle(handler, delivery, reference, receipt, copies)
 
         return tracked
 
@@ -117,6 +147,7 @@ class Tracking:
         delivery: Delivery[T],
         reference: _Reference,
         receipt: bytes,
+        copies: _Copies,
     ) -> Outcome | None:
         """Cancellation: the record is marked only if the handler had finished without a transaction."""
         try:
@@ -140,30 +171,65 @@ class Tracking:
             return Ack()
         outcome = await handler(delivery)
         await trio.lowlevel.checkpoint_if_cancelled()  # a handler that swallowed `Cancelled` has no outcome
+        if (delay := _retry_delay(outcome)) is not None:
+            postpone = partial(self._postpone, reference, delivery, delay, content)
+            if not after_transaction(delivery, lambda _: postpone(), f"{self._where(reference)}: {_NOT_POSTPONED}"):
+                await postpone()
         if outcome is not None and not isinstance(outcome, Ack | Drop):
             return outcome
         intended = FinalStatus.DROPPED if isinstance(outcome, Drop) else FinalStatus.ACKED
+        marked = trio.Event()
 
         async def mark(status: FinalStatus) -> None:
             # A dropped message earns no receipt: its broker may keep it as a dead letter, to be replayed.
             earned = receipt if unchanged and status is intended is FinalStatus.ACKED else None
             if status in _FINISHED and await self._mark(reference, delivery, content, earned):
                 self._note_marked(delivery, reference)
+            copies.settling = None  # this reference also keeps the object alive during the settlement
+            marked.set()
 
-        if not after_transaction(
+        if after_transaction(
             delivery, mark, f"{self._where(reference)}: not marked as processed, so it may be republished"
         ):
+            copies.settling = (delivery.id, marked)
+        else:
             await mark(intended)
         return outcome
 
+    async def _postpone(
+        self,
+        reference: _Reference,
+        message: Delivery[Any] | OutgoingMessage,
+        delay: float,
+        content: RecordContent | None = None,
+    ) -> None:
+        """Make `min_age` count from when the retry is due. On failure, warn. Cancellation: postponed or not."""
+        try:
+            if content or await self._find(reference, message):
+                await self._call(partial(self._store.mark_sent, [reference.id], delay=delay), self._where(reference))
+        except LinkError as error:
+            log.warning("%s: %s: %s", self._where(reference), _NOT_POSTPONED, error)
+
     def _where(self, reference: _Reference) -> str:
         return f"outbox record {reference.id} for {reference.name!r} in table {self._table.table!r}"
+
+    def _is_known(self, name: str) -> bool:
+        return name in self._registered or name in self._names
+
+    def _warn_misnamed(self, name: str, reason: str) -> None:
+        if name not in self._misnamed:
+            self._misnamed.add(name)
+            log.warning(
+                "outbox table %r: a message is tracked under the name %r, but %s, so its record is not marked and will "
+                "be republished indefinitely; pass the record's name as tracked(handler, name=…)",
+                *(self._table.table, name, reason),
+            )
 
     def _reference(self, delivery: Delivery[Any]) -> _Reference | None:
         """Return None if the delivery is not tracked."""
         name = self._named.get(delivery.source, delivery.source)
         value = delivery.headers.get(self._header)
-        if value is None or not (name in self._registered or name in self._names) or not _NUMBER.fullmatch(value):
+        if value is None or not self._is_known(name) or not _NUMBER.fullmatch(value):
             return None
         key = int(value)
         return _Reference(name, key) if -(2**63) <= key < 2**63 else None
@@ -171,14 +237,17 @@ class Tracking:
     async def _find(self, reference: _Reference, message: Delivery[Any] | OutgoingMessage) -> RecordContent | None:
         """Read the message's record; None if this outbox has none. Raises `LinkError`. Cancellation: no effect."""
         record = await self._call(partial(self._store.read, reference.id), self._where(reference))
-        # The name column may ignore case. The statements that mark apply its real collation.
-        if record is None or name_of(record.name).casefold() != reference.name.casefold():
+        if record is None:
             return None
         try:
             content = RecordContent(record, self._header)
         except ValueError:  # `republish` reports unreadable records
             return None
         matches = content.matches(message.body, message.headers, reads_headers=self._table.headers is not None)
+        # The name column may ignore case. The statements that mark apply its real collation.
+        if matches and name_of(record.name).casefold() != reference.name.casefold():
+            self._warn_misnamed(reference.name, f"was recorded as {name_of(record.name)!r}")
+            return None
         return content if matches else None
 
     def _completed(self, content: RecordContent, receipt: bytes) -> bool:
@@ -272,9 +341,13 @@ class Tracking:
             self._marked.add((delivery.source, delivery.id, reference))
 
     def observe(self, event: object) -> None:
-        """See `Outbox.observe`. The end of deliveries is recognized by the event's `entry` and `deliveries`."""
+        """See `Outbox.observe`. `Recorded` and `HandlerRaised` are recognized by their attributes."""
         entry, deliveries = getattr(event, "entry", None), getattr(event, "deliveries", ())
         self._observing = True
+        failed, delay = getattr(event, "delivery", None), _retry_delay(getattr(event, "answer", None))
+        # Half of the capacity is kept for marks, which matter more.
+        if failed and delay is not None and len(self._pending) < _REMEMBERED / 2 and (found := self._reference(failed)):
+            self._mark_later(None, failed, found, delay)
         if not isinstance(entry, Ended):
             return
         for delivery in deliveries:
@@ -286,7 +359,9 @@ class Tracking:
             elif entry.line in _FINISHED:
                 self._mark_later(getattr(event, "subscription", None), delivery, reference)
 
-    def _mark_later(self, subscription: str | None, delivery: Delivery[Any], reference: _Reference) -> None:
+    def _mark_later(
+        self, subscription: str | None, delivery: Delivery[Any], reference: _Reference, delay: float | None = None
+    ) -> None:
         if len(self._pending) >= _REMEMBERED:
             log.warning(
                 "%s: not marked as processed (too many pending updates), so it will be republished; check that "
@@ -296,13 +371,13 @@ class Tracking:
             )
             return
         body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed
-        self._pending[OutgoingMessage(body, dict(delivery.headers))] = reference
+        self._pending[OutgoingMessage(body, dict(delivery.headers))] = (reference, delay)
         self.observed.set()
 
     async def mark_observed(self) -> None:
         """See `Outbox.mark_observed`."""
         if self.observed.is_set():  # otherwise a task may be waiting for this event
             self.observed = trio.Event()
-        for message, reference in list(self._pending.items()):
-            await self._mark(reference, message)
+        for message, (reference, delay) in list(self._pending.items()):
+            await (self._mark(reference, message) if delay is None else self._postpone(reference, message, delay))
             self._pending.pop(message, None)

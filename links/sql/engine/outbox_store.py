@@ -108,12 +108,15 @@ class OutboxStore:
 
         return await self._select(session, where, {**parameters, "until": until, "after": after})
 
-    async def mark_sent(self, keys: list[int], session: Session) -> None:
-        """Reset the age of records."""
+    async def mark_sent(self, keys: list[int], session: Session, delay: float = 0.0) -> None:
+        """Make the age of records count from `delay` seconds from now, unless it counts from a later time."""
 
         def build(schema: _Schema) -> tuple[str, Parameters]:
             sent = schema[self._table.sent_at]
-            return schema.update(f"{sent.sql} = {sent.time.now}", schema[self._table.id].among("ids")), {"ids": keys}
+            start = sent.time.from_now("%(delay)s") if delay else sent.time.now
+            earlier = f"({sent.sql} IS NULL OR {sent.sql} < {start} OR ({sent.time.malformed(sent.sql)}))"
+            sql = schema.update(f"{sent.sql} = {start}", f"{schema[self._table.id].among('ids')} AND {earlier}")
+            return sql, {"ids": keys, "delay": sent.time.offset(delay)}
 
         await self._execute(session, build)
 
