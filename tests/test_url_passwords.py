@@ -4,9 +4,11 @@ import itertools
 import logging
 import random
 import socket
+from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 import pytest
+from sqlalchemy import URL
 
 from links.errors import LinkError
 from links.sql import SqlBroker
@@ -70,6 +72,8 @@ def direct_broker(url):
         *((SqlBroker, prefix) for prefix in ("postgresql://", "mysql://", "sqlite://", "oracle://", "mysql:", "")),
         *((amqp_broker, prefix) for prefix in ("amqp://", "stomp://", "")),
         (direct_broker, "postgres://"),
+        *((SqlBroker, f"{scheme}+a_b://") for scheme in ("postgresql", "mysql", "sqlite")),
+        (lambda url: SqlBroker(Path(url)), "postgresql://"),
     ],
 )
 def test_parsing_shows_no_password(make, prefix):
@@ -82,6 +86,34 @@ def test_parsing_shows_no_password(make, prefix):
         except ValueError as error:
             shown = describe(error)
         assert not has_password(shown), ascii(url)
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "host=db password={} dbname=shop".format,
+        "service=shop password='{}'".format,
+        "host=db dbname= password={}".format,
+        "host=db;Password={}".format,
+        "dbname=postgresql://app:{}@db/shop".format,
+        "URL=mysql://app:{}@db/shop".format,
+        *(
+            lambda text, to=to: URL.create(to, "app", text, "::1", 7, "shop")
+            for to in ("postgresql", "mysql", "sqlite")
+        ),
+    ],
+)
+def test_connection_strings_and_url_objects_show_no_password(form):
+    for password in passwords():
+        try:
+            shown = repr(SqlBroker(form(password)))
+        except ValueError as error:
+            shown = describe(error)
+        assert not has_password(shown), ascii(password)
+
+
+def test_ssl_true_does_not_lower_sslmode():
+    assert postgres_url.parse("postgres://db/a?sslmode=verify-full&ssl=true").parameters["sslmode"] == "verify-full"
 
 
 def test_an_encoded_password_is_decoded_and_hides_nothing():

@@ -103,8 +103,8 @@ def fields_of(row: type[Any]) -> Mapping[str, tuple[str, bool]]:
 class Table(Generic[R]):
     """The definition of a queue table: its name, and the name of the column for each role.
 
-    Only `name` and `id` are required. Omit a role if the table has no column for it. `standard` defines a new table, and
-    `SqlBroker.create` or the SQL from `ddl` creates it.
+    Only `name` and `id` are required. Omit a role if the table has no column for it. `standard` defines a new table,
+    and `SqlBroker.create` or the SQL from `ddl` creates it.
 
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is

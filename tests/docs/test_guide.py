@@ -70,9 +70,7 @@ def test_a_block_runs_as_printed(page, code, output, tmp_path, monkeypatch):
 
 def follow_the_tutorial(folder):
     save_files("docs/tutorial.md", folder)
-    run(folder, "schema.py")
     run(folder, "publish.py", "lamp", "sofa", "unicorn", "piano")
-    run(folder, "schema.py")  # repeating it is harmless
     command, environment = [sys.executable, "service.py"], {**os.environ, "PYTHONPATH": str(ROOT)}
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as service:
         try:

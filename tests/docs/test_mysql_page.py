@@ -18,6 +18,6 @@ async def test_sql_matches_ddl_and_attaches_without_warnings(mysql_database, cap
     table = names["ORDERS"]
     assert statements(table.ddl("mysql")) == statements(table.ddl("mariadb")) == statements(sql)
     for _ in range(2):
-        names["create_tables"](mysql_database)
+        await names["SqlBroker"](mysql_database).create(names["ORDERS"])
     await attach_with_dead_letter(mysql_database, table)
     assert caplog.records == []

@@ -21,7 +21,7 @@ async def test_sql_matches_ddl_and_attaches_without_warnings(database, caplog):
     names, (sql,) = PAGE.load(), PAGE.blocks("sql")
     assert statements(names["ORDERS"].ddl("postgresql")) == statements(sql)
     for _ in range(2):
-        names["create_tables"](database)
+        await names["SqlBroker"](database).create(names["ORDERS"])
     await attach_with_dead_letter(database, names["ORDERS"])
     assert caplog.records == []
 
@@ -29,7 +29,7 @@ async def test_sql_matches_ddl_and_attaches_without_warnings(database, caplog):
 @pytest.mark.parametrize("notifier", ["statement", "trigger"])
 async def test_notification_wakes_a_queue_before_its_next_poll(database, notifier):
     names, (insert, trigger) = PAGE.load(), PAGE.blocks("plpgsql")
-    names["create_tables"](database)
+    await names["SqlBroker"](database).create(names["ORDERS"])
     tables = PostgresTables(database)
     if notifier == "trigger":
         tables.run(trigger)

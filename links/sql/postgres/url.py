@@ -94,6 +94,8 @@ def _libpq_query(query: str) -> str:
     if given.get("ssl", "true") != "true" and "sslmode" not in given:  # libpq knows only ssl=true
         added["sslmode"] = given["ssl"]
         removed.add("ssl")
+    elif given.get("ssl") == "true" and given.get("sslmode", "").startswith("verify"):
+        removed.add("ssl")  # libpq would lower the mode to "require"
     if (schema := unquote(given.get("schema", "public"))) != "public":
         escaped = re.sub(r"[\s\\]", r"\\\g<0>", DDL.quote(schema))
         added["options"] = given.get("options", "") + quote(f" -csearch_path={escaped}", errors="replace")

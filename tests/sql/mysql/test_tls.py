@@ -26,6 +26,9 @@ REQUIRING_TLS = [
     "ssl_cert=client.pem",
     "ssl_verify_cert=1",
     "ssl_verify_identity=1",
+    "ssl-mode=REQUIRED",
+    "sslmode=verify_ca",
+    "ssl_verify_cert=True",
 ]
 NAMED, UNNAMED = "127.0.0.1", "localhost"
 """The host that the server's certificate is issued for, and another name of the same server."""
@@ -45,6 +48,13 @@ CASES = [
     ("tls", NAMED, "ssl_verify_identity=1", "ca.pem", None),
     ("tls", NAMED, "ssl_verify_cert=0&ssl_verify_identity=1", "other.pem", "certificate was rejected"),
     ("tls", UNNAMED, "ssl_verify_cert=1&ssl_verify_identity=1", "ca.pem", "Hostname mismatch"),
+    ("tls", NAMED, "ssl-mode=DISABLED", "other.pem", "Access denied"),
+    ("tls", UNNAMED, "ssl-mode=REQUIRED", "other.pem", None),
+    ("tls", NAMED, "ssl-mode=REQUIRED&ssl-ca=other.pem", "ca.pem", "certificate was rejected"),
+    ("tls", NAMED, "ssl-mode=VERIFY_CA&ssl_verify_cert=false", "other.pem", "certificate was rejected"),
+    ("tls", NAMED, "ssl-mode=VERIFY_IDENTITY", "ca.pem", None),
+    ("tls", UNNAMED, "ssl-mode=VERIFY_IDENTITY&ssl_check_hostname=false", "ca.pem", "Hostname mismatch"),
+    ("tls", UNNAMED, "ssl_check_hostname=true", "ca.pem", "Hostname mismatch"),
     ("mutual", NAMED, "ssl_ca=ca.pem", "other.pem", "Access denied"),
     ("mutual", NAMED, "ssl_ca=ca.pem&ssl_cert=client.pem&ssl_key=client.key", "other.pem", None),
 ]
@@ -93,6 +103,10 @@ def test_what_each_option_verifies(kind, certificates, monkeypatch):
                 result = str(error)
             if (refusal or "connected") not in result:
                 wrong.append((user, host, query, result))
+        url = f"{kind}+pymysql://tls:secret@{UNNAMED}:{urlsplit(server.url).port}/information_schema?ssl_ca=ca.pem"
+        trio.run(connect, f"{url}&ssl_check_hostname=false")
+        with pytest.raises(LinkRefused, match="Hostname mismatch"):
+            trio.run(connect, url)
     assert wrong == []
 
 

@@ -1,0 +1,137 @@
+"""Republishing respects retries, copies are handled once, and records can be purged."""
+
+import pytest
+import trio
+
+from actors import Subscription, connected, open_runtime
+from links.memory import MemoryBroker
+from links.sql import Table, forward, transaction
+from settlement import Ack, Policy, Retry, RetryAfter
+from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, answering, made, make_delivery
+from tests.support.sqlite_fixtures import until
+
+pytestmark = pytest.mark.slow
+
+ORDERS = Table.standard("orders")
+on_sqlite = pytest.mark.parametrize("tables", BOTH[:1], indirect=True)
+
+
+@pytest.fixture(params=BOTH)
+def tables(request, tmp_path):
+    tables = made(request.param, tmp_path, request).create()
+    tables.run(*ORDERS.ddl_statements(request.param))
+    return tables
+
+
+@pytest.mark.parametrize("how", ["returned", "in a transaction", "by the policy"])
+async def test_a_record_is_not_republished_before_its_retry(tables, how):
+    outbox = tables.outbox(min_age=0)
+    orders = outbox.register("orders", outbox.broker.publisher(ORDERS))
+
+    async def handler(delivery):
+        if how == "by the policy":
+            raise KeyError
+        if how == "in a transaction":
+            async with transaction(delivery):
+                pass
+        return RetryAfter(3600)
+
+    policy = Policy(on_error=RetryAfter(3600))
+    service = Subscription(outbox.broker.queue(ORDERS), outbox.tracked(handler), policy=policy)
+    async with open_runtime(service, observers=[outbox.observe]) as runtime:
+        await orders.publish(b"a")
+        await until(lambda: runtime.ledger("orders").delayed, 60)
+        await outbox.mark_observed()
+        await outbox.tracked(answering(Retry()))(make_delivery(1))  # a shorter delay changes nothing
+        assert await outbox.republish() == 0
+        tables.age()
+        assert await outbox.republish() == 1
+
+
+@on_sqlite
+async def test_a_failure_to_postpone_keeps_the_outcome(tables, caplog):
+    tables.fill(1)
+    tables.run("CREATE TRIGGER t BEFORE UPDATE ON outbox BEGIN SELECT RAISE(ABORT, 'no'); END")
+    outbox = tables.outbox()
+    tracked = outbox.tracked(answering(RetryAfter(60)), name="orders")
+    async with connected(outbox.broker):
+        assert await tracked(make_delivery(1, body=b"0")) == RetryAfter(60)
+    assert "may be republished before its retry" in caplog.text
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+async def test_a_backlog_of_copies_is_handled_once(tables, transactional):
+    outbox, calls = tables.outbox(), []
+    outbox.register("orders", outbox.broker.publisher(ORDERS))
+    tables.fill(2)
+
+    async def handler(delivery):
+        calls.append(delivery.body)
+        if transactional:
+            async with transaction(delivery):
+                pass
+
+    concurrency = 1 if transactional and tables.lite else 8
+    service = Subscription(outbox.broker.queue(ORDERS), outbox.tracked(handler), concurrency=concurrency)
+    async with connected(outbox.broker):
+        for key in [1, 2] * 4:
+            await outbox.send(key)
+        async with open_runtime(service) as runtime:
+            await until(lambda: runtime.ledger("orders").acked == 8, 60)
+    assert sorted(calls) == [b"0", b"1"]
+
+
+@on_sqlite
+async def test_a_waiting_copy_is_handled_if_the_first_is_cancelled(tables):
+    outbox, handler = tables.outbox(), answering(Ack())
+    tables.fill(1)
+
+    async def cancelled(delivery):
+        nursery.start_soon(outbox.tracked(handler, name="orders", consumer="c"), delivery)
+        await trio.testing.wait_all_tasks_blocked()
+        scope.cancel()
+
+    async with connected(outbox.broker), trio.open_nursery() as nursery:
+        with trio.CancelScope() as scope:
+            await outbox.tracked(cancelled, name="orders", consumer="c")(make_delivery(1, body=b"0"))
+    assert handler.calls == [b"0"]
+
+
+@on_sqlite
+@pytest.mark.parametrize(("name", "reason"), [(None, "no such name is registered"), ("bills", "recorded as 'orders'")])
+async def test_a_wrong_name_warns_once(tables, name, reason, caplog):
+    outbox = tables.outbox()
+    tracked = outbox.tracked(answering(Ack()), name=name)
+    async with connected(outbox.broker):
+        await outbox.register("orders", FakePublisher()).publish(b"a")
+        await tracked(make_delivery(None, "worker"))
+        assert caplog.messages == []
+        for _ in range(2):
+            await tracked(make_delivery(1, "worker"))
+    (warning,) = caplog.messages
+    assert reason in warning
+
+
+async def test_only_old_processed_records_are_purged(tables):
+    outbox = tables.outbox()
+    tables.fill(3)
+    tables.age()
+    tables.run("UPDATE outbox SET processed_at = sent_at WHERE id = 1")
+    async with connected(outbox.broker):
+        await outbox.tracked(answering(Ack()), name="orders")(make_delivery(2, body=b"1"))
+        assert await outbox.broker.purge(RECORDS, older_than=3600, group="bills") == 0
+        assert await outbox.broker.purge(RECORDS, older_than=3600) == 1
+    assert tables.run("SELECT id FROM outbox ORDER BY id") == [(2,), (3,)]
+
+
+@on_sqlite
+async def test_a_relay_opens_its_destination_unless_the_program_does(tables):
+    broker, memory = tables.broker(), MemoryBroker()
+    relay = Subscription(broker.queue(ORDERS), forward(memory.publisher("out")), concurrency=2)
+    async with open_runtime(relay) as runtime:
+        async with connected(memory):
+            await broker.publisher(ORDERS).publish(b"a")
+            await until(lambda: runtime.ledger("orders").acked == 1, 60)
+        await broker.publisher(ORDERS).publish_many([b"b", b"c"])
+        await until(lambda: runtime.ledger("orders").acked == 3, 60)
+    assert (len(memory.ready("out")), memory.connection_count, memory.is_open) == (3, 2, False)
