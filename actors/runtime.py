@@ -18,8 +18,7 @@ from actors.running_subscription import RunningSubscription, Statistics
 from actors.startup import StartUp
 from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
-from links.abc import Broker, Publisher, log, require_trio
-from links.background import OPEN_BROKER
+from links.abc import OPEN_BROKER, Broker, Publisher, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare

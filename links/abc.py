@@ -13,6 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from enum import Enum
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
@@ -692,6 +693,9 @@ class Broker(InheritsKeywordAliases, ABC):
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
+
+OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
+"""Internal. In a handler, makes its runtime open one more broker and keep it connected until it stops."""
 
 # Released names; see docs/compatibility.md.
 Order = Settlement

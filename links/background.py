@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from typing import Any
 
 import trio
 
 from settlement.groups import alone, raise_bare
 
-__all__ = ["OPEN_BROKER", "in_background"]
-
-OPEN_BROKER: ContextVar[Callable[[Any], None] | None] = ContextVar("open_broker", default=None)
-"""In a handler, a function that makes its runtime open one more broker and keep it connected until it stops."""
+__all__ = ["in_background"]
 
 
 @asynccontextmanager

@@ -125,8 +125,8 @@ def _inserter(kind: type, dialect: str | None, required: Inserter | None) -> Ins
     if dialect is None or dialect not in ([_DIALECTS[required.driver]] if required else _DIALECTS.values()):
         drivers, function = (required.driver, "record") if required else ("psycopg, PyMySQL or sqlite3", "insert")
         raise TypeError(
-            f"connection must be a {drivers} connection, not {kind.__module__}.{kind.__qualname__}. A SQLAlchemy "
-            "session or connection, or Django's connection, to such a database also works; for other drivers, use "
+            f"connection must be a {drivers} connection, not {kind.__module__}.{kind.__qualname__}; a SQLAlchemy "
+            "session or connection, or Django's connection, to such a database also works. For other drivers, use "
             f"{function}_statement(…)"
         )
     inserter: Inserter = dialect_module(dialect, "inserting").INSERTER

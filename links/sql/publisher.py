@@ -7,8 +7,7 @@ from datetime import datetime
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from links.abc import Publisher
-from links.background import OPEN_BROKER
+from links.abc import OPEN_BROKER, Publisher
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql.engine.database import Database
 from links.sql.engine.executor import Job

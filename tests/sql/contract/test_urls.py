@@ -12,7 +12,8 @@ from sqlalchemy import make_url
 
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql import SqlBroker, Table
-from tests.support.outbox_fixtures import BOTH, made
+from tests.servers.postgres import running_server
+from tests.support.outbox_fixtures import BOTH, RecordTables, made
 
 pytestmark = pytest.mark.slow
 
@@ -93,8 +94,21 @@ async def test_connect_timeout_covers_a_silent_mysql_server(monkeypatch):
         await connect(SqlBroker(f"mysql://127.0.0.1:{silent.getsockname()[1]}/shop?connect_timeout=0.05"))
 
 
-@pytest.mark.parametrize("tables", BOTH[1:], indirect=True)
-async def test_each_connection_asks_for_the_password(tables):
+@pytest.fixture(params=BOTH[1:])
+def checking_passwords(request, tmp_path):
+    if request.param != "postgresql":
+        yield made(request.param, tmp_path, request)
+        return
+    with running_server() as server:  # the usual one trusts every user
+        ((rules,),) = RecordTables(server.url).run("SHOW hba_file")
+        server.stop()
+        Path(rules).write_text("host all postgres all trust\nhost all all all scram-sha-256\n")
+        server.start()
+        yield RecordTables(server.url)
+
+
+async def test_each_connection_asks_for_the_password(checking_passwords):
+    tables = checking_passwords
     user, secrets = f"u{uuid.uuid4().hex[:12]}", {}
     url = make_url(tables.url).set(username=user, password="stale")  # noqa: S106 -- a test account
     url = url.set(database="information_schema") if tables.mysql else url
