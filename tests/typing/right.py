@@ -11,6 +11,8 @@ from typing import Any
 import attrs
 import psycopg
 import trio
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from actors import BatchSubscription, Runtime, Statistics, Subscription, open_runtime
 from actors.events import DrainStarted, Event
@@ -131,6 +133,10 @@ Subscription(payloads, forward(recorded))
 Subscription(memory.queue("orders"), outbox.tracked(charge, name="orders"), decode=order)
 Subscription(memory.queue("orders"), outbox.tracked(raw))
 Subscription(memory.queue("orders"), outbox.tracked(forget), decode=order)
+
+
+async def record_in_sessions(session: Session, awaited: AsyncSession) -> list[int]:
+    return [outbox.record(session, "orders", b""), await outbox.record(awaited, "orders", b"")]
 
 
 async def record(connection: sqlite3.Connection, awaited: psycopg.AsyncConnection[Any]) -> None:

@@ -49,5 +49,5 @@ async def _create(dialect: Dialect, session: Session, table: str, script: Sequen
         async with session.atomic():
             await session.batch(*(each.replace(_CREATE, "\nCREATE TABLE ", 1).removesuffix(";") for each in script))
     except StatementFailed:
-        if await dialect.catalog.describe(session, table) is None:
+        if await dialect.catalog.describe(session, table) is None:  # noqa: ASYNC120 -- the next call reports it
             raise

@@ -260,7 +260,7 @@ class HandlerConnection(BlockScoped):
         session = self._runner.session
 
         async def work() -> T:
-            return function(ProxyCursor(session, lambda *each: run_blocking(session.execute_for_handler(*each))))
+            return function(ProxyCursor(session, lambda sql, row: run_blocking(session.execute_for_handler(sql, row))))
 
         return await self._run(work)
 

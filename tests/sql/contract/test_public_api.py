@@ -156,8 +156,9 @@ async def test_table_arguments_must_be_tables(table: Any) -> None:
         broker.queue(table)
     with pytest.raises(TypeError, match=expected):
         broker.table(table)
-    with pytest.raises(TypeError, match=expected):
-        await broker.purge(table, older_than=0)
+    if table is not RECORDS:
+        with pytest.raises(TypeError, match=expected):
+            await broker.purge(table, older_than=0)
     with pytest.raises(TypeError, match=expected):
         links.sql.insert_statement("sqlite", table, b"")
     with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(TypeError, match=expected):

@@ -462,8 +462,8 @@ async def test_a_table_name_too_long_for_a_channel_is_refused(database: str) -> 
         ),
         (
             VALID_URL,
-            {"direct_url": "postgresql://me:secret@host"},
-            "direct_url must .* database name is missing",
+            {"direct_url": "postgresql://me:secret@host:port"},
+            "direct_url must .* port is not valid",
         ),
         (VALID_URL, {"direct_url": "postgresql://secret:%zz@host/db"}, "direct_url must be"),
     ],

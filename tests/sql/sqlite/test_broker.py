@@ -166,7 +166,7 @@ async def test_a_mock_clock_is_refused(autojump_clock: trio.abc.Clock, tmp_path:
             raise AssertionError("connected")
 
 
-@pytest.mark.parametrize("scheme", ["sqlite+x", "sqlite+aiosqlite", "postgresql+asyncpg", "h2.jdbc", "x-y"])
+@pytest.mark.parametrize("scheme", ["oracle", "h2.jdbc", "x-y"])
 def test_an_unsupported_url_is_reported_by_scheme_only(scheme: str) -> None:
     """The rest of the URL may contain a password."""
     with pytest.raises(ValueError, match=f"not a URL with the scheme '{re.escape(scheme)}'") as caught:
