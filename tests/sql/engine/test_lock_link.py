@@ -26,6 +26,7 @@ from links.sql.engine.database import LinkContext
 from links.sql.engine.lock_link import LockLink
 from links.sql.engine.locks import Actions, Settled
 from links.sql.engine.polling import PollSchedule
+from links.sql.engine.runner import BlockScoped
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import ClaimFilter
 from links.sql.transaction import transaction
@@ -78,7 +79,7 @@ class Server:
         return self.connections[-1]
 
 
-class FakeConnection:
+class FakeConnection(BlockScoped):
     """A fake dedicated connection."""
 
     def __init__(self, server: Server) -> None:

@@ -48,7 +48,7 @@ PRIMARY = Index("PRIMARY", True, ("id",), True)
         "mysql://user:secret@host",
         "mysql://user:secret@host/",
         "mariadb://user:secret@host:port/db",
-        "mariadb://user:secret@host/db?charset=latin1",
+        "mariadb://user:secret@host/db?unknown=1",
         "mysql://user:secret@host/db?ssl_disabled=yes",
     ],
 )
