@@ -21,7 +21,7 @@ from links.sql.engine.codec import name_of
 from links.sql.engine.dialect import OutboxMutex
 from links.sql.engine.outbox_store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header
 from links.sql.engine.publish import ApplicationRow, Insert, NewMessage, Style
-from links.sql.inserting import Awaited, Blocking, application_row, check_style, driver_of
+from links.sql.inserting import Awaited, Blocking, application_row, check_style, insert_row
 from links.sql.publisher import check_inserted
 from links.sql.table import OutboxTable, script, split_name
 from links.sql.tracking import Tracking, check_name
@@ -90,7 +90,15 @@ class Outbox:
         Returns:
             A commented script. It uses IF NOT EXISTS, so it leaves an existing table unchanged.
         """
-        return script(self._dialect.catalog.ddl.outbox(split_name(self.table.table), self.table.roles))
+        return script(self.ddl_statements())
+
+    def ddl_statements(self) -> list[str]:
+        """Generate the same SQL as `ddl`, for a driver or migration tool that runs one statement at a time.
+
+        Returns:
+            The statements, in order.
+        """
+        return self._dialect.catalog.ddl.outbox(split_name(self.table.table), self.table.roles)
 
     # --- registering
 
@@ -166,15 +174,15 @@ class Outbox:
             await outbox.send(key)
 
         Args:
-            connection: A psycopg, PyMySQL or sqlite3 connection to the outbox's database. For other drivers, use
-                `record_statement`.
+            connection: A connection to the outbox's database, of any kind that `insert` accepts. For other drivers,
+                use `record_statement`.
             name: A name that was passed to `register`.
             body: `bytes` for a binary payload column, or `str` for a text or JSON column.
             headers: The message's headers.
             key: The message's partition key.
 
         Returns:
-            The record's id. With a `psycopg.AsyncConnection`, you must await the result.
+            The record's id. With an async connection or session, you must await the result.
 
         Raises:
             TypeError: The connection belongs to another driver.
@@ -186,9 +194,8 @@ class Outbox:
         Cancellation:
             With an async connection, the same as for any other statement on it.
         """
-        row, inserter = self._row(name, body, headers, key), self._dialect.inserter
-        driver_of(connection, [inserter.driver], inserter.driver, "record_statement")
-        record_id: int | Awaitable[int] = inserter.insert(connection, row)
+        row = self._row(name, body, headers, key)
+        record_id: int | Awaitable[int] = insert_row(connection, row, self._dialect.inserter)
         return record_id
 
     def record_statement(
@@ -409,12 +416,12 @@ class Outbox:
 
         A message is acknowledged without calling the handler only if this consumer has already acknowledged its record.
         If the lookup fails, the handler is not called and the outcome is `Retry`. A message without a matching record
-        is handled as if there were no outbox.
+        is handled as if there were no outbox. Copies of one message wait for each other.
 
         `Ack`, `Drop` and None mark the record before the settlement or, if the handler used `transaction`, after the
-        settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry`, `RetryAfter`
-        and exceptions leave the record unmarked. Use `observe` to mark it if the policy then drops or dead-letters the
-        message.
+        settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry` and
+        `RetryAfter` leave the record unmarked, and make `min_age` count from when the retry is due. Use `observe` to
+        apply the policy's decisions to the record too.
 
         Args:
             handler: An async function that takes a delivery and returns an outcome.
@@ -437,10 +444,10 @@ class Outbox:
         return self._tracking.tracked(handler, name, consumer)
 
     def observe(self, event: object) -> None:
-        """Collect the records of messages that a policy dropped or dead-lettered, so that they can be marked.
+        """Collect the records of messages that a policy retried, dropped or dead-lettered, to be updated later.
 
         Pass this method as an observer: `open_runtime(…, observers=[outbox.observe])`. It does no I/O; `run` or
-        `mark_observed` marks the records. At most 10,000 can be pending. Further records stay unmarked and are
+        `mark_observed` updates the records. At most 10,000 can be pending. Further records stay unchanged and are
         republished.
 
         Args:
@@ -449,7 +456,7 @@ class Outbox:
         self._tracking.observe(event)
 
     async def mark_observed(self) -> None:
-        """Mark the records that `observe` collected as processed.
+        """Mark the records that `observe` collected as processed, or postpone those that await a retry.
 
         A record that cannot be marked is logged as a warning and may be republished.
 

@@ -37,6 +37,7 @@ from links.sql.engine.session import (
     SessionError,
     Statement,
     StatementFailed,
+    result_of,
 )
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.statements import DDL
@@ -226,20 +227,24 @@ class MysqlSession(Session):
 
     def _connect(self) -> None:
         url = self._url
+        password = url.fetch_password().encode() if url.fetch_password else url.password
         if url.unix_socket is not None:
             self._socket = link = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            link.settimeout(_CONNECT_TIMEOUT)
+            link.settimeout(url.connect_timeout or _CONNECT_TIMEOUT)
             link.connect(url.unix_socket)
         else:
-            self._socket = link = socket.create_connection((url.host, url.port), _CONNECT_TIMEOUT)
+            self._socket = link = socket.create_connection(
+                (url.host, url.port), url.connect_timeout or _CONNECT_TIMEOUT
+            )
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        context = url.tls.context_for(peek_greeting(link, TIMING.statement, lambda: self.closed), url.name)
+        greeting = peek_greeting(link, url.connect_timeout or TIMING.statement, lambda: self.closed)
+        context = url.tls.context_for(greeting, url.name)
         self._connection = connection = pymysql.Connection(
             host=url.host,
             port=url.port,
             user=url.user,
-            password=url.password,
+            password=password,
             database=url.database,
             ssl=context,
             ssl_disabled=context is None,
@@ -448,7 +453,7 @@ class MysqlSession(Session):
             raise
         return True
 
-    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> list[tuple[Any, ...]]:
+    async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         if _TRANSACTION_CONTROL.match(sql):
             raise TransactionUsageError(EXPLICIT_TRANSACTION)
         if self._deadlocked:
@@ -461,7 +466,7 @@ class MysqlSession(Session):
         try:
             with connection.cursor() as cursor:
                 cursor.execute(sql, parameters or None)
-                return list(cursor.fetchall())
+                return result_of(cursor)
         except pymysql.MySQLError as error:
             self._deadlocked = code_of(error) in _DEADLOCK
             raise
