@@ -16,7 +16,7 @@ from actors.drain import DRAIN_RETRY_DELAY, Drain
 from actors.events import EventDispatcher
 from actors.startup import StartUp
 from actors.supervisor import Supervisor
-from links.abc import Broker
+from links.abc import OPENED_ON_DEMAND, Broker
 from links.errors import LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
@@ -133,6 +133,10 @@ async def connected(broker: Broker, *, close_timeout: Duration = 5.0) -> AsyncGe
     Cancellation:
         The connection stays open while the block cleans up, and is then closed within `close_timeout`.
     """
+    if id(broker) in OPENED_ON_DEMAND:
+        await broker.until_up()
+        yield
+        return
     drain = Drain(0.0, close_timeout)
     connection = Connection(broker, drain.close_timeout, drain, EventDispatcher(()))
     startup = StartUp([broker])

@@ -13,6 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from enum import Enum
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
@@ -614,6 +615,10 @@ class Broker(InheritsKeywordAliases, ABC):
         Cancellation:
             The connection is closed within `close_timeout`.
         """
+        if id(self) in OPENED_ON_DEMAND:
+            await self.until_up()
+            yield
+            return
         with self.opened():
             async with in_background(partial(self.run, as_seconds(close_timeout))):
                 yield
@@ -695,6 +700,11 @@ class Broker(InheritsKeywordAliases, ABC):
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
+
+OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
+"""Internal. In a handler, makes its runtime open one more broker and keep it connected until it stops."""
+OPENED_ON_DEMAND: set[int] = set()
+"""Internal. The ids of those brokers. A program that goes on to open one itself shares the runtime's connection."""
 
 # Released names; see docs/compatibility.md.
 Order = Settlement

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import trio
 
-from links.errors import ConnectionBroken
+from links.errors import ConnectionBroken, LinkRefused
 from links.sql.engine.catalog import Catalog
 from links.sql.engine.executor import Executor
 from links.sql.engine.lease import LeaseStore
@@ -93,6 +93,13 @@ class Dialect(ABC):
                 "sooner"
             )
 
+    def use_password(self, fetch: Callable[[], str]) -> None:
+        """Log in with the result of a blocking function, which raises only `LinkRefused` or `ConnectionBroken`."""
+        raise ValueError(f"password must be None for {self.title}")
+
+    def create_database(self) -> None:  # noqa: B027 -- optional
+        """Create the database if it is a missing file. Blocks. Raises `LinkRefused`."""
+
     @abstractmethod
     def session(self, *, durable: bool = False, exclusive: bool = False) -> Session:
         """Return an unopened session.
@@ -111,8 +118,8 @@ class Dialect(ABC):
         """Return the primitives for a queue's claim strategy, with a `PreparedQueue` that has not been refreshed."""
 
     def handler_connection(self, runner: Runner) -> Any:
-        """Return what `links.sql.transaction` yields. Its `end()` method must invalidate it."""
-        return HandlerConnection(runner)
+        """Return what `links.sql.transaction` yields, a `BlockScoped`."""
+        return HandlerConnection(runner, self.inserter.driver)
 
     def notifier(self, publishing: Executor, wake: Wake) -> Notifier | None:
         """Return a notifier, if the database has one and it is enabled."""
@@ -177,6 +184,10 @@ HIDDEN_DETAILS: Final = (
     f"cannot connect. Details are hidden because the URL's host or database may contain part of a password; {ESCAPING}"
 )
 """Replaces the driver's message when connecting to an ambiguous URL fails."""
+KEY_VALUE: Final = re.compile(r"\s*\w+\s*=")
+"""The start of a connection string that is not a URL."""
+POOL_OPTIONS: Final = ("connection_limit", "pgbouncer", "pool", "pool_timeout", "reconnect", "serverVersion")
+"""Parameters that only configure Prisma, Rails or Doctrine, and are ignored."""
 _MISPLACED_PARAMETER: Final = re.compile(r"[?&;]\w*password=", re.IGNORECASE)
 
 
@@ -189,3 +200,16 @@ def is_ambiguous(credentials: str, location: str) -> bool:
     """
     before, at, _ = location.rpartition("@")
     return bool(at and ":" in credentials + before) or bool(_MISPLACED_PARAMETER.search(credentials + location))
+
+
+def fetch_password(callback: Callable[[], object], name: str) -> str:
+    """Call the user's function. Its error is neither quoted nor chained, because it may contain a secret."""
+    try:
+        password = callback()
+    except Exception as error:  # noqa: BLE001 -- reported below
+        kind = type(error).__name__
+    else:
+        if isinstance(password, str) and not re.search("[\0\ud800-\udfff]", password):
+            return password
+        raise LinkRefused(f"{name}: the password function must return a str without NUL characters or surrogates")
+    raise ConnectionBroken(f"{name}: the password function raised {kind}; log the error there to see its details")

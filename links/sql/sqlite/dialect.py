@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
+import sqlite3
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import quote
 
+from links.errors import LinkRefused
 from links.sql.engine.dialect import Dialect, Store
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import PreparedQueue
@@ -19,11 +22,13 @@ from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements
 from settlement.sql import Lease
 
 _URL_FORMS = "'sqlite:///relative/path.db' or 'sqlite:////absolute/path.db'"
+_DRIVER_OPTIONS: Final = re.compile(r"\?(?:(?:timeout|check_same_thread)=[\w.]+(?:&|\Z))+\Z")
+"""These concern only the application's connections, and are ignored."""
 
 
 def _path(url: str) -> Path:
     """Return the file that a URL names."""
-    rest = url.removeprefix("sqlite://")
+    rest = _DRIVER_OPTIONS.sub("", url.partition("://")[2])
     if not rest.startswith("/"):
         raise ValueError(f"url must be {_URL_FORMS}: a SQLite URL cannot have a host")
     path = rest[1:]
@@ -53,6 +58,12 @@ class SqliteDialect(Dialect):
     def __init__(self, url: str) -> None:
         self.path = self.location = Path(os.path.abspath(_path(url)))  # noqa: PTH100 -- Path.absolute keeps ".."
         self.name = url
+
+    def create_database(self) -> None:
+        try:
+            sqlite3.connect(self.path).close()  # closing a descriptor of our own would release this process's locks
+        except sqlite3.Error as error:
+            raise LinkRefused(f"{self.name}: {error}; check that the directory exists and is writable") from error
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> SqliteSession:
         return SqliteSession(self.path, self.name, durable=durable)

@@ -98,3 +98,16 @@ def test_the_destination_must_be_a_publisher() -> None:
         TypeError, match=r"publisher must be a Publisher, as returned by broker.publisher\(…\), not 'orders'"
     ):
         forward("orders")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("open_broker", [connected, MemoryBroker.connect])
+async def test_a_program_may_open_the_destination_after_the_first_message(open_broker, autojump_clock) -> None:
+    source, destination = MemoryBroker(), MemoryBroker()
+    source.fill("in", [b"first"])
+    publisher = destination.publisher("out")
+    async with open_runtime(Subscription(source.queue("in"), forward(publisher))) as runtime:
+        await runtime.wait_for("in", acked=1)
+        async with open_broker(destination):
+            await publisher.publish(b"second")
+    assert len(destination.ready("out")) == 2
+    assert not destination.is_open
