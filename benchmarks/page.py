@@ -22,6 +22,7 @@ SECTIONS: Final = {
     "amqp-artemis": "amqp-artemis",
     "amqp": "amqp",
     "pubsub": "pubsub",
+    "latency": r"\w+-latency",
     "firm-default": ".*-firm-queue-default",
     "postgres-publish": "postgres-publish",
     "postgres": "postgres",

@@ -91,7 +91,7 @@ async def _pgqueuer(url: str) -> AsyncGenerator[Any, None]:
 
 
 @_on_uvloop
-async def pgqueuer(url: str, count: int, claim_size: int) -> Timing:
+async def pgqueuer(url: str, count: int, claim_size: int, concurrency: int | None = None) -> Timing:
     """Run `count` empty jobs."""
     timer = JobTimer(count)
     async with _pgqueuer(url) as queries:
@@ -103,7 +103,11 @@ async def pgqueuer(url: str, count: int, claim_size: int) -> Timing:
         async def job(_job: Any) -> None:
             timer.tick()
 
-        await worker.run(batch_size=claim_size, mode=import_module("pgqueuer.types").QueueExecutionMode.drain)
+        await worker.run(
+            batch_size=claim_size,
+            max_concurrent_tasks=concurrency,
+            mode=import_module("pgqueuer.types").QueueExecutionMode.drain,
+        )
     assert _execute(url, "SELECT 1 FROM pgqueuer") == 0
     return timer.timing()
 
