@@ -282,7 +282,9 @@ class SqlBroker(Broker):
         total, after = 0, None
         while True:  # each batch starts beyond the ids of the previous one
             doing = f"purge of table {table.name!r} failed after deleting {total} row(s)"
-            deleted, after = await self._database.call(partial(purge.batch, after), doing, idempotent=False)
+            deleted, after = await self._database.call(
+                partial(purge.batch, after), doing, idempotent=False, table=table.name
+            )
             total += deleted
             if after is None:
                 return total

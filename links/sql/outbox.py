@@ -77,7 +77,7 @@ class Outbox:
         self.min_age = seconds("min_age", min_age)
         self._dialect = broker.database.dialect
         self._store = OutboxStore(self._dialect.catalog, table)
-        self._call = broker.database.call
+        self._call = partial(broker.database.call, table=table.table)
         self._publishers: dict[str, OutboxPublisher] = {}
         self._tracking = Tracking(broker.database, self._store, table, header, self._publishers)
 

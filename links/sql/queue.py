@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Hashable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import trio
 
 from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from links.sql.engine.codec import RowReader
 from links.sql.engine.custom import check_custom
 from links.sql.engine.database import Connections, Database, LinkContext
@@ -25,8 +25,9 @@ from links.sql.engine.lock_holder import DedicatedHolder, LockHolder, SharedHold
 from links.sql.engine.lock_link import LockLink
 from links.sql.engine.locks import AdvisoryStore
 from links.sql.engine.polling import PollSchedule
-from links.sql.engine.session import Session, caused_by
+from links.sql.engine.session import Session, StatementFailed, caused_by
 from links.sql.engine.statements import QueueSpec
+from links.sql.engine.tables import PreparedQueue
 from links.sql.engine.timing import TIMING
 from links.sql.engine.validate import Validator, moves_dead_letters, review_foreign_keys
 from links.sql.publisher import SqlPublisher, accepts_broker
@@ -98,6 +99,27 @@ def _check_supported(dialect: Dialect, custom: Collection[str]) -> None:
             f"custom['claim'] needs custom['fetch'] as well on {dialect.title}, because the claim returns only ids; "
             "for example: SELECT … WHERE id = :id"
         )
+
+
+class _Inspect(Call[None]):
+    """Validate a queue. The groups of a table that attach together share the result."""
+
+    monitored = False  # it may wait for another connection
+
+    def __init__(self, inspect: Callable[[Session], Awaitable[None]], queue: PreparedQueue[Any], claims: int) -> None:
+        super().__init__(inspect)
+        self.queue, self.table, spec = queue, queue.table.name, queue.spec
+        self.merge_key = (spec.table, spec.strategy, spec.dead_letter, claims, *spec.custom.items())
+
+    async def run_merged(self, session: Session, operations: Sequence[_Inspect]) -> Sequence[_Inspect]:
+        for each in operations:
+            each.merge_key = None
+        with suppress(StatementFailed, LinkError):  # each then gets an error that names its subscription
+            await self.run(session)
+            for each in operations[1:]:
+                each.queue.adopt(self.queue)
+            return operations
+        return ()
 
 
 class SqlQueue(Source[R]):
@@ -283,7 +305,7 @@ class SqlQueue(Source[R]):
             if isinstance(store, AdvisoryStore):
                 await store.open()
 
-        job = Job(Call(inspect))
+        job = Job(_Inspect(inspect, queue, claims))
         await connections.queues.execute(job)
         if isinstance(job.error, LinkRefused) or (isinstance(job.error, ConnectionBroken) and connections.queues.error):
             raise job.error
@@ -339,7 +361,8 @@ class SqlQueue(Source[R]):
         spec = QueueSpec(self.table, self.group, facts.claim, subscription, dead_letter, facts.custom)
         await self._refuse_loop(spec, policy)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
-        connections, store, pool = database.connections, dialect.store(spec), TransactionPool(dialect, limit)
+        connections, store = database.connections, dialect.store(spec)
+        pool = TransactionPool(dialect, limit, connections.queues.is_outdated)
         schedule = self._schedule = PollSchedule(self._poll_interval, self._schedule, handover=self._stores)
         reader = RowReader(self.table, self.name, policy)
         context = LinkContext(spec, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit)

@@ -70,7 +70,7 @@ class Tracking:
     def __init__(
         self, database: Database, store: OutboxStore, table: OutboxTable, header: str, registered: Container[str]
     ) -> None:
-        self._call, self._store, self._table = database.call, store, table
+        self._call, self._store, self._table = partial(database.call, table=table.table), store, table
         self._header, self._registered = header, registered
         self._names: set[str] = set()
         """The record names given to `tracked`, registered or not."""

@@ -31,14 +31,19 @@ def install():
 class Server:
     """A cluster that can be stopped and started again on the same port. It ends with the thread that started it."""
 
-    def __init__(self, folder, binaries=None, **settings):
-        """Create the cluster. `binaries` is the folder of another build; `settings` go to postgresql.conf."""
+    def __init__(self, folder, binaries=None, primary=None, **settings):
+        """Create the cluster. `binaries` is the folder of another build; `settings` go to postgresql.conf.
+
+        With the URL of a `primary`, it is a streaming replica.
+        """
         binaries, port, data = binaries or install(), processes.free_port(), folder / "data"
         self._folder, self._process = folder, None
         self.url = f"postgresql://postgres@127.0.0.1:{port}/postgres"
         processes.give_to_server(folder)
-        initdb = [*run_as(), binaries / "initdb", "-D", data, "-U", "postgres", "-A", "trust"]
-        subprocess.run([*initdb, "-N", "-E", "UTF8", "--locale=C"], check=True, capture_output=True, cwd=folder)
+        create = [binaries / "initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C"]
+        if primary is not None:
+            create = [binaries / "pg_basebackup", "-d", primary, "--write-recovery-conf", "--checkpoint=fast"]
+        subprocess.run([*run_as(), *create, "-N", "-D", data], check=True, capture_output=True, cwd=folder)
         options = {"port": port, "listen_addresses": "127.0.0.1", "unix_socket_directories": "", **settings}
         arguments = [f"--{key}={value}" for key, value in options.items()]
         self._command = [*run_as(), binaries / "postgres", "-D", data, *arguments]

@@ -49,6 +49,7 @@ class ProxiedConnection:
     server: socket.socket = attrs.field(factory=socket.socket)
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
     half_closed: bool = False
+    silent: bool = False
 
     def cut(self) -> None:
         self.scope.cancel()
@@ -60,6 +61,8 @@ class ProxiedConnection:
         while True:
             await direction.wait_until_thawed()
             await trio.lowlevel.wait_readable(source)
+            if self.silent:
+                await trio.sleep_forever()
             if direction.frozen:
                 continue
             data = rest = memoryview(source.recv(65536))
@@ -116,6 +119,11 @@ class FaultyNetwork:
         """Resume forwarding, starting with the data that arrived while frozen."""
         self.to_server.thaw()
         self.to_client.thaw()
+
+    def silence(self) -> None:
+        """Never forward anything on the open connections again. New connections work."""
+        for connection in self.open:
+            connection.silent = True
 
     def half_close(self) -> None:
         """Send EOF to every client, but keep forwarding their data to the server."""

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import trio
 
-from links.abc import Broker
+from links.abc import Broker, Link
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Dialect, Wake
@@ -20,10 +20,13 @@ from links.sql.engine.polling import PollSchedule
 from links.sql.engine.publish import TableWriter
 from links.sql.engine.session import Operation
 from links.sql.engine.statements import QueueSpec
+from links.sql.engine.timing import TIMING
 from links.sql.table import Table
+from settlement.sql import Lease
 
 T = TypeVar("T")
 P = TypeVar("P", bound=Operation)
+_WAITING = "waiting for the database"
 
 
 class Connections:
@@ -35,8 +38,8 @@ class Connections:
         self._executors = self.queues, self.publishing = [
             Executor(
                 dialect.name,
-                partial(dialect.connect, durable=durable),
-                shared or WriterMutex(),
+                partial(dialect.connect, durable=durable, identify=not dialect.single_writer),
+                shared,
                 reconnects=dialect.reconnects,
             )
             for durable in (False, True)
@@ -103,11 +106,23 @@ class Connections:
             for executor in self._executors:
                 executor.abort(deadline)
 
-    async def until_broken(self, subscription: str) -> NoReturn:
-        """Wait until links must close, and raise `ConnectionBroken` with the reason. Cancellation: no effect."""
-        await self._closing.wait()
+    async def until_broken(self, spec: QueueSpec, link: Link[Any], waiting: Callable[[], set[Any]]) -> NoReturn:
+        """Wait until links must close, and raise `ConnectionBroken` with the reason. Cancellation: no effect.
+
+        Meanwhile, report the link as degraded while one of the operations that it is `waiting` for does not end.
+        """
+        previous, stalled_for = set[Any](), 0
+        while not self._closing.is_set():
+            with trio.move_on_after(TIMING.stall_report) as interval:
+                await self._closing.wait()
+            punctual = 0 <= trio.current_time() - interval.deadline < TIMING.tick  # or the event loop was blocked
+            if previous & (previous := waiting()) and punctual:
+                stalled_for = 2  # checks, so that an operation that timed out and is repeated is no recovery
+                link.degraded(_WAITING, f"table {spec.table.name!r} is locked or slow, or the server is not responding")
+            elif stalled_for and not (stalled_for := stalled_for - 1):
+                link.degraded(_WAITING, None)
         why = self._failure or ConnectionBroken(f"{self._name} was closed")
-        raise ConnectionBroken(f"{subscription!r}: {why}") from why.__cause__
+        raise ConnectionBroken(f"{spec.subscription!r}: {why}") from why.__cause__
 
     @contextmanager
     def in_use(self) -> Generator[None, None, None]:
@@ -141,6 +156,7 @@ class Database:
         self.broker, self.dialect = broker, dialect
         self._attached: dict[tuple[str, str | None], tuple[str, PollSchedule]] = {}
         self._writers: dict[Table[Any], TableWriter] = {}
+        self._next_polls: dict[str, dict[float, float]] = {}
 
     async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
         """See `Connections.run`."""
@@ -169,9 +185,13 @@ class Database:
             if not isinstance(job.error, ConnectionBroken) or (job.uncertain and not operation.resume()):
                 return job
 
-    async def call(self, function: Callable[[Any], Awaitable[T]], doing: str, *, idempotent: bool = True) -> T:
+    async def call(
+        self, function: Callable[[Any], Awaitable[T]], doing: str, *, idempotent: bool = True, table: str | None = None
+    ) -> T:
         """Like `execute`, but return the function's result or raise a `LinkError` that starts with `doing`."""
-        job = await self.execute(Call(function, idempotent=idempotent))
+        call = Call(function, idempotent=idempotent)
+        call.table, call.share = table, 2
+        job = await self.execute(call)
         if job.uncertain and not idempotent:
             raise LinkBroken(f"{doing}: {job.error}; the write may or may not have been committed") from job.error
         job.check(doing)
@@ -188,6 +208,8 @@ class Database:
                 f"{other!r}; raise that subscription's concurrency, or use a second SqlBroker"
             )
         self._attached[name, group] = (spec.subscription, schedule)
+        if group is not None and isinstance(spec.strategy, Lease):
+            schedule.shared = self._next_polls.setdefault(name, {})
         try:
             if self.connections.notifier is not None:
                 self.connections.notifier.listen(name, spec.subscription)

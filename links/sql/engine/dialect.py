@@ -102,9 +102,9 @@ class Dialect(ABC):
             exclusive: It must not be shared through a pooler.
         """
 
-    async def connect(self, *, durable: bool = False, exclusive: bool = False) -> Runner:
+    async def connect(self, *, durable: bool = False, exclusive: bool = False, identify: bool = False) -> Runner:
         """Open a `session`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is no connection."""
-        return await connect(self.session(durable=durable, exclusive=exclusive), self.name)
+        return await connect(self.session(durable=durable, exclusive=exclusive), self.name, identify=identify)
 
     @abstractmethod
     def store(self, spec: QueueSpec) -> Store:

@@ -2,10 +2,15 @@
 
 A batch is started by whoever submits a job, and completed by a callback. Waking a task in between would cost more than
 the statements do.
+
+On a server, a batch is one job, or several that merge into one round trip. One batch runs at a time until it stalls.
+The jobs of other tables then continue on another connection.
 """
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,7 +21,17 @@ import trio
 from links.abc import log
 from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
 from links.sql.engine.runner import Runner, busy_pause
-from links.sql.engine.session import Busy, Disconnected, Operation, Session, SessionError, StatementFailed, caused_by
+from links.sql.engine.session import (
+    Busy,
+    Disconnected,
+    Operation,
+    Session,
+    SessionError,
+    StatementFailed,
+    caused_by,
+    is_read_only,
+)
+from links.sql.engine.silence import close_silent
 from links.sql.engine.tables import retrying
 from links.sql.engine.timing import TIMING, backoff
 
@@ -25,12 +40,19 @@ P = TypeVar("P", bound=Operation)
 
 _MAX_RESUMES: Final = 30
 """A job that loses this many connections may be the cause, so the executor gives up."""
+_MAX_CONNECTIONS: Final = 6
+_MAX_MERGED: Final = 200
+_STALL_TICKS: Final = 3
+"""A batch's age is counted in ticks of a task, so that a blocked event loop does not look like a stall."""
+_CROWD: Final = 3
+"""If the polls of this many tables are waiting at once, polls get a connection of their own."""
 
 
 class Call(Operation, Generic[T]):
     """Run a function that makes at most one transaction. If it is `idempotent`, it resumes on a new connection."""
 
     result: T
+    atomic = True
 
     def __init__(self, function: Callable[[Any], Awaitable[T]], *, idempotent: bool = False) -> None:
         self._function, self._idempotent = function, idempotent
@@ -86,14 +108,27 @@ class Job(Generic[P]):
 class _Batch:
     """The jobs of one call of `Runner.start`. Its methods may run in a thread."""
 
-    def __init__(self, jobs: list[Job[Any]], session: Session, now: float) -> None:
-        self.jobs, self._session = jobs, session
+    def __init__(self, jobs: list[Job[Any]], runner: Runner, now: float, *, merged: bool) -> None:
+        self.jobs, self.runner, self._session, self.merged = jobs, runner, runner.session, merged
+        self.first: Operation = jobs[0].operation
+        self.ticks, self.stalled = 0, False
         self.new = [job for job in jobs if job.started_at is None]
         for job in self.new:
             job.started_at = now
         self.errors: list[Exception | None] = []
         """The results of the jobs that have ended."""
         self.begun = 0
+
+    async def run_merged(self) -> None:
+        self._begin(len(self.jobs))
+        completed = set(await self.first.run_merged(self._session, [job.operation for job in self.jobs]))
+        self.jobs = sorted(self.jobs, key=lambda job: job.operation not in completed)
+        self.errors, self.begun = [None] * len(completed), len(completed)
+
+    def _begin(self, count: int) -> None:
+        if self._session.is_lost():
+            raise Disconnected("the connection was closed")
+        self.begun += count
 
     async def run(self) -> None:
         if len(self.new) == len(self.jobs):  # a job that has committed something cannot be replayed
@@ -112,9 +147,7 @@ class _Batch:
 
     async def _run_each(self) -> None:
         for job in self.jobs:
-            if self._session.is_lost():
-                raise Disconnected("the connection was closed")
-            self.begun += 1
+            self._begin(1)
             try:
                 await job.operation.run(self._session)
             except (StatementFailed, LinkError) as error:
@@ -147,27 +180,33 @@ class WriterMutex:
 
 
 class Executor:
-    """Owns one connection and the jobs that wait for it.
+    """Owns a queue of jobs and their connections: normally one, and more while batches are stalled.
 
     Args:
         name: The database, for messages.
         connect: Opens a connection.
-        mutex: Held while a batch runs.
+        mutex: Given for a single-writer database, which gets one connection. Held while a batch runs.
         reconnects: Whether to replace a lost connection. Then only the running job is affected, and no lease is lost.
     """
 
-    _runner: Runner
     _nursery: trio.Nursery
 
     def __init__(
-        self, name: str, connect: Callable[[], Awaitable[Runner]], mutex: WriterMutex, *, reconnects: bool
+        self, name: str, connect: Callable[[], Awaitable[Runner]], mutex: WriterMutex | None, *, reconnects: bool
     ) -> None:
         self._name, self._connect, self._mutex, self._reconnects = name, connect, mutex, reconnects
-        self._connected_at: float | None = None
         self._pending: list[Job[Any]] = []
-        self._batch: _Batch | None = None
-        self._ready = False
-        """Whether the connection is idle. Otherwise a batch or a pause will call `_continue`."""
+        self._running: list[_Batch] = []
+        self._runners: set[Runner] = set()
+        self._idle: dict[Runner, float] = {}
+        """The connections that are free, and since when. The last is used first."""
+        self._stalled_at: dict[str | None, float] = {}
+        """By table, when a stalled batch last ended."""
+        self._connect_after = self._replace_after = self._replaced_at = self._crowded_until = -math.inf
+        self._pauses = 1
+        """No batch starts until `_unpause` has been called this many times."""
+        self._watchdog = trio.lowlevel.ParkingLot()
+        self._connecting = self._checking = False
         self._database_locked = self._closing = False
         self._stopped = trio.Event()
         self._scope = trio.CancelScope(shield=True)
@@ -177,8 +216,9 @@ class Executor:
 
     async def open(self) -> None:
         """Connect. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is no connection."""
-        self._runner = await self._connect()
-        self._connected_at = trio.current_time()
+        runner = await self._connect()
+        self._runners.add(runner)
+        self._idle[runner] = trio.current_time()
 
     async def run(self) -> None:
         """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a job.
@@ -187,11 +227,13 @@ class Executor:
         """
         with self._scope:
             async with trio.open_nursery() as self._nursery:
-                self._continue()
+                if self._mutex is None:
+                    self._nursery.start_soon(self._watch)
+                self._unpause()
                 await self._stopped.wait()
                 self._nursery.cancel_scope.cancel()
-        batch, self._batch = self._batch, None
-        for job in batch.jobs if batch else ():
+        abandoned, self._running = self._running, []
+        for job in (job for batch in abandoned for job in batch.jobs):
             job.finish(
                 ConnectionBroken(
                     f"{self._name} was closed while the operation was still running; its result is unknown"
@@ -203,20 +245,18 @@ class Executor:
     def close(self) -> None:
         """Stop once all jobs have ended."""
         self._closing = True
-        if self._ready:
-            self._continue()
+        self._continue()
 
     def abort(self, deadline: float) -> None:
         """Fail the waiting jobs, interrupt the running ones, and make `run` return by the deadline."""
         self._scope.deadline = min(self._scope.deadline, deadline)
         self._stop(ConnectionBroken(f"{self._name} was closed"))
-        if self._batch is not None:
-            self._runner.session.interrupt()
 
     async def aclose(self) -> None:
-        """Close the connection, after `run`. Cancellation: it is closed anyway."""
-        if self._connected_at is not None:
-            await self._runner.aclose()
+        """Close the connections, after `run`. Cancellation: they are closed anyway."""
+        async with trio.open_nursery() as nursery:
+            for runner in self._runners:
+                nursery.start_soon(runner.aclose)
 
     def submit(self, job: Job[Any]) -> None:
         """Queue a job."""
@@ -224,7 +264,11 @@ class Executor:
             job.finish(self.error)
             return
         self._pending.append(job)
-        if self._ready:
+        if job.operation.background:
+            tables = {each.operation.table for each in self._pending[-2 * _CROWD :] if each.operation.background}
+            if len(tables) >= _CROWD:
+                self._crowded_until = job.created_at + TIMING.spare_connection
+        if self._can_start(job):
             self._continue()
 
     def withdraw(self, job: Job[Any]) -> None:
@@ -260,44 +304,116 @@ class Executor:
         )
         return OperationFailed(f"{self._name}: {why} {trio.current_time() - job.created_at:.1f} s; nothing was changed")
 
+    # --- starting
+
+    def _can_start(self, job: Job[Any]) -> bool:
+        if not self._running or self._mutex is not None:
+            return not self._running
+        operation, crowded = job.operation, trio.current_time() < self._crowded_until
+        return all(
+            batch.stalled or (crowded and batch.first.background != operation.background) for batch in self._running
+        ) and bool(sum(batch.first.table == operation.table for batch in self._running) < operation.share)
+
+    def _next(self) -> Job[Any] | None:
+        return next(filter(self._can_start, self._pending), None)
+
+    def _unpause(self) -> None:
+        self._pauses -= 1
+        self._continue()
+
     def _continue(self) -> None:
-        self._ready = not self._pending
-        if self._pending:
-            self._mutex.acquire(self._start)
-        elif self._closing or self.error is not None:
+        if not (self._pending or self._running) and (self.error is not None or (self._closing and not self._pauses)):
             self._stop(ConnectionBroken(f"{self._name} was closed"))
+        while self._pending and not self._pauses and (job := self._next()):
+            if not self._idle:
+                if not self._connecting and len(self._runners) < _MAX_CONNECTIONS:
+                    self._connecting = True
+                    self._nursery.start_soon(self._add_connection)
+                return
+            if self._mutex is not None:
+                self._pauses += 1
+                self._mutex.acquire(partial(self._start_all, self._mutex))
+            elif not self._start(self._take(job)).stalled and self._crowded_until < job.created_at:
+                return  # no other job can start, so do not search for one
 
     def _stop(self, error: ConnectionBroken) -> None:
         self.error = self.error or error
         pending, self._pending = self._pending, []
         for job in pending:
             job.finish(self.error)
-        if self._batch is None:
+        for batch in self._running:
+            batch.runner.session.interrupt()
+        if not self._running:
             self._stopped.set()
 
-    def _start(self) -> None:
-        # A batch saves thread switches. An async driver takes one job at a time, so that each ends sooner.
-        count = len(self._pending) if self._runner.session.blocking else 1
-        jobs, self._pending = self._pending[:count], self._pending[count:]
+    def _since_stall(self, table: str | None) -> float:
+        return trio.current_time() - self._stalled_at.get(table, -math.inf)
+
+    def _take(self, first: Job[Any]) -> list[Job[Any]]:
+        """Dequeue a job and those that merge with it. Slow ones stay apart, since together they could time out."""
+        jobs, operation, key = [first], first.operation, first.operation.merge_key
+        if (
+            key is not None
+            and self._since_stall(operation.table) > TIMING.tick
+            and all(batch.first.merge_key != key for batch in self._running)
+        ):
+            for job in self._pending[self._pending.index(first) + 1 :]:
+                if job.operation.merge_key == key:
+                    jobs.append(job)
+                elif operation.ordered and job.operation.table == operation.table:
+                    break
+                if len(jobs) == _MAX_MERGED:
+                    break
+        for job in jobs:
+            self._pending.remove(job)
+        return jobs
+
+    def _start_all(self, mutex: WriterMutex) -> None:
+        jobs, self._pending = self._pending, []
         if jobs:
-            batch = self._batch = _Batch(jobs, self._runner.session, trio.current_time())
-            self._runner.start(self._nursery, batch.run, partial(self._on_batch_done, batch))
+            self._start(jobs)
         else:  # they were withdrawn while waiting for the mutex
-            self._mutex.release()
-            self._continue()
+            mutex.release()
+        self._unpause()
+
+    def _start(self, jobs: list[Job[Any]]) -> _Batch:
+        runner, _ = self._idle.popitem()
+        batch = _Batch(jobs, runner, trio.current_time(), merged=self._mutex is None and len(jobs) > 1)
+        if self._stalled_at and batch.first.share == 1:  # others need not wait to learn that the table is still slow
+            batch.stalled = self._since_stall(batch.first.table) < TIMING.spare_connection
+        self._running.append(batch)
+        if self._watchdog:
+            self._watchdog.unpark()
+        runner.start(
+            self._nursery, batch.run_merged if batch.merged else batch.run, partial(self._on_batch_done, batch)
+        )
+        return batch
+
+    # --- completing
 
     def _on_batch_done(self, batch: _Batch, failure: BaseException | None) -> None:
-        self._mutex.release()
-        if batch is not self._batch:  # abandoned
+        if self._mutex is not None:
+            self._mutex.release()
+        if batch not in self._running:  # abandoned
             return
-        self._batch, self._database_locked = None, isinstance(failure, Busy)
+        self._running.remove(batch)
+        self._idle[batch.runner] = now = trio.current_time()
+        self._database_locked = isinstance(failure, Busy)
+        if batch.ticks >= _STALL_TICKS:
+            self._stalled_at[batch.first.table] = now
+        self._pauses += 1
         try:
+            if batch.runner.session.read_only and failure is None and self.error is None and now >= self._replace_after:
+                self._pause_for(partial(self._replace, batch.runner))
+                if batch.first.atomic and not batch.jobs[0].resumes and any(map(is_read_only, batch.errors)):
+                    batch.jobs[0].resumes, batch.errors, batch.begun = 1, [], 0  # nothing was written, so run it again
             for job, error in zip(batch.jobs, batch.errors, strict=False):
                 job.finish(error)
-            if failure is None:
-                self._continue()
-            else:
+            if failure is not None or len(batch.errors) < len(batch.jobs):
                 self._recover(batch, failure)
+            elif batch.merged and self.error is None:
+                self._pause_for(_let_callers_return)
+            self._unpause()
         except BaseException as bug:  # noqa: ASYNC103, BLE001 -- this runs outside any task; `run` raises it
             self._bug = bug
             self._stop(ConnectionBroken(f"{self._name}: the connection was closed after an unexpected internal error"))
@@ -306,57 +422,125 @@ class Executor:
                     job.on_done = None
                     job.finish(self.error)
 
-    def _recover(self, batch: _Batch, failure: BaseException) -> None:
+    def _pause_for(self, work: Callable[[], Awaitable[None]]) -> None:
+        async def task() -> None:
+            await work()
+            self._unpause()
+
+        self._pauses += 1
+        self._nursery.start_soon(task)
+
+    def _recover(self, batch: _Batch, failure: BaseException | None) -> None:
         """Decide what becomes of the unfinished jobs of a batch."""
         interrupted = batch.jobs[len(batch.errors) : batch.begun]
         self._pending[:0] = unfinished = batch.jobs[len(batch.errors) :]
         for job in batch.jobs[batch.begun :]:
             if job in batch.new:
                 job.started_at = None
-        if not isinstance(failure, SessionError | trio.TooSlowError):
+        if failure is not None and not isinstance(failure, SessionError | trio.TooSlowError):
             raise failure
         if self.error is not None:
             self._stop(self.error)
+        elif failure is None:
+            return
         elif isinstance(failure, Busy):
             for job in unfinished:
                 if trio.current_time() >= job.deadline:
                     self._fail(job, self._late(job))
-            self.call_later(busy_pause(), self._continue)
+            self._pause_for(partial(trio.sleep, busy_pause()))
         elif isinstance(failure, trio.TooSlowError):
             for job in interrupted:
                 self._fail(
                     job, Disconnected(f"{self._name}: the database did not respond within {TIMING.statement:g} s")
                 )
-            self._continue()
         elif not self._reconnects or any(job.resumes >= _MAX_RESUMES for job in interrupted):
             self._stop(caused_by(ConnectionBroken(f"{self._name}: {failure}"), failure))
         else:
-            for job in interrupted:
+            if interrupted:
                 log.warning("%s: connection lost, reconnecting: %s", self._name, failure)
+            for job in interrupted:
                 job.resumes += 1
                 if not job.operation.resume():
                     self._fail(job, caused_by(Disconnected(f"{self._name}: {failure}"), failure))
-            self._runner.close()
-            self._nursery.start_soon(self._reconnect)
+            self._connect_after = batch.runner.created_at + TIMING.reconnect_interval
+            self._replaced_at = trio.current_time()
+            self._discard(batch.runner)
 
     def _fail(self, job: Job[Any], error: Exception) -> None:
         self._pending.remove(job)
         job.finish(error)
 
-    async def _reconnect(self) -> None:
-        deadline, pause = trio.current_time() + TIMING.reconnect, 0.0
+    # --- connections
+
+    def is_outdated(self, runner: Runner) -> bool:
+        """Return whether another idle connection predates a failure here, so it may be silent or read-only too."""
+        return runner.created_at < self._replaced_at
+
+    def _discard(self, runner: Runner) -> None:
+        if self._idle.pop(runner, None) is not None:
+            self._runners.remove(runner)
+            runner.close()
+
+    async def _add_connection(self) -> None:
+        """Connect for a waiting job. Failing is fatal only if there is no other connection to wait for."""
+        only, pause = not self._runners, 0.0
         failure: Exception | None = None
-        with trio.move_on_at(deadline):
-            if self._pending:  # otherwise the next job finds the connection closed
-                await trio.sleep_until((self._connected_at or 0.0) + TIMING.reconnect_interval)
-            while self._pending:
+        with trio.move_on_after(TIMING.reconnect) as timeout:
+            await trio.sleep_until(self._connect_after)
+            while not self._idle and self._next():
                 try:
                     await self.open()
                     break
                 except (ConnectionBroken, LinkRefused) as error:
                     failure = error
-                await trio.sleep(pause := backoff(pause, 0.05, 1.0))
+                await trio.sleep(pause := backoff(pause, 0.05, 1.0) if only else TIMING.reconnect_interval)
+        self._connecting = False
+        if timeout.cancelled_caught and only:
+            message = f"{self._name}: the connection was lost and reconnecting failed: {failure or 'timed out'}"
+            self._stop(caused_by(ConnectionBroken(message), failure))
+        self._watchdog.unpark()
+        self._continue()
+
+    async def _replace(self, runner: Runner) -> None:
+        """Look for a new primary. If there is none yet, keep the read-only connection, so that jobs fail promptly."""
+        runner.session.read_only, self._replace_after, old = False, math.inf, [*self._idle]
+        with trio.move_on_after(TIMING.reconnect), contextlib.suppress(ConnectionBroken, LinkRefused):
+            await self.open()
+            self._replaced_at = trio.current_time()
+            log.info("%s: reconnected, because the server was read-only", self._name)
+            for each in old:
+                self._discard(each)
+        self._replace_after = trio.current_time() + TIMING.reconnect_interval
+
+    async def _watch(self) -> None:
+        """Notice stalled batches, and close the connections that are no longer needed."""
+        while True:
+            if not self._running and len(self._idle) <= 1:
+                await self._watchdog.park()
+            await trio.sleep(TIMING.tick)
+            now = trio.current_time()
+            for runner, since in [*self._idle.items()][:-1]:
+                if now > since + TIMING.spare_connection:
+                    self._discard(runner)
+            for batch in self._running:
+                batch.ticks += 1
+                batch.stalled |= batch.ticks >= _STALL_TICKS
+            if not self._checking and self._overdue():
+                self._checking = True
+                self._nursery.start_soon(self._check_overdue)
             self._continue()
-            return
-        message = f"{self._name}: the connection was lost and reconnecting failed: {failure or 'timed out'}"
-        self._stop(caused_by(ConnectionBroken(message), failure))
+
+    def _overdue(self) -> list[Session]:
+        overdue = (batch for batch in self._running if batch.ticks * TIMING.tick >= TIMING.silence)
+        return [batch.runner.session for batch in overdue if batch.first.monitored]
+
+    async def _check_overdue(self) -> None:
+        await close_silent(self._name, self._connect, self._overdue)
+        await trio.sleep(TIMING.silence)
+        self._checking = False
+
+
+async def _let_callers_return() -> None:
+    """Yield until the tasks that a merged batch has woken can submit again. The first would otherwise run alone."""
+    for _ in range(4):
+        await trio.lowlevel.checkpoint()

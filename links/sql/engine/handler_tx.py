@@ -102,8 +102,8 @@ def self_deadlock(dialect: Dialect) -> OperationFailed | None:
 class TransactionPool:
     """The connections for the handlers of a link that has at most `limit` deliveries in flight."""
 
-    def __init__(self, dialect: Dialect, limit: int) -> None:
-        self.dialect, self._limit = dialect, limit
+    def __init__(self, dialect: Dialect, limit: int, is_outdated: Callable[[Runner], bool]) -> None:
+        self.dialect, self._limit, self._is_outdated = dialect, limit, is_outdated
         self._idle: list[Runner] = []
         self._closed = False
 
@@ -119,6 +119,9 @@ class TransactionPool:
         try:
             with trio.fail_after(timeout):
                 while self._idle:
+                    if self._is_outdated(self._idle[-1]):
+                        self._idle.pop().close()
+                        continue
                     with contextlib.suppress(SessionError):  # the server may have closed it
                         return await self._begin_on(self._idle.pop(), reused=True)
                 return await self._begin_on(await self.dialect.connect(), reused=False)

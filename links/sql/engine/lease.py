@@ -64,8 +64,11 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     async def candidates(self, session: N, limit: int, skip: ClaimFilter) -> list[Any]:
         """Return the ids of the rows that `claim` would lease."""
-        parameters = {"group": self.queue.group, "limit": limit, "skip": skip.ids()}
-        return [row_id for (row_id,) in (await session.execute(self.queue.statements.candidates, parameters)).rows]
+        return [row_id for (row_id,) in (await session.execute(*self.probe(limit, skip))).rows]
+
+    def probe(self, limit: int, skip: ClaimFilter) -> tuple[str, dict[str, Any]]:
+        """Return the query for `candidates`."""
+        return self.queue.statements.candidates, {"group": self.queue.group, "limit": limit, "skip": skip.ids()}
 
     @abstractmethod
     async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
@@ -155,6 +158,17 @@ class Claim(Operation):
         )
         if self.skip.complete:
             await queue.check_data(session)
+
+    async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Sequence[Claim]:
+        """Complete the claims of empty queues. The first always runs, to notice an altered or read-only table."""
+        others = operations[1:]
+        for claim in operations:
+            claim.merge_key = None
+        with contextlib.suppress(StatementFailed):
+            results = await session.batch(*(each._store.probe(1, each.skip) for each in others))  # noqa: SLF001 -- the same class
+            for claim, result in zip(others, results, strict=True):
+                claim.skip.complete = not result.rows
+        return [claim for claim in others if claim.skip.complete]
 
     async def _custom(self, session: Session) -> None:
         async with session.atomic():
@@ -346,6 +360,8 @@ class Settle(_RowOperation):
 
 class Extend(_RowOperation):
     """Renew leases. `tokens` has the new token of each delivery whose result is None."""
+
+    share = 2
 
     def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
         super().__init__(store, deliveries)

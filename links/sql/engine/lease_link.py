@@ -30,9 +30,9 @@ from links.sql.engine.handler_tx import (
 )
 from links.sql.engine.lease import Claim, Extend, LeaseStore, Release, RowLocked, Settle, settle_in_transaction
 from links.sql.engine.polling import SettleDeadline, SkippedRows
-from links.sql.engine.session import Operation, StatementFailed, caused_by
+from links.sql.engine.session import Operation, StatementFailed, caused_by, is_read_only
 from links.sql.engine.tables import ClaimFilter
-from links.sql.engine.timing import backoff
+from links.sql.engine.timing import TIMING, backoff
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.sql import Finish, SettlementAction
@@ -194,7 +194,7 @@ class LeaseLink(Link[R]):
         """The jobs whose callers have stopped waiting."""
         self._extension_degraded = True
         """True at first, because the previous link may have reported a problem."""
-        self._backlog = self._stopped = False
+        self._backlog = self._read_only = self._stopped = False
 
     def _job(self, operation: P, on_done: Callable[[Job[P]], None], timeout: float | None = None) -> Job[P]:
         def done(job: Job[P]) -> None:
@@ -202,11 +202,12 @@ class LeaseLink(Link[R]):
             on_done(job)
             self._unwanted.discard(job)
 
+        operation.table = self._context.spec.table.name
         self._jobs.add(job := Job(operation, done, timeout))
         return job
 
     async def until_broken(self) -> NoReturn:
-        await self._context.connections.until_broken(self._name)
+        await self._context.connections.until_broken(self._context.spec, self, self._jobs.copy)
 
     # --- claiming
 
@@ -250,7 +251,11 @@ class LeaseLink(Link[R]):
             if job in self._unwanted:
                 self._release(claimed)
 
+        spec, routine = self._context.spec, not self._schedule.woken
         job = self._job(self._new_claim(limit), on_done)
+        job.operation.background = routine
+        if spec.group is not None and not self._backlog and "claim" not in spec.custom:
+            job.operation.merge_key = (Claim, spec.table.name)
         try:
             await self._executor.execute(job)
         except trio.Cancelled:
@@ -264,7 +269,12 @@ class LeaseLink(Link[R]):
         if self._stopped:
             self._release(claimed)
             return []
-        if not claimed:
+        if self._read_only != is_read_only(job.error):
+            self._read_only = not self._read_only
+            self.degraded("writing to the database", str(job.error) if self._read_only else None)
+        if self._read_only and not claimed:  # a failure would restart the link, with ever longer pauses
+            await trio.sleep(TIMING.reconnect_interval)
+        elif not claimed:
             job.check(f"claiming rows for {self._name!r}")
         return claimed
 

@@ -118,7 +118,7 @@ class DedicatedHolder:
         return self._claim.verdicts
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
-        if not self._connected or self._runner.session.is_lost():
+        if not self._connected or self._runner.session.is_lost() or self._runner.session.read_only:
             await self._connect()
         try:
             return await self._runner.run(partial(self._claim.claim, limit, skip))
@@ -145,6 +145,7 @@ class DedicatedHolder:
         if self._runner.session.is_lost():
             self.close()
             return Settled(dict.fromkeys(actions, LeaseLost(CONNECTION_CLOSED)), rest, transient=True)
+        then = None if self._runner.session.read_only else then
         try:
             return await self._runner.run(partial(self._claim.settle, actions, rest, keep=keep, then=then))
         except Disconnected as error:

@@ -57,6 +57,8 @@ class Slot:
     def __init__(self, link: LockLink[Any], holder: LockHolder) -> None:
         self._link, self.holder = link, holder
         self.handle: ClaimHandle | None = None
+        self.claiming: ClaimFilter | None = None
+        """Identifies the running claim."""
         self._rows: dict[Received[Any], ClaimedRow] = {}
         self._requests: deque[_Request] = deque()
         self._changed = trio.lowlevel.ParkingLot()
@@ -172,7 +174,7 @@ class Slot:
     async def _claim(self) -> None:
         link, pause = self._link, 0.0
         while not self._rows:
-            skip = await link.until_turn(self)
+            skip = self.claiming = await link.until_turn(self)
             rows: Sequence[ClaimedRow] = ()
             problem: str | None = None
             try:
@@ -186,6 +188,7 @@ class Slot:
             except (ConnectionBroken, OperationFailed) as error:
                 problem = str(error)
             finally:
+                self.claiming = None
                 link.end_turn(self)
                 self._start_holding(rows, skip)
             if problem is not None or pause:
@@ -345,7 +348,9 @@ class LockLink(Link[R]):
         self._ready.clear()
 
     async def until_broken(self) -> NoReturn:
-        await self._context.connections.until_broken(self.name)
+        await self._context.connections.until_broken(
+            self._context.spec, self, lambda: {slot.claiming for slot in self._slots if slot.claiming}
+        )
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         """Apply each settlement through its row's slot. Cancellation: shielded within a `SettleDeadline`."""

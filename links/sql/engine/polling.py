@@ -48,6 +48,13 @@ class PollSchedule:
         self._due = True
         self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
         self._waiting: trio.CancelScope | None = None
+        self.shared: dict[float, float] | None = None
+        """By interval, the next poll of the table's groups. Polls that coincide share a round trip."""
+
+    @property
+    def woken(self) -> bool:
+        """Whether there is a reason to poll besides the interval."""
+        return self._due or bool(self._times and self._times[0] <= trio.current_time())
 
     def wake(self) -> None:
         """Poll now."""
@@ -102,10 +109,11 @@ class PollSchedule:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""
         if self._due:
             return
+        now, polls = trio.current_time(), {} if self.shared is None else self.shared
+        if not now < polls.get(self._interval, now) < now + 2 * self._interval:  # each trio.run has its own clock
+            polls[self._interval] = now + jitter(self._interval)
         try:
-            with trio.move_on_at(
-                min([trio.current_time() + jitter(self._interval), *self._times[:1]])
-            ) as self._waiting:
+            with trio.move_on_at(min([polls[self._interval], *self._times[:1]])) as self._waiting:
                 await trio.sleep_forever()
         finally:
             self._waiting = None

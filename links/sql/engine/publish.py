@@ -15,7 +15,7 @@ from links.errors import LinkError, PublishNotAccepted
 from links.sql.engine.catalog import Catalog
 from links.sql.engine.codec import dump_headers, load_row
 from links.sql.engine.schema import Column, TableSchema
-from links.sql.engine.session import Failure, Operation, Result, Session, StatementFailed
+from links.sql.engine.session import Disconnected, Failure, Operation, Result, Session, StatementFailed
 from links.sql.engine.tables import retrying, row_exists
 from links.sql.engine.validate import CREATE_TABLE
 from links.sql.table import Table, split_name
@@ -33,6 +33,8 @@ T = TypeVar("T")
 _REJECTED: Final = Failure.BAD_ROW | Failure.SCHEMA_CHANGED
 _MAX_ROWS: Final = 1000
 """Rows per statement. More are no faster."""
+_SMALL: Final = 256_000
+"""The size limit of merged messages. Beyond it, sending takes longer than a round trip."""
 
 
 class FromNow(NamedTuple):
@@ -184,6 +186,8 @@ class SchemaCache:
 class Insert(Operation):
     """Insert messages in one transaction. It is not resumed after a lost connection, which could duplicate them."""
 
+    atomic = True
+
     def __init__(
         self,
         writer: TableWriter,
@@ -203,6 +207,39 @@ class Insert(Operation):
         """The generated id, if `returning` was set."""
         self.culprit = ""
         """Names the message that was rejected, if there are several."""
+        self.table, self.ordered, self.share = writer.table.name, writer.table.fifo, 1 if writer.table.fifo else 3
+        self.monitored = sum(len(new.message.body) for new in messages) < _SMALL
+        # A row with a given id may have to wait for an uncommitted duplicate.
+        if len(messages) == 1 and self.monitored and not (once or returning):
+            (new,) = messages
+            self.merge_key = (writer, not new.message.headers, new.message.key is None, type(new.when))
+
+    async def run_merged(self, session: Session, operations: Sequence[Insert]) -> Sequence[Insert]:
+        """Write as many messages as one statement can. If it is rejected, each half is tried separately."""
+        writer, schema = self._writer, self._writer.cache.schema
+        if schema is None or not writer.is_checked:
+            self.merge_key = None
+            return ()
+        messages = [(each._group, each._messages[0]) for each in operations]  # noqa: SLF001 -- the same class
+        try:
+            rows = next(self._batches(schema, messages, (), min(_SMALL, writer.inserter.max_bytes(session))))
+            async with session.atomic() if schema.suppresses_writes else nullcontext():
+                result = await writer.inserter.insert_rows(session, schema, rows, once=None, returning=None)
+                if result.rowcount != len(rows):
+                    if not session.in_transaction:  # the trigger is newer than the schema, and the rest has committed
+                        writer.cache.schema = None
+                        raise Disconnected(f"a new trigger on table {schema.name!r} suppressed some concurrent inserts")
+                    raise insert_suppressed(schema.name)
+        except (PublishNotAccepted, StatementFailed) as error:
+            halves, count = (object(), object()), len(self._current)
+            for index in self._current:
+                operations[index].merge_key = halves[2 * index // count] if _is_rejection(error) else None
+            return ()
+        finally:
+            self._current = range(0)
+        for each in operations[: len(rows)]:
+            each.inserted = True
+        return operations[: len(rows)]
 
     async def run(self, session: Session) -> None:
         single = len(self._messages) == 1
@@ -241,11 +278,11 @@ class Insert(Operation):
     async def _insert_many(self, session: Session, schema: TableSchema[Column]) -> None:
         """If a statement for several messages is rejected, start again and write those singly, to find the culprit."""
         self._writer.check(schema)
-        singly = set[int]()
+        singly, messages = set[int](), [(self._group, new) for new in self._messages]
         while True:  # each round adds to `singly`
             try:
                 async with session.atomic():
-                    for rows in self._batches(schema, singly, self._writer.inserter.max_bytes(session)):
+                    for rows in self._batches(schema, messages, singly, self._writer.inserter.max_bytes(session)):
                         result = await self._writer.inserter.insert_rows(
                             session, schema, rows, once=None, returning=None
                         )
@@ -260,13 +297,19 @@ class Insert(Operation):
                 self.inserted = True
                 return
 
-    def _batches(self, schema: TableSchema[Column], singly: Container[int], max_bytes: int) -> Iterator[list[NewRow]]:
+    def _batches(
+        self,
+        schema: TableSchema[Column],
+        messages: Sequence[tuple[str | None, NewMessage]],
+        singly: Container[int],
+        max_bytes: int,
+    ) -> Iterator[list[NewRow]]:
         """Yield runs of rows that one statement can write, and keep `_current` up to date."""
         rows: list[NewRow] = []
         shape, size, rejection = None, 0, None
-        for index, new in enumerate(self._messages):
+        for index, (group, new) in enumerate(messages):
             try:
-                row = self._writer.row(schema, self._group, new)
+                row = self._writer.row(schema, group, new)
             except (PublishNotAccepted, StatementFailed) as error:
                 row, rejection = NewRow(), error  # reported after the earlier messages, which may fail first
             row_shape = (*row, *map(type, row.values())) if row and index not in singly else index
@@ -280,7 +323,7 @@ class Insert(Operation):
                 raise rejection
             rows.append(row)
             shape, size = row_shape, size + row_size
-        self._current = range(len(self._messages) - len(rows), len(self._messages))
+        self._current = range(len(messages) - len(rows), len(messages))
         yield rows
 
 

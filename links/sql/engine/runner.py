@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 import trio
 
 from links.errors import ConnectionBroken, TransactionUsageError
-from links.sql.engine.session import Busy, Disconnected, Session, SessionError
+from links.sql.engine.session import Busy, Disconnected, Session, SessionError, StatementFailed
 from links.sql.engine.timing import TIMING, jitter
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class Runner:
     """Owns a session whose driver is async."""
 
     def __init__(self, session: Session) -> None:
-        self.session = session
+        self.session, self.created_at = session, trio.current_time()
 
     async def run(self, work: Work[T], *, abandon: bool = False) -> T:
         """Run work that uses the session.
@@ -183,11 +183,14 @@ class ThreadRunner(Runner):
             await self._wait_for(self.session.close)
 
 
-async def connect(session: Session, name: str) -> Runner:
+async def connect(session: Session, name: str, *, identify: bool = False) -> Runner:
     """Open a session of the database `name`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: it is closed."""
     runner = ThreadRunner(session) if session.blocking else Runner(session)
     try:
         await while_busy(partial(runner.run, session.open, abandon=True))
+        if identify:
+            with contextlib.suppress(StatementFailed), trio.move_on_after(TIMING.statement):  # it may be forbidden
+                await runner.run(session.identify, abandon=True)
     except SessionError as error:
         runner.close()
         raise ConnectionBroken(f"{name}: {error}") from error.__cause__

@@ -7,7 +7,7 @@ import enum
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias, TypeVar
@@ -79,6 +79,11 @@ def caused_by(error: E, cause: BaseException | None) -> E:
     return error
 
 
+def is_read_only(error: BaseException | None) -> bool:
+    """Return whether a statement failed because the server accepts no writes."""
+    return isinstance(error, StatementFailed) and Failure.READ_ONLY in error.failure
+
+
 class Result(NamedTuple):
     """The result of one statement. `rowcount` includes rows that matched but already had the new values."""
 
@@ -121,6 +126,10 @@ class Session(ABC):
     """Whether `enter_handler` has been called, and `leave_handler` has not."""
     modified = False
     """Whether a handler may have changed settings, which `commit` and `rollback` must restore."""
+    read_only = False
+    """Whether the server has turned out to be read-only. After a failover, a new connection may reach another."""
+    backend = ""
+    """After `identify`, a condition that finds this session in the server's list of sessions."""
     _depth = 0
 
     @abstractmethod
@@ -153,6 +162,21 @@ class Session(ABC):
 
     async def stop_on_server(self) -> None:  # noqa: B027 -- optional
         """After `interrupt`, stop a statement that the server would otherwise keep running. Never raises."""
+
+    async def identify(self) -> None:  # noqa: B027 -- optional
+        """Set `backend`. A dialect that does so also implements the next three methods."""
+
+    def fileno(self) -> int:
+        """Return the socket of the open connection."""
+        raise NotImplementedError
+
+    async def is_working(self, other: Any) -> bool:
+        """Return whether the server may be running a statement for another session."""
+        raise NotImplementedError
+
+    async def terminate(self, other: Any) -> None:
+        """End another session on the server, if it can be identified with certainty."""
+        raise NotImplementedError
 
     async def sleep(self, duration: float) -> None:
         """Pause between two statements."""
@@ -299,6 +323,28 @@ class Session(ABC):
 
 class Operation(ABC):
     """A unit of work for an `Executor`. It stores its results in its own attributes, and changes nothing else."""
+
+    table: str | None = None
+    share = 1
+    """It starts only while its table occupies fewer connections than this. With 1, it overtakes nothing."""
+    atomic = False
+    """Whether `StatementFailed` means that it has written nothing."""
+    background = False
+    """Whether it is a routine poll."""
+    monitored = True
+    """False if both the connection and the server can be idle while it makes progress."""
+    merge_key: Hashable = None
+    """Unless None, waiting operations with equal keys may be passed to `run_merged`."""
+    ordered = False
+    """Whether merging must keep the order of the table's operations."""
+
+    async def run_merged(self, session: Session, operations: Sequence[Any]) -> Sequence[Operation]:
+        """Serve operations at once, of which this is the first, and return those that have succeeded.
+
+        The others have written nothing and are queued again, so change their `merge_key` if they would fail again.
+        Raises only `Disconnected`.
+        """
+        raise NotImplementedError
 
     @abstractmethod
     async def run(self, session: Session) -> None:

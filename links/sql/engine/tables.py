@@ -132,6 +132,11 @@ class PreparedQueue(Generic[Q]):
             self._fingerprint = fingerprint
         self._checked_at = time.monotonic()
 
+    def adopt(self, other: PreparedQueue[Any]) -> None:
+        """Take over the inspection of another group that is consumed in the same way."""
+        self.statements, self.foreign_keys = self._build(self.spec, other.statements.schema), other.foreign_keys
+        self._dead, self._fingerprint, self._checked_at = other._dead, other._fingerprint, other._checked_at
+
     async def reload(self, session: Session) -> None:
         """Refresh at once, after an error that suggests a schema change. An open transaction stays usable."""
         session.forget_prepared()

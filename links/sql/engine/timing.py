@@ -22,6 +22,14 @@ class Timing:
     """How long to keep trying to replace a lost connection."""
     reconnect_interval = 1.0
     """The minimum time between two connections, in case the server closes each one at once."""
+    tick = 0.1
+    """The time between checks for stalled operations."""
+    silence = 2.0
+    """How long to wait for a reply before asking the server whether it is working on one."""
+    spare_connection = 10.0
+    """How long an extra connection stays open without being used."""
+    stall_report = 3.0
+    """How long a queue waits for the database before it may be reported as degraded."""
     schema_cache = 1.0
     """How long a table's schema is assumed to be unchanged."""
     data_check = 60.0

@@ -130,7 +130,10 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         for table in tables:
             show = f"SHOW CREATE TABLE {DDL.qualified(split_name(table))}"
             try:
-                definition, triggers = await session.batch(show, (_TRIGGERS, _locate(session, table)))
+                definition, triggers, demoted = await session.batch(
+                    show, (_TRIGGERS, _locate(session, table)), "SELECT CONCAT(@@read_only) NOT IN ('0', 'OFF')"
+                )
+                session.read_only |= bool(demoted.value)  # an empty queue writes nothing, so no error would show it
                 found[table] = _COUNTER.sub("", str(definition.rows)), triggers.rows
             except StatementFailed as error:
                 if code_of(error.__cause__) not in NO_SUCH_TABLE:

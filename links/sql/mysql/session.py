@@ -54,6 +54,7 @@ _SETTINGS: Final = (
     "foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = @@GLOBAL.unique_checks, "  # DEFAULT: 0 on MySQL
     "sql_select_limit = DEFAULT, sql_mode = '{mode}'"
 )
+_SESSIONS: Final = "FROM information_schema.PROCESSLIST WHERE"
 _REQUIRED_MODES: Final = ("STRICT_ALL_TABLES", "NO_ENGINE_SUBSTITUTION", "NO_AUTO_VALUE_ON_ZERO")
 _ROUNDING_MODES: Final = {"MySQL": (), "MariaDB": ("TIME_ROUND_FRACTIONAL",)}
 """By default, MariaDB truncates fractional seconds."""
@@ -333,6 +334,22 @@ class MysqlSession(Session):
         await trio.lowlevel.checkpoint()
         return "the connection was closed"
 
+    async def identify(self) -> None:
+        connection: Any = self._connection
+        if connection and connection.thread_id() == self.connection_id:  # a proxy that shares sessions has its own ids
+            (host,) = await self.batch(f"SELECT HOST {_SESSIONS} ID = {self.connection_id}")
+            self.backend = f"ID = {self.connection_id} AND HOST = {literal(host.value)}" if host.value else ""
+
+    def fileno(self) -> int:
+        return watched.fileno() if (watched := self._socket) else -1
+
+    async def is_working(self, other: MysqlSession) -> bool:
+        return bool((await self.batch(f"SELECT 1 {_SESSIONS} {other.backend} AND COMMAND <> 'Sleep'"))[0].rows)
+
+    async def terminate(self, other: MysqlSession) -> None:
+        if (await self.batch(f"SELECT 1 {_SESSIONS} {other.backend}"))[0].rows:
+            await self.batch(f"KILL {other.connection_id}")
+
     # --- statements
 
     async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS) -> Result:
@@ -359,6 +376,7 @@ class MysqlSession(Session):
     def _translate(self, error: Exception) -> SessionError:
         if not self._closed and code_of(error) not in _LOST:
             failure = classify(error)
+            self.read_only |= Failure.READ_ONLY in failure
             with contextlib.suppress(pymysql.MySQLError):
                 if self._in_transaction and not self._transaction_survived(failure):
                     self._in_transaction, failure = False, failure | Failure.TX_ABORTED

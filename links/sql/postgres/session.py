@@ -56,6 +56,7 @@ _APPLY_SETTINGS: Final = "SELECT " + ", ".join(
 )
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
 _PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
+_SESSIONS: Final = "FROM pg_catalog.pg_stat_activity WHERE datname = current_database() AND"
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
@@ -227,11 +228,31 @@ class PostgresSession(Session):
     async def until_lost(self) -> str:
         return await self.connection.until_ended()
 
+    async def identify(self) -> None:
+        if self.pooled:  # any long statement of this user could be ours
+            self.backend = "usename = session_user AND coalesce(query_start < now() - interval '1 s', true)"
+            return
+        pid, started = f"pid = {self.connection.info.backend_pid}", "extract(epoch FROM backend_start)::text"
+        if value := (await self.batch(f"SELECT {started} {_SESSIONS} {pid}"))[0].value:
+            self.backend = f"{pid} AND {started} = '{value}'"
+
+    def fileno(self) -> int:
+        return self.connection.fileno()
+
+    async def is_working(self, other: PostgresSession) -> bool:
+        working = "wait_event_type IS DISTINCT FROM 'Client'"
+        return bool((await self.batch(f"SELECT 1 {_SESSIONS} {other.backend} AND {working}"))[0].rows)
+
+    async def terminate(self, other: PostgresSession) -> None:
+        if not other.pooled:
+            await self.batch(f"SELECT pg_terminate_backend(pid) {_SESSIONS} {other.backend}")
+
     async def sleep(self, duration: float) -> None:
         await trio.sleep(duration)
 
     def _translate(self, error: Exception) -> SessionError:
         message = str(error).partition("\n")[0]
+        self.read_only |= Failure.READ_ONLY in classify(error)
         return Disconnected(message) if self.closed else StatementFailed(message, classify(error))
 
     # --- statements

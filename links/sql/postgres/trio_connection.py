@@ -31,7 +31,9 @@ from links.sql.postgres.psycopg_internals import Ready, Wait, clear_prepared, fo
 
 R = TypeVar("R")
 _CONNECT_TIMEOUT: Final = 130
-"""Seconds allowed for each address when `connect_timeout` is not set; the same as psycopg's default."""
+"""Seconds allowed for each address when `connect_timeout` is 0; the same as psycopg's default."""
+_ONE_HOST, _SEVERAL_HOSTS = (10, 20, 100), (2, 2, 4, 8, 16, 100)
+"""The same in successive rounds, when it is not set. A silent host is soon skipped, but a slow one is still reached."""
 _FINAL_READS: Final = 4
 """Enough reads to reach the end of a server's last messages."""
 _MAX_BUSY: Final = 0.005
@@ -199,15 +201,21 @@ class TrioConnection(AsyncConnection[TupleRow]):
         """
         given = conninfo_to_dict(conninfo, **parameters)
         error: Exception = errors.OperationalError("there is no host to connect to")
-        for host in _hosts(given):
-            try:
-                for attempt in await _addresses(host):
-                    try:
-                        return await cls._try(make_conninfo("", **attempt), _connect_timeout(attempt))
-                    except errors.OperationalError as failed:
-                        error = failed
-            except (OSError, UnicodeError) as unknown:
-                error = errors.OperationalError(f"cannot resolve host {host['host']!r}: {unknown}")
+        hosts = _hosts(given)
+        explicit = "connect_timeout" in given or "PGCONNECT_TIMEOUT" in os.environ
+        for seconds in [_connect_timeout(given)] if explicit else _SEVERAL_HOSTS if hosts[1:] else _ONE_HOST:
+            timed_out = False
+            for host in hosts:
+                try:
+                    for attempt in await _addresses(host):
+                        try:
+                            return await cls._try(make_conninfo("", **attempt), seconds)
+                        except errors.OperationalError as failed:
+                            error, timed_out = failed, timed_out or isinstance(failed, errors.ConnectionTimeout)
+                except (OSError, UnicodeError) as unknown:
+                    error = errors.OperationalError(f"cannot resolve host {host['host']!r}: {unknown}")
+            if not timed_out:
+                break
         raise error
 
     @classmethod

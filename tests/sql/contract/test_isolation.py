@@ -1,0 +1,280 @@
+"""Queues and publishers share a broker's connections and round trips, but not their delays and failures."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from typing import Any
+from urllib.parse import urlsplit
+
+import pymysql
+import pytest
+import trio
+
+from actors import Subscription, open_runtime
+from links.errors import LinkBroken, LinkError, LinkRefused, PublishNotAccepted
+from links.sql import SqlBroker, SqlPublisher
+from links.sql.engine.timing import TIMING
+from links.sql.postgres.session import PostgresSession
+from settlement import Delivery
+from tests.support.faulty_network import FaultyNetwork, faulty_network
+from tests.support.sql_databases import sessions, uncommitted, url_of
+from tests.support.sql_variants import Backend, backends, linked, receive, settle
+from tests.support.sqlite_fixtures import attached, until
+
+each_server = backends("postgres lease", "mariadb lease", "mysql lease")
+grouped = pytest.mark.parametrize("table_options", [{"grouped": True}], ids=["grouped"])
+
+
+@pytest.fixture(autouse=True)
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Notice stalls sooner, and keep the statement timeout from rescuing a test."""
+    settings = {"tick": 0.03, "silence": 0.2, "stall_report": 0.1, "reconnect_interval": 0.05, "statement": 600.0}
+    for name, value in settings.items():
+        monkeypatch.setattr(TIMING, name, value)
+
+
+@pytest.fixture
+def round_trips(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What is sent to the server. Nothing counts as stalled, however slow the machine is."""
+    monkeypatch.setattr(TIMING, "tick", 600.0)
+    sent: list[str] = []
+    for owner, name in ((pymysql.Connection, "query"), (PostgresSession, "execute"), (PostgresSession, "batch")):
+
+        def recording(*arguments: Any, original: Any = getattr(owner, name), **options: Any) -> Any:
+            sent.append(str(arguments))
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, recording)
+    return sent
+
+
+async def accept(_: Delivery[bytes]) -> None: ...
+
+
+def blocked(backend: Backend) -> set[int]:
+    return sessions(
+        backend, backend.choose(postgres="wait_event_type = 'Lock'", mysql="INSTR(STATE, 'lock') + (STATE = 'update')")
+    )
+
+
+@asynccontextmanager
+async def proxied(backend: Backend) -> AsyncGenerator[tuple[SqlBroker, FaultyNetwork], None]:
+    url = urlsplit(url_of(backend))
+    with trio.fail_after(60):
+        async with faulty_network(url.hostname, url.port) as network:
+            broker = SqlBroker(network.url(url_of(backend)), poll_interval=0.05)
+            async with broker.connect():
+                yield broker, network
+
+
+async def publish_concurrently(publisher: SqlPublisher, bodies: Sequence[bytes]) -> dict[bytes, type[LinkError]]:
+    failures: dict[bytes, type[LinkError]] = {}
+
+    async def publish(body: bytes) -> None:
+        try:
+            await publisher.publish(body)
+        except LinkError as error:
+            failures[body] = type(error)
+
+    async with trio.open_nursery() as nursery:
+        for body in bodies:
+            nursery.start_soon(publish, body)
+    return failures
+
+
+# --- stalls
+
+
+@backends("postgres", "mariadb", "mysql", long=("mysql", "advisory"))
+async def test_a_locked_table_is_degraded_and_delays_no_other(backend: Backend) -> None:
+    async with proxied(backend) as (broker, _), attached(broker.queue(backend.table(), claim=backend.claim)) as link:
+        async with open_runtime(
+            Subscription(broker.queue(backend.table("dead"), claim=backend.claim), accept)
+        ) as runtime:
+            async with trio.open_nursery() as nursery:
+                with await trio.to_thread.run_sync(holding, backend, "dead"):
+                    nursery.start_soon(broker.publisher(backend.table("dead")).publish, b"late")
+                    await until(lambda: len(blocked(backend)) == 2)
+                    await broker.publisher(backend.table()).publish(b"a")
+                    received = await receive(link)
+                    if backend.leased:
+                        assert not await link.extend(received)
+                    assert await settle(link, received) == [None]
+                    await until(lambda: "'dead' is locked or slow" in str(runtime.statistics()["dead"].degraded))
+            await until(lambda: runtime.ledger("dead").acked == 1 and not runtime.statistics()["dead"].degraded)
+
+
+def holding(backend: Backend, *tables: str) -> ExitStack:
+    """Lock tables until the returned stack is closed. This waits for running claims."""
+    stack = ExitStack()
+    for table in tables:
+        stack.enter_context(uncommitted(backend, f"LOCK TABLE {table}" + (" WRITE" if backend.mysql else "")))
+    return stack
+
+
+@each_server
+async def test_a_waiting_publish_delays_no_other_to_its_table(backend: Backend) -> None:
+    async with proxied(backend) as (broker, _), trio.open_nursery() as nursery:
+        publisher = broker.publisher(backend.table())
+        with uncommitted(backend, "INSERT INTO jobs (id, payload) VALUES (500, 'uncommitted')"):
+            nursery.start_soon(publisher.publish_once, 500, b"waiting")
+            await until(lambda: blocked(backend))
+            await publisher.publish(b"a")
+            assert backend.payloads() == [b"a"]
+    assert sorted(backend.payloads()) == [b"a", b"waiting"]
+
+
+@each_server
+async def test_a_slow_claim_delays_no_renewal_of_its_queue(backend: Backend) -> None:
+    backend.add(b"held", b"bad")
+    backend.create_trigger("BEFORE UPDATE", "INSERT INTO dead (id, payload) VALUES (1, 'x')")
+    async with linked(backend.queue(), limit=2) as link, trio.open_nursery() as nursery:
+        held = await receive(link)
+        with uncommitted(backend, "INSERT INTO dead (id, payload) VALUES (1, 'x')"):
+            nursery.start_soon(receive, link)
+            await until(lambda: blocked(backend))
+            before = backend.rows()[0]["locked_until"]
+            assert not await link.extend(held)
+            assert backend.rows()[0]["locked_until"] > before
+
+
+@each_server
+async def test_extra_connections_are_bounded_and_closed_again(
+    backend: Backend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TIMING, "silence", 600.0)
+    monkeypatch.setattr(TIMING, "spare_connection", 0.1)
+    names = [f"table_{number}" for number in range(8)]
+    for name in names:
+        backend.run(f"CREATE TABLE {name} " + backend.choose(postgres="(LIKE jobs INCLUDING ALL)", mysql="LIKE jobs"))
+    async with proxied(backend) as (broker, network):
+        async with trio.open_nursery() as nursery:
+            with holding(backend, *names):
+                for name in names:
+                    nursery.start_soon(broker.publisher(backend.table(name)).publish, b"a")
+                await until(lambda: len(blocked(backend)) >= 6)
+                await trio.sleep(10 * TIMING.tick)
+                assert len(network.open) == 1 + 6
+        await until(lambda: len(network.open) == 2)
+    assert [backend.payloads(name) for name in names] == [[b"a"]] * 8
+
+
+@each_server
+async def test_work_waits_if_no_extra_connection_can_be_opened(
+    backend: Backend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TIMING, "reconnect", 0.1)
+    async with proxied(backend) as (broker, network), trio.open_nursery() as nursery:
+        network.refuse()
+        with holding(backend, "dead"):
+            nursery.start_soon(broker.publisher(backend.table("dead")).publish, b"a")
+            await until(lambda: blocked(backend))
+            nursery.start_soon(broker.publisher(backend.table()).publish, b"b")
+            await until(lambda: network.refused > 6)
+    assert (backend.payloads("dead"), backend.payloads()) == ([b"a"], [b"b"])
+
+
+# --- silence
+
+
+@each_server
+async def test_silent_connections_are_replaced_and_their_sessions_ended(backend: Backend) -> None:
+    async with proxied(backend) as (broker, network), attached(broker.queue(backend.table())) as link:
+        publisher = broker.publisher(backend.table())
+        await publisher.publish(b"a")
+        received, before = await receive(link), sessions(backend)
+        network.silence()
+        assert not await link.extend(received)
+        assert await settle(link, received) == [None]
+        with pytest.raises(LinkBroken, match="may or may not"):
+            await publisher.publish(b"lost")
+        await publisher.publish(b"b")
+        await until(lambda: len(before - sessions(backend)) >= 2)
+    assert backend.payloads() == [b"b"]
+
+
+@each_server
+async def test_a_slow_statement_is_not_taken_for_silence(backend: Backend) -> None:
+    async with proxied(backend) as (broker, network), trio.open_nursery() as nursery:
+        with holding(backend, "jobs"):
+            nursery.start_soon(broker.publisher(backend.table()).publish, b"a")
+            await until(lambda: network.connections >= 2 + 3)  # each check connects
+    assert backend.payloads() == [b"a"]
+
+
+# --- shared round trips
+
+
+@each_server
+async def test_concurrent_publishes_share_a_statement(backend: Backend, round_trips: list[str]) -> None:
+    broker, bodies = backend.broker(), [b"%02d" % number for number in range(50)]
+    async with broker.connect():
+        assert await publish_concurrently(broker.publisher(backend.table()), bodies) == {}
+    assert 0 < sum("INSERT INTO" in each for each in round_trips) <= 3
+    assert sorted(backend.payloads()) == bodies
+
+
+@backends("lease")
+@pytest.mark.parametrize("effect", ["raise", "ignore"])
+async def test_a_bad_row_fails_only_its_own_publish(backend: Backend, effect: str) -> None:
+    backend.create_trigger("BEFORE INSERT", "raise" if backend.mysql else effect)
+    broker, good = backend.broker(), [b"%02d" % number for number in range(20)]
+    async with broker.connect():
+        failures = await publish_concurrently(broker.publisher(backend.table()), [*good[:7], b"bad", *good[7:]])
+    assert (failures, sorted(backend.payloads())) == ({b"bad": PublishNotAccepted}, good)
+
+
+@each_server
+@grouped
+async def test_merged_publishes_keep_their_groups_and_fifo_order(backend: Backend, round_trips: list[str]) -> None:
+    broker, table = backend.broker(), backend.table(fifo=True)
+    expected = [(str(number % 2), b"%d" % number) for number in range(12)]
+    async with broker.connect(), trio.open_nursery() as nursery:
+        with holding(backend, "jobs"):
+            for number, (group, body) in enumerate(expected):
+                nursery.start_soon(
+                    broker.publisher(table, group=group).publish, body, {"a": b"b"} if number == 5 else {}
+                )
+                await trio.testing.wait_all_tasks_blocked()
+    assert [(row["grp"], row["payload"]) for row in backend.rows()] == expected
+    assert sum("INSERT INTO" in each for each in round_trips) == 4
+
+
+@each_server
+async def test_cancelling_a_waiting_publish_affects_no_other(backend: Backend, round_trips: list[str]) -> None:
+    broker = backend.broker()
+    publisher = broker.publisher(backend.table())
+    async with broker.connect(), trio.open_nursery() as nursery:
+        with holding(backend, "jobs"):
+            nursery.start_soon(publish_concurrently, publisher, [b"a", b"b", b"c"])
+            await until(lambda: blocked(backend))
+            with trio.move_on_after(0.01):
+                await publisher.publish(b"cancelled")
+    assert sorted(backend.payloads()) == [b"a", b"b", b"c"]
+
+
+@each_server
+@grouped
+async def test_idle_groups_share_their_inspection_and_polls(backend: Backend, round_trips: list[str]) -> None:
+    broker, groups = backend.broker(), [f"group-{number}." for number in range(40)]
+    subscriptions = [Subscription(broker.queue(backend.table(), group=group), accept) for group in groups]
+    async with open_runtime(*subscriptions) as runtime:
+        assert len(round_trips) < 3 * len(groups)
+        round_trips.clear()
+        await until(lambda: any(each.count("group-") > 30 for each in round_trips[20:]))
+        for group in groups[::13]:
+            backend.add(b"a", group=group)
+        await until(lambda: all(runtime.ledger(group).acked == 1 for group in groups[::13]))
+
+
+@each_server
+@grouped
+async def test_each_group_of_an_unsuitable_table_is_refused(backend: Backend) -> None:
+    broker = backend.broker()
+    with pytest.raises(ExceptionGroup) as caught:
+        async with open_runtime(
+            *(Subscription(broker.queue(backend.table("no"), group=each), accept) for each in "abc")
+        ):
+            pass
+    assert all(caught.group_contains(LinkRefused, match=f"subscription '{each}'") for each in "abc")
