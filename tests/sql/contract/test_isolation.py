@@ -88,21 +88,23 @@ async def publish_concurrently(publisher: SqlPublisher, bodies: Sequence[bytes])
 
 @backends("postgres", "mariadb", "mysql", long=("mysql", "advisory"))
 async def test_a_locked_table_is_degraded_and_delays_no_other(backend: Backend) -> None:
-    async with proxied(backend) as (broker, _), attached(broker.queue(backend.table(), claim=backend.claim)) as link:
-        async with open_runtime(
-            Subscription(broker.queue(backend.table("dead"), claim=backend.claim), accept)
-        ) as runtime:
-            async with trio.open_nursery() as nursery:
-                with await trio.to_thread.run_sync(holding, backend, "dead"):
-                    nursery.start_soon(broker.publisher(backend.table("dead")).publish, b"late")
-                    await until(lambda: len(blocked(backend)) == 2)
-                    await broker.publisher(backend.table()).publish(b"a")
-                    received = await receive(link)
-                    if backend.leased:
-                        assert not await link.extend(received)
-                    assert await settle(link, received) == [None]
-                    await until(lambda: "'dead' is locked or slow" in str(runtime.statistics()["dead"].degraded))
-            await until(lambda: runtime.ledger("dead").acked == 1 and not runtime.statistics()["dead"].degraded)
+    backend.run("CREATE INDEX dead_due ON dead (retry_after, id)")
+    async with (
+        proxied(backend) as (broker, _),
+        attached(broker.queue(backend.table(), claim=backend.claim)) as link,
+        open_runtime(Subscription(broker.queue(backend.table("dead"), claim=backend.claim), accept)) as runtime,
+    ):
+        async with trio.open_nursery() as nursery:
+            with await trio.to_thread.run_sync(holding, backend, "dead"):
+                nursery.start_soon(broker.publisher(backend.table("dead")).publish, b"late")
+                await until(lambda: len(blocked(backend)) == 2)
+                await broker.publisher(backend.table()).publish(b"a")
+                received = await receive(link)
+                if backend.leased:
+                    assert not await link.extend(received)
+                assert await settle(link, received) == [None]
+                await until(lambda: "'dead' is locked or slow" in str(runtime.statistics()["dead"].degraded))
+        await until(lambda: runtime.ledger("dead").acked == 1 and not runtime.statistics()["dead"].degraded)
 
 
 def holding(backend: Backend, *tables: str) -> ExitStack:
