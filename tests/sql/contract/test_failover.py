@@ -27,7 +27,7 @@ def demote(backend: Backend, event: str, *, only_open_sessions: bool) -> None:
     """Make a write fail as on a read-only server, without changing the settings of the shared one."""
     condition = f"IN ({', '.join(map(str, sessions(backend)))})" if only_open_sessions else "> 0"
     effect = backend.choose(
-        postgres=f"IF pg_backend_pid() {condition} THEN SET LOCAL transaction_read_only = on; DELETE FROM dead; END IF",
+        postgres=f"IF pg_backend_pid() {condition} THEN SET LOCAL transaction_read_only = on; TRUNCATE dead; END IF",
         mysql=f"IF CONNECTION_ID() {condition} THEN "
         "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = 'read-only'; END IF",
     )

@@ -52,6 +52,13 @@ def round_trips(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 async def accept(_: Delivery[bytes]) -> None: ...
 
 
+def more_tables(backend: Backend) -> list[str]:
+    names = [f"table_{number}" for number in range(8)]
+    for name in names:
+        backend.run(f"CREATE TABLE {name} " + backend.choose(postgres="(LIKE jobs INCLUDING ALL)", mysql="LIKE jobs"))
+    return names
+
+
 def blocked(backend: Backend) -> set[int]:
     return sessions(
         backend, backend.choose(postgres="wait_event_type = 'Lock'", mysql="INSTR(STATE, 'lock') + (STATE = 'update')")
@@ -147,9 +154,7 @@ async def test_extra_connections_are_bounded_and_closed_again(
 ) -> None:
     monkeypatch.setattr(TIMING, "silence", 600.0)
     monkeypatch.setattr(TIMING, "spare_connection", 0.1)
-    names = [f"table_{number}" for number in range(8)]
-    for name in names:
-        backend.run(f"CREATE TABLE {name} " + backend.choose(postgres="(LIKE jobs INCLUDING ALL)", mysql="LIKE jobs"))
+    names = more_tables(backend)
     async with proxied(backend) as (broker, network):
         async with trio.open_nursery() as nursery:
             with holding(backend, *names):
@@ -175,6 +180,19 @@ async def test_work_waits_if_no_extra_connection_can_be_opened(
             nursery.start_soon(broker.publisher(backend.table()).publish, b"b")
             await until(lambda: network.refused > 6)
     assert (backend.payloads("dead"), backend.payloads()) == ([b"a"], [b"b"])
+
+
+@each_server
+async def test_the_polls_of_many_tables_get_a_connection(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TIMING, "tick", 600.0)  # nothing counts as stalled
+    async with proxied(backend) as (broker, network):
+        queues = [broker.queue(backend.table(name), poll_interval=0.001) for name in more_tables(backend)]
+        async with open_runtime(*(Subscription(queue, accept) for queue in queues)) as runtime:
+            while network.connections < 3:
+                await broker.publisher(queues[0].table).publish(b"a")
+            await broker.publisher(queues[0].table).publish(b"b")
+            await until(lambda: runtime.ledger(queues[0].name).acked)
+        assert network.connections == 3
 
 
 # --- silence
