@@ -54,7 +54,7 @@ async def consume(url: str, idle: int, seconds: int) -> Timing:
     """Consume the group "0" beside `idle` empty ones, for a whole number of poll intervals."""
     stopwatch = Stopwatch()
     async with open_runtime(*_subscriptions(url, idle)) as runtime:
-        await trio.sleep(0.5)
+        await trio.sleep(0.3)
         before = runtime.ledger("0").acked
         stopwatch()
         await trio.sleep(seconds)
@@ -82,7 +82,7 @@ def cases(
 
         return run
 
-    compare, rows = partial(Comparison, rounds=rounds, versions=versions), _MAX_RATE * (seconds + 1)
+    compare, rows = partial(Comparison, rounds=rounds, versions=versions), int(_MAX_RATE * (seconds + 0.5))
     yield compare(side(0, publish, 50, count), [Peer(name.format("publish"), "one task", side(0, publish, 1, count))])
     yield compare(
         side(rows, consume, 100, seconds), [Peer(name.format("idle"), "alone", side(rows, consume, 0, seconds))]

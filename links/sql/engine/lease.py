@@ -164,10 +164,16 @@ class Claim(Operation):
         others = operations[1:]
         for claim in operations:
             claim.merge_key = None
+        queries, parameters = list[str](), dict[str, Any]()
+        for index, claim in enumerate(others):  # one statement, because each result set is costly
+            sql, values = claim._store.probe(1, claim.skip)  # noqa: SLF001 -- the same class
+            sql = sql.replace("%%", "%%%%") % {name: f"%({name}{index})s" for name in values}
+            queries.append(f"SELECT {index} WHERE ({sql}) IS NOT NULL")
+            parameters.update((f"{name}{index}", value) for name, value in values.items())
         with contextlib.suppress(StatementFailed):
-            results = await session.batch(*(each._store.probe(1, each.skip) for each in others))  # noqa: SLF001 -- the same class
-            for claim, result in zip(others, results, strict=True):
-                claim.skip.complete = not result.rows
+            (due,) = await session.batch((" UNION ALL ".join(queries), parameters))
+            for index, claim in enumerate(others):
+                claim.skip.complete = (index,) not in due.rows
         return [claim for claim in others if claim.skip.complete]
 
     async def _custom(self, session: Session) -> None:

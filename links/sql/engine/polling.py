@@ -45,7 +45,7 @@ class PollSchedule:
         self._interval = interval
         self._handover = min(_HANDOVER_POLLS * interval, _MAX_HANDOVER) if handover else 0.0
         self._handovers: dict[Hashable, float] = {}
-        self._due = True
+        self._due, self._polled = True, False
         self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
         self._waiting: trio.CancelScope | None = None
         self.shared: dict[float, float] | None = None
@@ -53,8 +53,8 @@ class PollSchedule:
 
     @property
     def woken(self) -> bool:
-        """Whether there is a reason to poll besides the interval."""
-        return self._due or bool(self._times and self._times[0] <= trio.current_time())
+        """Whether there is a reason to poll besides start-up and the interval."""
+        return (self._due and self._polled) or bool(self._times and self._times[0] <= trio.current_time())
 
     def wake(self) -> None:
         """Poll now."""
@@ -101,7 +101,7 @@ class PollSchedule:
 
     def polling(self) -> None:
         """Note that a poll starts now, which satisfies all reasons so far."""
-        self._due = False
+        self._due, self._polled = False, True
         while self._times and self._times[0] <= trio.current_time():
             heapq.heappop(self._times)
 

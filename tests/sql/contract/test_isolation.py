@@ -282,7 +282,8 @@ async def test_idle_groups_share_their_inspection_and_polls(backend: Backend, ro
     async with open_runtime(*subscriptions) as runtime:
         assert len(round_trips) < 3 * len(groups)
         round_trips.clear()
-        await until(lambda: any(each.count("group-") > 30 for each in round_trips[20:]))
+        await until(lambda: len(round_trips) > 60)
+        assert sum(each.count("group-") for each in round_trips) > 3 * len(round_trips)
         for group in groups[::13]:
             backend.add(b"a", group=group)
         await until(lambda: all(runtime.ledger(group).acked == 1 for group in groups[::13]))
