@@ -78,6 +78,10 @@ class PostgresColumn(Column):
     def as_content(self) -> str:
         return f"{self.ref}::text" if self.base_type in JSON_TYPES else self.ref
 
+    @property
+    def as_name(self) -> str:
+        return f"{self.ref}::text"
+
     def bound(self, name: str) -> str:
         return f"%({name})s::{self.cast}"
 
@@ -99,6 +103,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
 
     Attributes:
         oid: Its id in `pg_class`.
+        row_type: The SQL name of its composite type, which a built-in type cannot shadow.
         after_update_triggers: Whether a trigger can change a row after RETURNING has reported it.
         row_security: Whether policies can hide rows from a write.
         children: Whether other tables inherit from it. Partitions do not count.
@@ -106,6 +111,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     """
 
     oid: int
+    row_type: str
     after_update_triggers: bool
     row_security: bool
     children: bool
