@@ -123,7 +123,8 @@ class _Batch:
         self._begin(len(self.jobs))
         completed = set(await self.first.run_merged(self._session, [job.operation for job in self.jobs]))
         self.jobs = sorted(self.jobs, key=lambda job: job.operation not in completed)
-        self.errors, self.begun = [None for _ in completed], len(completed)
+        self.errors.extend(None for _ in completed)
+        self.begun = len(completed)
 
     def _begin(self, count: int) -> None:
         if self._session.is_lost():
