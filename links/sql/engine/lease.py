@@ -64,8 +64,11 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     async def candidates(self, session: N, limit: int, skip: ClaimFilter) -> list[Any]:
         """Return the ids of the rows that `claim` would lease."""
-        parameters = {"group": self.queue.group, "limit": limit, "skip": skip.ids()}
-        return [row_id for (row_id,) in (await session.execute(self.queue.statements.candidates, parameters)).rows]
+        return [row_id for (row_id,) in (await session.execute(*self.probe(limit, skip))).rows]
+
+    def probe(self, limit: int, skip: ClaimFilter) -> tuple[str, dict[str, Any]]:
+        """Return the query for `candidates`."""
+        return self.queue.statements.candidates, {"group": self.queue.group, "limit": limit, "skip": skip.ids()}
 
     @abstractmethod
     async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
@@ -155,6 +158,23 @@ class Claim(Operation):
         )
         if self.skip.complete:
             await queue.check_data(session)
+
+    async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Sequence[Claim]:
+        """Complete the claims of empty queues. The first always runs, to notice an altered or read-only table."""
+        others = operations[1:]
+        for claim in operations:
+            claim.merge_key = None
+        queries, parameters = list[str](), dict[str, Any]()
+        for index, claim in enumerate(others):  # one statement, because each result set is costly
+            sql, values = claim._store.probe(1, claim.skip)  # noqa: SLF001 -- the same class
+            sql = sql.replace("%%", "%%%%") % {name: f"%({name}{index})s" for name in values}
+            queries.append(f"SELECT {index} WHERE ({sql}) IS NOT NULL")
+            parameters.update((f"{name}{index}", value) for name, value in values.items())
+        with contextlib.suppress(StatementFailed):
+            (due,) = await session.batch((" UNION ALL ".join(queries), parameters))
+            for index, claim in enumerate(others):
+                claim.skip.complete = (index,) not in due.rows
+        return [claim for claim in others if claim.skip.complete]
 
     async def _custom(self, session: Session) -> None:
         async with session.atomic():
@@ -346,6 +366,8 @@ class Settle(_RowOperation):
 
 class Extend(_RowOperation):
     """Renew leases. `tokens` has the new token of each delivery whose result is None."""
+
+    share = 2
 
     def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
         super().__init__(store, deliveries)

@@ -45,9 +45,16 @@ class PollSchedule:
         self._interval = interval
         self._handover = min(_HANDOVER_POLLS * interval, _MAX_HANDOVER) if handover else 0.0
         self._handovers: dict[Hashable, float] = {}
-        self._due = True
+        self._due, self._polled = True, False
         self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
         self._waiting: trio.CancelScope | None = None
+        self.shared: dict[float, float] | None = None
+        """By interval, the next poll of the table's groups. Polls that coincide share a round trip."""
+
+    @property
+    def woken(self) -> bool:
+        """Whether there is a reason to poll besides start-up and the interval."""
+        return (self._due and self._polled) or bool(self._times and self._times[0] <= trio.current_time())
 
     def wake(self) -> None:
         """Poll now."""
@@ -94,7 +101,7 @@ class PollSchedule:
 
     def polling(self) -> None:
         """Note that a poll starts now, which satisfies all reasons so far."""
-        self._due = False
+        self._due, self._polled = False, True
         while self._times and self._times[0] <= trio.current_time():
             heapq.heappop(self._times)
 
@@ -102,10 +109,11 @@ class PollSchedule:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""
         if self._due:
             return
+        now, polls = trio.current_time(), {} if self.shared is None else self.shared
+        if not now < polls.get(self._interval, now) < now + 2 * self._interval:  # each trio.run has its own clock
+            polls[self._interval] = now + jitter(self._interval)
         try:
-            with trio.move_on_at(
-                min([trio.current_time() + jitter(self._interval), *self._times[:1]])
-            ) as self._waiting:
+            with trio.move_on_at(min([polls[self._interval], *self._times[:1]])) as self._waiting:
                 await trio.sleep_forever()
         finally:
             self._waiting = None
