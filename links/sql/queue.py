@@ -116,9 +116,10 @@ class _Inspect(Call[None]):
             each.merge_key = None
         with suppress(StatementFailed, LinkError):  # each then gets an error that names its subscription
             await self.run(session)
-            for each in operations[1:]:
+            valid = [each for each in operations if not label_problem(self.queue.statements.group, each.queue.group)]
+            for each in valid[1:]:
                 each.queue.adopt(self.queue)
-            return operations
+            return valid
         return ()
 
 
