@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
+from datetime import UTC, datetime
 from functools import partial
 from types import CoroutineType
 from typing import Any, NoReturn, cast
@@ -22,6 +23,7 @@ from actors.backlog import Backlog
 from actors.drain import Drain
 from actors.errors import HandlerFailed
 from actors.in_flight import InFlight
+from actors.isolation import HandlerCrashed
 from actors.lease_keeper import LeaseKeeper
 from actors.pre_settlement import PreSettlement
 from actors.recorder import CONSEQUENCES, LedgerRecorder
@@ -30,16 +32,19 @@ from actors.subscription import AnySubscription, Subscription
 from actors.task_context import TaskContext
 from links.abc import Received, Settlement, log, log_fields
 from settlement.delivery import Delivery, decoded
+from settlement.failures import failure_of
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Retry, is_outcome, no_outcome
-from settlement.plans import Plan, Wait
-from settlement.policy import Answer, Ending, FailFast
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
+from settlement.plans import DelayIgnored, Plan, Wait
+from settlement.policy import DEFAULT_RETRY, Answer, Ending, FailFast
 
 __all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
 
 ACK = Ack()
 _LOGGED_IDS = 5
+_ALWAYS_VALID = frozenset({Ack, Retry, RetryAfter, Drop})
+"""The outcomes that need nothing from the policy."""
 
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
 _ASYNC_DECODER = "make decode synchronous, and await in the handler instead"
@@ -171,6 +176,8 @@ class Worker:
                 message.close()  # the message is not at fault, so the policy gets no chance to drop it
                 error = TypeError("decode returned a coroutine instead of a message")
                 raise HandlerFailed(self._subscription.name, delivery, advice=_ASYNC_DECODER) from error
+        elif isinstance(error, HandlerCrashed):
+            return Handled(received, DeadLetter(), error)
         return self._apply_policy(self._policy.undecodable, [received], error, "decoding", _UNDECODABLE)[0]
 
     def _apply_policy(
@@ -186,7 +193,6 @@ class Worker:
         """
         name = self._subscription.name
         outcomes: list[Handled] = []
-        consequences: dict[str, None] = {}
         for received in batch:
             delivery = received.delivery
             try:
@@ -198,10 +204,11 @@ class Worker:
                 raise HandlerFailed(name, delivery, advice=advice) from error
             plan = self._source.decide(answer, delivery, self._policy)
             outcomes.append(Handled(received, answer, error, plan))
-            consequences[CONSEQUENCES[plan.line]] = None
+            if answer is DEFAULT_RETRY and self._policy.max_attempts is not None:
+                self._recorder.rapid_retries.failed(delivery, self._policy.max_attempts)
         log.error(
             "%s: %s failed for %s; %s",
-            *(name, stage, _describe(batch), " or ".join(consequences)),
+            *(name, stage, _describe(batch), _consequences(outcomes)),
             exc_info=error,
             extra=self._log_fields(batch),
         )
@@ -218,7 +225,7 @@ class Worker:
         """
         inline: list[Settlement] = []
         unblocked: list[trio.Event] = []
-        for handled in batch:
+        for handled in map(self._checked, batch):
             received = handled.received
             plan = self._decide(handled)
             if plan.before:
@@ -248,10 +255,24 @@ class Worker:
         if self._context.changed():  # by user code that settling has called, such as a log filter
             await self._context.restore()
 
+    def _checked(self, handled: Handled) -> Handled:
+        """Treat a dead letter without a destination as an exception from the handler. Raises `HandlerFailed`."""
+        if type(handled.ending) is not DeadLetter or self._policy.dead_letter is not None:
+            return handled
+        error = TypeError(
+            f"{self._subscription.name}: the handler returned {handled.ending}, which requires Policy(dead_letter=...)"
+        )
+        return self._apply_policy(self._policy.failed, [handled.received], error)[0]
+
     def _decide(self, handled: Handled) -> Plan[Any]:
         delivery = handled.received.delivery
         plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
-        if not plan.plain and not self._pre_settlement.tentative(plan):
+        if plan.plain:
+            return plan
+        if self._policy.record_failure and plan.line is FinalStatus.DEAD_LETTERED:
+            failure = failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC))
+            plan = self._source.with_failure_record(plan, failure)
+        if not self._pre_settlement.tentative(plan):
             self._recorder.decided(delivery, plan, handled.ending, handled.cause)
         return plan
 
@@ -403,8 +424,8 @@ class SingleWorker(Worker):
                     self._raise_rest(group, self._current)
                 called = result, None
                 await trio.lowlevel.checkpoint_if_cancelled()  # in case the handler swallowed `Cancelled`
-                ending = ACK if result is None else result
-                if not is_outcome(ending):
+                ending: Any = ACK if result is None else result
+                if type(ending) not in _ALWAYS_VALID:
                     break
                 plan = decide(ending, received.delivery, policy)
                 if not (batched and plan.plain):
@@ -440,6 +461,21 @@ class SingleWorker(Worker):
         else:
             (handled,) = self._apply_policy(self._policy.failed, [received], failure)
         await self._apply_outcomes([handled])
+
+
+def _consequences(outcomes: Sequence[Handled]) -> str:
+    """Describe what happens to failed deliveries, with the delay that applies."""
+    texts: dict[FinalStatus, str] = {}
+    delays: list[float] = []
+    for handled in outcomes:
+        plan = cast("Plan[Any]", handled.plan)
+        texts[plan.line] = CONSEQUENCES[plan.line]
+        if plan.line is FinalStatus.DELAYED and isinstance(handled.ending, RetryAfter):
+            delays.append(plan.notice.kept if isinstance(plan.notice, DelayIgnored) else handled.ending.delay)
+    if delays:
+        span = dict.fromkeys(f"{round(delay, 1 if delay >= 1 else 3):.12g}" for delay in (min(delays), max(delays)))
+        texts[FinalStatus.DELAYED] = f"the message will be retried in {' to '.join(span)} s"
+    return " or ".join(texts.values())
 
 
 def _describe(batch: Sequence[Received[Any]]) -> str:

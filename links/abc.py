@@ -26,9 +26,10 @@ from links.logs import log, log_fields
 from settlement.aliases import InheritsKeywordAliases, ShadowableAlias, keyword_aliases
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
+from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration, as_seconds
-from settlement.plans import Plan, Publish
+from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy
 
 __all__ = [
@@ -154,6 +155,9 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         pipelines: If True, the next handler call does not wait for the previous settlement, even at concurrency 1.
         broker_dead_letters: True if the broker itself dead-letters a message that keeps being returned. If a dead
             letter is refused, the runtime then sends `Plan.instead` rather than repeating the publish.
+        counts_crashes: True if the link supports `Policy.isolate_crashes`: a crash raises `Delivery.redelivery_count`,
+            releasing an unstarted delivery does not, detaching loses no message, and a link attached with `limit=1`
+            holds only one.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
             is resolved.
@@ -163,6 +167,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     proves: bool = False
     pipelines: bool = False
     broker_dead_letters: bool = False
+    counts_crashes: bool = False
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     @abstractmethod
@@ -412,6 +417,22 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         Cancellation:
             Everything acquired so far is released within `close_timeout`.
         """
+
+    def with_failure_record(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
+        """Make a dead-letter plan store its cause, without I/O. Override this if the plan moves instead of publishing.
+
+        Args:
+            plan: A plan from `decide` that dead-letters a delivery.
+            failure: The record to store.
+
+        Returns:
+            By default, the plan with `Publish.failure` set in its steps.
+        """
+
+        def recording(steps: tuple[Step, ...]) -> tuple[Step, ...]:
+            return tuple(attrs.evolve(step, failure=failure) if isinstance(step, Publish) else step for step in steps)
+
+        return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
     def check(self, policy: Policy) -> None:
         """Check, without I/O, that this source supports a policy. Accepts every policy by default.

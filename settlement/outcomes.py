@@ -1,4 +1,4 @@
-"""The four outcomes that a handler can return: `Ack`, `Retry`, `RetryAfter` and `Drop`.
+"""The outcomes that a handler can return: `Ack`, `Retry`, `RetryAfter`, `Drop` and `DeadLetter`.
 
 *Unsettled* is deliberately not an outcome. It is the state of a delivery whose handler never returned, because it was
 cancelled or the process died.
@@ -13,7 +13,18 @@ from typing import TypeAlias, TypeGuard
 
 import attrs
 
-__all__ = ["Ack", "Drop", "Duration", "Outcome", "Retry", "RetryAfter", "is_outcome", "no_outcome", "seconds"]
+__all__ = [
+    "Ack",
+    "DeadLetter",
+    "Drop",
+    "Duration",
+    "Outcome",
+    "Retry",
+    "RetryAfter",
+    "is_outcome",
+    "no_outcome",
+    "seconds",
+]
 
 Duration: TypeAlias = float | timedelta
 """A length of time, in seconds or as a `datetime.timedelta`."""
@@ -98,14 +109,30 @@ class Drop:
     reason: str = ""
 
 
-Outcome: TypeAlias = Ack | Retry | RetryAfter | Drop
+@attrs.frozen
+class DeadLetter:
+    """Move the message to `Policy.dead_letter` without further attempts.
+
+    If the policy has no `dead_letter`, returning this outcome counts as a `TypeError` from the handler.
+
+    Attributes:
+        reason: Text for the log, the `actors.events.GivenUp` event and the `FailureRecord`.
+    """
+
+    reason: str = attrs.field(default="", converter=str)
+
+    def __repr__(self) -> str:
+        return f"DeadLetter(reason={self.reason!r})" if self.reason else "DeadLetter()"
+
+
+Outcome: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter
 """The return type of a handler."""
 
-_OUTCOMES = frozenset({Ack, Retry, RetryAfter, Drop})
+_OUTCOMES = frozenset({Ack, Retry, RetryAfter, Drop, DeadLetter})
 
 
 def is_outcome(value: object) -> TypeGuard[Outcome]:
-    """Return whether `value` is an instance of one of the four outcome classes. Subclasses do not count."""
+    """Return whether `value` is an instance of one of the outcome classes. Subclasses do not count."""
     return type(value) in _OUTCOMES
 
 
@@ -121,11 +148,14 @@ def no_outcome(value: object, name: str | None = None) -> TypeError:
     """
     prefix = "" if name is None else f"{name}: "
     got = describe_invalid(value, _OUTCOMES)
-    if (
-        type(value).__module__ == "settlement.policy"
-    ):  # `DeadLetter()` or `FailFast()`; importing them would be circular
+    module = type(value).__module__  # importing the classes would be circular
+    if module == "settlement.backoff":
+        got += "; call it with the delivery: Backoff()(delivery)"
+    elif module == "settlement.policy":
         got += f"; instead, raise an exception and map it with Policy(failures={{YourError: {got}}})"
-    return TypeError(f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {got}")
+    return TypeError(
+        f"{prefix}a handler must return Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or None, not {got}"
+    )
 
 
 def describe_invalid(value: object, classes: Iterable[type]) -> str:

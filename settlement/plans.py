@@ -11,6 +11,7 @@ from typing import Generic, TypeAlias, TypeVar
 import attrs
 
 from settlement.delivery import Destination, OutgoingMessage, name_of
+from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import as_seconds
 
@@ -51,10 +52,12 @@ class Publish:
     Attributes:
         letter: The message to publish.
         to: An address on the delivery's broker, or a publisher on any broker.
+        failure: A record to add to the headers of a dead letter, unless the destination refuses it.
     """
 
     letter: OutgoingMessage
     to: str | Destination
+    failure: FailureRecord | None = attrs.field(default=None, kw_only=True, repr=False)
 
 
 Step: TypeAlias = Wait | Publish

@@ -9,10 +9,11 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from settlement.backoff import Backoff
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery, Destination, name_of
 from settlement.groups import leaves
-from settlement.outcomes import Ack, Drop, Retry, RetryAfter, describe_invalid
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, describe_invalid
 
 __all__ = ["Answer", "DeadLetter", "Ending", "FailFast", "FailureAnswer", "Policy", "RetryDecision", "Turn", "positive"]
 
@@ -43,22 +44,17 @@ class FailFast:
     """
 
 
-@attrs.frozen
-class DeadLetter:
-    """A failure action that moves the message to `Policy.dead_letter` without further attempts.
-
-    Use it in a `Policy` that sets `dead_letter`. A handler cannot return it.
-    """
-
-
 Ending: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter
-"""An outcome or `DeadLetter`, which a transport's `decide` function turns into a plan."""
+"""An outcome, which a transport's `decide` function turns into a plan."""
 
 Answer: TypeAlias = Ack | Retry | RetryAfter | Drop | DeadLetter | FailFast
-"""A failure action, which is an outcome, `DeadLetter` or `FailFast`."""
+"""A failure action, which is an outcome or `FailFast`."""
 
 FailureAnswer: TypeAlias = Answer | Callable[[Delivery[Any], Exception], Answer]
 """A failure action, or a synchronous function of `(delivery, error)` that returns one."""
+
+DEFAULT_RETRY = Retry()
+"""The default `on_error`. Its identity tells it from a `Retry()` that the user chose."""
 
 _ANSWERS = (Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast)
 _CHOICES = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or FailFast()"
@@ -97,22 +93,20 @@ class Policy:
 
     `on_error`, `on_undecodable` and the values of `failures` are *failure actions*: `Ack()`, `Retry()`,
     `RetryAfter(delay)`, `Drop()`, `DeadLetter()` or `FailFast()`. Each can also be a synchronous function that takes
-    the delivery and the exception, and returns an action::
+    the delivery and the exception, and returns an action. `Backoff` is such a function::
 
-        def back_off(delivery: Delivery, error: Exception) -> RetryAfter:
-            return RetryAfter(2**delivery.attempt)
-
-        Policy(max_attempts=5, dead_letter="orders.dead", on_error=back_off)
+        Policy(max_attempts=5, dead_letter="orders.dead", on_error=Backoff())
 
     If that function raises or returns anything else, the runtime stops and the delivery stays unsettled.
 
     Raises:
         ValueError: If `max_attempts` is less than 1, `dead_letter` is empty, an action or exception class is invalid,
-            `DeadLetter()` is used without `dead_letter`, or a function is async or cannot take two arguments.
+            `DeadLetter()` or `record_failure` is used without `dead_letter`, or a function is async or cannot take two
+            arguments.
 
     Attributes:
-        max_attempts: The retry limit: the number of attempts per message, including the first. It is checked only when
-            a retry is requested, so it does not stop redeliveries after a crash. None by default; see above.
+        max_attempts: The retry limit: the number of attempts per message, including the first. None by default; see
+            above.
         dead_letter: The dead-letter destination: a name on the subscription's broker, or a publisher on any broker.
             None by default.
         on_error: The action when the handler raises. Defaults to `Retry()`, which does not wait, if `max_attempts` or
@@ -123,6 +117,11 @@ class Policy:
             explicit `Drop()` silences the warning.
         failures: Actions for specific exception classes, which take precedence over `on_error`. The closest class in
             the exception's MRO wins.
+        record_failure: Whether to add a `FailureRecord` to the headers of each dead letter. It includes the text of the
+            exception. A queue table needs a `headers` column. False by default.
+        isolate_crashes: Whether to dead-letter a message that keeps killing the process. A delivery one past
+            `max_attempts` is handled alone, and a later one is dead-lettered without a call. True by default, but it
+            applies only with `max_attempts` and `dead_letter`, on a source that counts crashes as attempts.
     """
 
     max_attempts: int | None = None
@@ -130,6 +129,8 @@ class Policy:
     on_error: FailureAnswer | None = None
     on_undecodable: FailureAnswer | None = None
     failures: Mapping[type[Exception], FailureAnswer] = attrs.field(default=MappingProxyType({}), converter=_frozen)
+    record_failure: bool = False
+    isolate_crashes: bool = True
 
     def __attrs_post_init__(self) -> None:
         if self.max_attempts is not None:
@@ -139,6 +140,11 @@ class Policy:
                 raise ValueError(f"dead_letter must be a name or a publisher, not {self.dead_letter!r}")
             if not name_of(self.dead_letter):
                 raise ValueError("dead_letter must not be an empty name")
+        for name in ("record_failure", "isolate_crashes"):
+            if not isinstance(value := getattr(self, name), bool):
+                raise ValueError(f"{name} must be True or False, not {value!r}")
+        if self.record_failure and self.dead_letter is None:
+            raise ValueError("record_failure=True requires Policy(dead_letter=...)")
         for error in self.failures:
             if not (isinstance(error, type) and issubclass(error, Exception)):
                 raise ValueError(f"the keys of failures must be Exception subclasses, not {error!r}")
@@ -153,7 +159,7 @@ class Policy:
         if not (isinstance(answer, _ANSWERS) or (callable(answer) and not isinstance(answer, type))):
             raise ValueError(
                 f"{name} must be {_CHOICES}, or a function of (delivery, error) that returns one of them, "
-                f"not {describe_invalid(answer, _ANSWERS)}"
+                f"not {describe_invalid(answer, (*_ANSWERS, Backoff))}"
             )
         if callable(answer) and (problem := sync_call_problem(answer, "delivery", "error")):
             raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
@@ -189,6 +195,20 @@ class Policy:
             return RetryDecision.BACK
         return RetryDecision.DISCARD if self.dead_letter is None else RetryDecision.DEAD_LETTER
 
+    def overrun(self, delivery: Delivery[Any]) -> int:
+        """Count the redeliveries past the retry limit, for `isolate_crashes`.
+
+        Args:
+            delivery: A delivery that has just arrived.
+
+        Returns:
+            0 to handle the delivery normally, 1 to handle it alone, and more to dead-letter it without a call.
+        """
+        if not self.isolate_crashes or self.max_attempts is None or self.dead_letter is None:
+            return 0
+        # A retry-count header can come from another queue, so it is no evidence of a crash.
+        return max(0, min(delivery.attempt - self.max_attempts, delivery.redelivery_count or 0))
+
     def failed(self, delivery: Delivery[Any], error: Exception) -> Answer:
         """Choose the action for an exception that the handler raised.
 
@@ -208,7 +228,7 @@ class Policy:
             ValueError: If a policy function returns `DeadLetter()` and `dead_letter` is not set.
         """
         answers = [self._evaluate(self._configured_for(leaf), delivery, leaf) for leaf in leaves(error)]
-        if all(answer == answers[0] for answer in answers):
+        if all(answer == answers[0] for answer in answers) or all(isinstance(each, DeadLetter) for each in answers):
             return answers[0]
         return self._evaluate(self._default, delivery, error)
 
@@ -235,7 +255,7 @@ class Policy:
     def _default(self) -> FailureAnswer:
         if self.on_error is not None:
             return self.on_error
-        return FailFast() if self.max_attempts is None and self.dead_letter is None else Retry()
+        return FailFast() if self.max_attempts is None and self.dead_letter is None else DEFAULT_RETRY
 
     def _configured_for(self, error: Exception) -> FailureAnswer:
         for cls in type(error).__mro__:

@@ -11,7 +11,8 @@ The library therefore publishes no retry copies.
 * `DeadLetter`: publish to the dead-letter topic, then acknowledge.
 
 A retry on the last attempt is recorded as dead-lettered. Pub/Sub may still deliver the message a few more times; those
-retries are recorded as retries, so that the message counts as one dead letter.
+retries are recorded as retries, so that the message counts as one dead letter. With `record_failure`, a retry on the
+last attempt acts as `DeadLetter`, because Pub/Sub cannot add the record to a message that it moves.
 
 If a drain ends before the steps that precede a settlement have succeeded, the delivery is nacked instead. A nack two or
 more attempts past the limit logs a warning that the dead-letter policy is not working.
@@ -144,6 +145,9 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
             return _warn_if_past_limit(_DROP_AT_CAP, delivery, facts)
         case DeadLetter():
             return _dead_letter(delivery, policy)
+        case Retry() | RetryAfter() if policy.record_failure and delivery.attempt == facts.cap:
+            notice = CapReached(delivery.attempt, policy.dead_letter_name)
+            return attrs.evolve(_dead_letter(delivery, policy), notice=notice)
         case Retry():
             return _retry(_RETRY, delivery, facts, policy)
         case RetryAfter(delay) if delay > facts.max_lease:

@@ -24,6 +24,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from settlement.delivery import Delivery, OutgoingMessage
+from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, as_optional_seconds, as_seconds, seconds
 from settlement.plans import CapReached, DelayIgnored, Plan, Publish
@@ -44,6 +45,7 @@ __all__ = [
     "MoveToGroup",
     "MoveToTable",
     "PutBack",
+    "RecordFailure",
     "RowLock",
     "SettlementAction",
     "Verb",
@@ -266,7 +268,23 @@ class Custom:
         return f"the statement for {self.event}"
 
 
-SettlementAction: TypeAlias = Finish | PutBack | Delay | MoveToGroup | MoveToTable | Custom
+@attrs.frozen
+class RecordFailure:
+    """The settlement action that adds a failure record to a row's headers and dead-letters it, in one transaction.
+
+    Attributes:
+        failure: The record.
+        move: The action that dead-letters the row.
+    """
+
+    failure: FailureRecord
+    move: MoveToGroup | MoveToTable | Custom
+
+    def __str__(self) -> str:
+        return f"record the failure, {self.move}"
+
+
+SettlementAction: TypeAlias = Finish | PutBack | Delay | MoveToGroup | MoveToTable | Custom | RecordFailure
 
 
 @attrs.frozen

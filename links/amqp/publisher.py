@@ -16,13 +16,14 @@ from links.amqp.engine.events import DELIVERY_TIME, State
 from links.amqp.engine.sender import Sent
 from links.amqp.metadata import Metadata, with_metadata
 from links.amqp.wire.editing import with_fields
-from links.amqp.wire.messages import copy, encode, with_annotation
+from links.amqp.wire.messages import copy, encode, with_annotation, with_properties
 from links.amqp.wire.sections import PROPERTIES
 from links.amqp.wire.values import string
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from settlement.aliases import keyword_aliases
 from settlement.attempts import header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, publishable
+from settlement.failures import FailureRecord
 from settlement.plans import TooLong
 
 __all__ = ["AmqpPublisher", "Encoded"]
@@ -57,6 +58,12 @@ class _AmqpMessage(OutgoingMessage):
 
     metadata: Metadata | None
     routing_key: str | None
+
+
+def _added_failure(message: OutgoingMessage) -> FailureRecord | None:
+    """Return the failure record of a copy, unless it is only inherited from the original."""
+    failure = FailureRecord.from_headers(message.headers)
+    return failure if failure and failure != FailureRecord.from_headers(message.original.headers) else None
 
 
 class AmqpPublisher(Publisher):
@@ -232,6 +239,8 @@ class AmqpPublisher(Publisher):
                 raw = self._with_options(raw, message)
         elif message.headers is publishable(message.original.headers):
             raw = copy(raw, user=self._broker.user, durable=durable)
+        elif (failure := _added_failure(message)) is not None:
+            raw = with_properties(copy(raw, user=self._broker.user, durable=durable), failure.headers)
         else:
             name = self._broker.retry_header
             count = header_count(message.headers, name)

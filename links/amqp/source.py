@@ -241,6 +241,7 @@ class AmqpSource(Source[bytes]):
         def on_result(info: QueueInfo) -> None:
             self._check_support(connection, info, subscription, policy)
             link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
+            link.counts_crashes = self._counts_crashes(connection, info)
             log.info(
                 "subscription %r: queue %r is a %s queue",
                 subscription,
@@ -261,6 +262,7 @@ class AmqpSource(Source[bytes]):
             link = await self._attach_link(connection, info, lost, probe)
         except LinkRefused as error:
             raise add_context(error) from error
+        link.counts_crashes = self._counts_crashes(connection, info)
         if self._delays is DEFAULT_DELAYS:
             link.on_delayed_copy = partial(
                 self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"
@@ -269,6 +271,15 @@ class AmqpSource(Source[bytes]):
             yield link
         finally:
             await link.close(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
+
+    def _counts_crashes(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
+        """Return `Link.counts_crashes`. It needs exact counts, so it is limited to queues known to keep them."""
+        peer = connection.peer
+        if self.at_most_once:
+            return False
+        if peer.is_rabbitmq:
+            return info is not None and info.kind == "quorum"
+        return isinstance(self._address, Queue) and peer.is_embedded
 
     def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")

@@ -27,6 +27,8 @@ _ACCEPT = Accept
 class MemoryLink(Link[bytes]):
     """A link to an in-memory queue, created by `MemoryQueue.attach`."""
 
+    counts_crashes = True
+
     def __init__(self, store: MemoryStore, lost: Lost, *, lease: float | None, settles: SettlementMode) -> None:
         self.store = store
         self.lost = adapt_lost_callback(lost)

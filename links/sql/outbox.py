@@ -412,9 +412,9 @@ class Outbox:
         is handled as if there were no outbox.
 
         `Ack`, `Drop` and None mark the record before the settlement or, if the handler used `transaction`, after the
-        settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry`, `RetryAfter`
-        and exceptions leave the record unmarked. Use `observe` to mark it if the policy then drops or dead-letters the
-        message.
+        settlement has committed. A failure to mark it is logged and does not change the outcome. Other outcomes
+        and exceptions leave the record unmarked. Use `observe` to mark it if the message is then dropped or
+        dead-lettered.
 
         Args:
             handler: An async function that takes a delivery and returns an outcome.

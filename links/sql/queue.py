@@ -9,6 +9,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeVar
 
+import attrs
 import trio
 
 from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
@@ -33,6 +34,7 @@ from links.sql.publisher import SqlPublisher, accepts_broker
 from links.sql.table import Table, check_table
 from settlement import sql
 from settlement.delivery import Delivery
+from settlement.failures import FailureRecord
 from settlement.outcomes import Duration, as_seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
@@ -186,6 +188,20 @@ class SqlQueue(Source[R]):
         """
         return sql.decide(outcome, delivery, self._facts, policy)
 
+    def with_failure_record(self, plan: Plan[Any], failure: FailureRecord) -> Plan[sql.SettlementAction]:
+        """Make a dead-letter plan store its cause. Does no I/O.
+
+        Args:
+            plan: A plan from `decide` that dead-letters a delivery.
+            failure: The record to store.
+
+        Returns:
+            A plan that adds the record to the published message, or to the row in the transaction that moves it.
+        """
+        if plan.before or plan.verb is None:
+            return super().with_failure_record(plan, failure)
+        return attrs.evolve(plan, verb=sql.RecordFailure(failure, plan.verb))
+
     def check(self, policy: Policy) -> None:
         """Check that this queue supports a policy. Does no I/O.
 
@@ -194,10 +210,17 @@ class SqlQueue(Source[R]):
 
         Raises:
             ValueError: Only one of `max_attempts` and `dead_letter` is set, there is a retry limit but no `attempt`
-                column, or the dead-letter destination is this queue.
+                column, the dead-letter destination is this queue, or `record_failure` lacks a `headers` column.
         """
         sql.check(self._facts, policy)
         to = policy.dead_letter
+        if policy.record_failure and isinstance(to, str | SqlPublisher):
+            table = self.table if isinstance(to, str) else to.table
+            if table.headers is None or table.headers in table.generated:
+                raise ValueError(
+                    f"record_failure=True needs a writable headers column in table {table.name!r}; add one and name "
+                    "it with Table(…, headers=…)"
+                )
         if isinstance(to, SqlPublisher):
             itself = self._is_fed_by(to) and self._database.dialect.location == to.database.dialect.location
         elif isinstance(to, str) and self.table.group is None:
@@ -357,5 +380,6 @@ class SqlQueue(Source[R]):
                     new_holder = partial(SharedHolder, connections.queues, store, pool)
                 link = LockLink(context, new_holder, lost, size)
                 await stack.enter_async_context(in_background(link.run))
+            link.counts_crashes = not isinstance(facts.claim, sql.RowLock)
             stack.push_async_callback(link.aclose)
             yield link

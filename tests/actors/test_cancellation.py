@@ -209,7 +209,7 @@ async def test_the_ledger_balances_at_every_moment(autojump_clock: Clock) -> Non
 async def test_cancellation_uses_no_attempt_of_an_unstarted_delivery(concurrency: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(4))
-    policy = Policy(max_attempts=3, dead_letter="dead")
+    policy = Policy(max_attempts=3, dead_letter="dead", isolate_crashes=False)  # isolation releases messages too
     attempts: dict[bytes, list[int]] = {body: [] for body in numbered(4)}
     healthy = False
 

@@ -17,7 +17,7 @@ from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, an
 async def run_busy_service(observer: object, *, cancel: bool = False) -> tuple[MemoryBroker, Ledger]:
     broker = MemoryBroker()
     broker.fill("q", numbered(40))
-    policy = Policy(max_attempts=3, dead_letter="dead")
+    policy = Policy(max_attempts=3, dead_letter="dead", isolate_crashes=False)  # stay busy after the sever
 
     async def handler(delivery: Delivery[bytes]) -> Ack | Retry | RetryAfter | Drop:
         await trio.sleep(0.2)
@@ -139,7 +139,7 @@ async def test_observers_receive_handler_errors_and_one_retry_limit_notice_per_m
     broker.fill("q", numbered(2))
     events: list[Event] = []
     error = KeyError()
-    policy = Policy(max_attempts=2, dead_letter="dead")
+    policy = Policy(max_attempts=2, dead_letter="dead", on_error=Retry())
     async with open_runtime(
         Subscription(broker.queue("q"), answers(then=error), policy=policy), observers=[events.append]
     ):

@@ -18,7 +18,7 @@ async def test_a_handler_error_propagates_unchanged() -> None:
 
 
 async def test_an_invalid_return_value_is_a_type_error() -> None:
-    with pytest.raises(TypeError, match=r"must return Ack.., Retry.., RetryAfter.delay., Drop.. or None, not 'ack'"):
+    with pytest.raises(TypeError, match=r"must return Ack.*, Drop.., DeadLetter.. or None, not 'ack'"):
         await run_once(answers("ack"), make_delivery(b"x"))  # type: ignore[arg-type]
 
 

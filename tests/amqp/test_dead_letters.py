@@ -13,7 +13,8 @@ from links.amqp import AmqpBroker, AmqpSource, EmbeddedBroker, Raw, Topic
 from links.amqp.addresses import Address, Queue
 from links.amqp.engine.events import State
 from links.amqp.wire.sections import split
-from settlement import Delivery, Policy, Retry
+from settlement import DeadLetter, Delivery, FailureRecord, Policy, Retry, RetryAfter
+from settlement.amqp import Settle
 from tests.support.amqp_fixtures import Backend, Handler, backends, put, rabbits, raw_of, take
 
 pytestmark = pytest.mark.amqp
@@ -54,6 +55,50 @@ async def test_dead_letter_differs_from_the_original_only_in_its_ttl(backend: Ba
         await backend.until_ready(dead, 1)
         (found,) = await take(broker, dead, 1)
     assert raw_of(found) == b"\x00\x53\x70\xc0\x04\x02\x41\x50\x07" + DATA
+
+
+# --- failure records
+
+
+@pytest.mark.parametrize("settle", Settle)
+async def test_a_failure_record_is_added_and_later_replaced(
+    backend: Backend, clock: Clock | None, settle: Settle
+) -> None:
+    """The second queue retries the first one's dead letter with a copy, which must still count the attempt."""
+    first, second, dead = [await backend.queue() for _ in range(3)]
+    broker = backend.broker()
+    reject, retry = Handler({b"x": [DeadLetter("é" * 400)]}), Handler({b"x": [RetryAfter(0), DeadLetter("again")]})
+    subscriptions = [
+        Subscription(
+            broker.queue(name, settle=settle),
+            handler,
+            policy=Policy(max_attempts=5, dead_letter=to, record_failure=True),
+        )
+        for name, handler, to in ((first, reject, second), (second, retry, dead))
+    ]
+    async with open_runtime(*subscriptions):
+        await put(broker, first, expiring(600_000))
+        await backend.until_ready(dead, 1)
+        (found,) = await take(broker, dead, 1)
+    assert retry.of(b"x")[0].headers["x-failure-reason"].decode() == "é" * 400
+    record = FailureRecord.from_headers(found.headers)
+    assert record is not None
+    assert (record.reason, record.attempts, record.source) == ("again", 2, second)
+    assert (found.body, split(raw_of(found)).ttl, split(raw_of(found)).priority) == (b"x", None, 7)
+
+
+@backends("embedded")
+async def test_a_malformed_message_is_dead_lettered_without_a_record(
+    backend: Backend, clock: Clock | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
+    policy = Policy(max_attempts=1, dead_letter=dead, record_failure=True)
+    async with open_runtime(Subscription(broker.queue(name), Handler(), policy=policy)):
+        await put(broker, name, DATA[:-1])
+        await backend.until_ready(dead, 1)
+        (found,) = await take(broker, dead, 1)
+    assert raw_of(found) == DATA[:-1]
+    assert "without its failure record" in caplog.text
 
 
 # --- dead-letter loops

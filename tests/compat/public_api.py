@@ -43,6 +43,7 @@ MODULES = (
     "settlement.attempts",
     "settlement.delays",
     "settlement.delivery",
+    "settlement.failures",
     "settlement.groups",
     "settlement.ledger",
     "settlement.memory",

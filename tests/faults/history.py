@@ -265,7 +265,10 @@ class History(ABC):
         """Check that a plan follows a handler result, is made once and matches the rules."""
         self.check(record.expected is None, f"decided twice: {record}")
         rules = record.rules
-        if rules.undecodable(record.name):
+        crashed = rules.max_attempts is not None and record.attempt >= rules.max_attempts + 2
+        if crashed and not record.calls and plan.line is FinalStatus.DEAD_LETTERED:
+            record.ending = DeadLetter()  # by crash isolation
+        elif rules.undecodable(record.name):
             record.ending = rules.on_undecodable
         if not isinstance(record.ending, Outcome | DeadLetter):
             self.check(False, f"decided without a handler result: {record}")

@@ -10,7 +10,7 @@ import trio
 from actors import Subscription, open_runtime
 from actors.events import Event, NoticeIssued
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from settlement import Drop, Policy, Retry, RetryAfter
+from settlement import DeadLetter, Drop, FailureRecord, Policy, Retry, RetryAfter
 from settlement.plans import DelayBeyondLease
 from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
 
@@ -41,6 +41,28 @@ async def test_drop_acks_below_the_retry_limit_and_dead_letters_at_it(service: s
         assert late[-1].headers["pubsub-delivery-attempt"] == b"5"
         ledger = runtime.ledger(name)
         assert (ledger.dropped, ledger.retried, ledger.balanced) == (2, 4, True)
+
+
+async def test_dead_letters_get_a_failure_record_if_there_is_room(service: str) -> None:
+    broker = PubSubBroker(PROJECT, emulator=service)
+    dead, name = new_name("dead"), new_name()
+    handler = Handler({b"now": [DeadLetter("x" * 5000)], b"late": [Retry()] * 5, b"full": [DeadLetter()]})
+    policy, dead_letters = Policy(max_attempts=5, dead_letter=dead, record_failure=True), Handler()
+    async with broker.connect():
+        await create_subscription(broker, dead)
+        await create_subscription(
+            broker, name, dead_letter_policy={"dead_letter_topic": full_name("topic", dead), "max_delivery_attempts": 5}
+        )
+        async with open_runtime(
+            Subscription(broker.subscription(name), handler, policy=policy),
+            Subscription(broker.subscription(dead), dead_letters),
+        ) as runtime:
+            for body, headers in ((b"now", 0), (b"late", 1), (b"full", 100)):
+                await broker.publisher(name).publish(body, {f"h{n}": b"1" for n in range(headers)})
+            await dead_letters.wait_for_calls(3)
+    records = {each.body: FailureRecord.from_headers(each.headers) for each in dead_letters.seen}
+    assert {body: each and each.attempts for body, each in records.items()} == {b"now": 1, b"late": 5, b"full": None}
+    assert runtime.ledger(name).dead_lettered == 3
 
 
 async def test_unreadable_dead_letter_policy_warns_once_and_drop_acks(

@@ -51,7 +51,7 @@ class LooksLikeAck(Ack):
     """A user's subclass of an outcome."""
 
 
-@pytest.mark.parametrize("value", [None, True, "ack", Ack, Retry, LooksLikeAck(), DeadLetter(), FailFast(), 5.0])
+@pytest.mark.parametrize("value", [None, True, "ack", Ack, Retry, LooksLikeAck(), DeadLetter, FailFast(), 5.0])
 def test_is_outcome_rejects_everything_else(value: object) -> None:
     assert not is_outcome(value)
 
@@ -61,7 +61,7 @@ def test_is_outcome_rejects_everything_else(value: object) -> None:
     [
         (Ack, "not the class Ack; add the parentheses: Ack()"),
         (RetryAfter, "not the class RetryAfter; add the parentheses: RetryAfter(delay)"),
-        (DeadLetter, "not <class 'settlement.policy.DeadLetter'>"),
+        (FailFast, "not <class 'settlement.policy.FailFast'>"),
         ([], "not []"),
     ],
 )
@@ -70,4 +70,4 @@ def test_parentheses_are_suggested_only_if_they_would_make_an_outcome(value: obj
 
 
 def test_returning_a_policy_response_points_to_failures():
-    assert "Policy(failures={YourError: DeadLetter()})" in str(no_outcome(DeadLetter()))
+    assert "Policy(failures={YourError: FailFast()})" in str(no_outcome(FailFast()))

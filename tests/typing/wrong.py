@@ -15,7 +15,7 @@ from actors.testing import make_delivery, run_once
 from links.amqp import AmqpBroker
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table, forward
-from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter, Stored
+from settlement import Ack, Delivery, Drop, FailFast, Outcome, Policy, Retry, RetryAfter, Stored
 
 
 @attrs.frozen
@@ -60,8 +60,8 @@ async def outcome_class(delivery: Delivery[Order]) -> type[Ack]:
     return Ack
 
 
-async def dead_letters(delivery: Delivery[Order]) -> Outcome | DeadLetter:
-    return DeadLetter()
+async def fails_fast(delivery: Delivery[Order]) -> Outcome | FailFast:
+    return FailFast()
 
 
 async def no_arguments() -> Outcome:
@@ -115,7 +115,7 @@ mistaken: Subscription[Invoice] = Subscription(queue, charge, decode=order)  # w
 Subscription(queue, text, decode=order)  # wrong
 Subscription(queue, truth, decode=order)  # wrong
 Subscription(queue, outcome_class, decode=order)  # wrong
-Subscription(queue, dead_letters, decode=order)  # wrong
+Subscription(queue, fails_fast, decode=order)  # wrong
 Subscription(queue, no_arguments, decode=order)  # wrong
 Subscription(queue, not_async, decode=order)  # wrong
 

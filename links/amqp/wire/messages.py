@@ -6,6 +6,8 @@ data sections and the footer.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import attrs
 
 from links.amqp.wire.directives import without_directives
@@ -41,7 +43,7 @@ from links.amqp.wire.values import (
 )
 from settlement.delivery import OutgoingMessage
 
-__all__ = ["copy", "encode", "with_annotation"]
+__all__ = ["copy", "encode", "with_annotation", "with_properties"]
 
 _NULL = bytes((NULL,))
 _TRUE, _FALSE = b"\x41", b"\x42"
@@ -181,13 +183,25 @@ def with_annotation(raw: bytes, name: str, value: int) -> bytes:
             f"cannot set message annotation {name!r} to {value}: the name must be ASCII and the value must fit in 64 "
             "bits"
         ) from None
+    return _set_entry(raw, MESSAGE_ANNOTATIONS, entry)
+
+
+def with_properties(raw: bytes, properties: Mapping[str, bytes]) -> bytes:
+    """Return `raw` with application properties set to UTF-8 strings. Raises `Undecodable` if `raw` is malformed."""
+    for name, value in properties.items():
+        raw = _set_entry(raw, APPLICATION_PROPERTIES, _Entry(name, string(_name(name)), string(value)))
+    return raw
+
+
+def _set_entry(raw: bytes, section: int, entry: _Entry) -> bytes:
+    """Return the message with `entry` set in a map section, which is inserted if it is missing."""
     before = 0
     for code, start, at, end in walk(raw):
-        if code == MESSAGE_ANNOTATIONS:
+        if code == section:
             return raw[:start] + _with_entry(raw, at, code, entry) + raw[end:]
-        if code < MESSAGE_ANNOTATIONS:
+        if code < section:
             before = end
-    return raw[:before] + _with_entry(raw, None, MESSAGE_ANNOTATIONS, entry) + raw[before:]
+    return raw[:before] + _with_entry(raw, None, section, entry) + raw[before:]
 
 
 def _with_entry(raw: bytes, at: int | None, section: int, entry: _Entry) -> bytes:

@@ -20,11 +20,12 @@ from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_claim, move_or_custom, run_for_row
+from links.sql.engine.failure_record import record_failure
 from links.sql.engine.session import Failure, NoRowsAffected, Operation, Session, StatementFailed
 from links.sql.engine.statements import Statements
 from links.sql.engine.tables import ClaimFilter, PreparedQueue, retrying
 from links.sql.engine.timing import TIMING
-from settlement.sql import Custom, Delay, MoveToTable, PutBack, SettlementAction, lease_of
+from settlement.sql import Custom, Delay, MoveToTable, PutBack, RecordFailure, SettlementAction, lease_of
 
 N = TypeVar("N", bound=Session)
 Q = TypeVar("Q", bound=Statements[Any])
@@ -32,7 +33,7 @@ Deliveries: TypeAlias = list[Received[Any]]
 
 LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed by another connection"
 RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivered"
-_UNBATCHED: Final = (MoveToTable, Custom)
+_UNBATCHED: Final = (MoveToTable, Custom, RecordFailure)
 
 
 class RowLocked(NoRowsAffected):
@@ -116,7 +117,12 @@ async def _apply(
         return await store.settle(session, actions, tokens)
     async with session.atomic():
         if locked := await store.lock(session, tokens):
-            await move_or_custom(session, store.queue, tokens[0], action)
+            if isinstance(action, RecordFailure):
+                await record_failure(session, store.queue, tokens[0].id, action.failure)
+                if not await _apply(session, store, [action.move], tokens):
+                    raise RowLocked  # rolls back the record
+            else:
+                await move_or_custom(session, store.queue, tokens[0], action)
     return locked
 
 

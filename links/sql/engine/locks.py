@@ -13,6 +13,7 @@ from links.abc import Verdict
 from links.errors import LeaseLost, LinkError, NotApplied, TransactionEnded
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_claim, move_or_custom
+from links.sql.engine.failure_record import record_failure
 from links.sql.engine.session import (
     Failure,
     NoRowsAffected,
@@ -26,7 +27,7 @@ from links.sql.engine.session import (
 from links.sql.engine.statements import Statements
 from links.sql.engine.tables import ROW_DELETED, SUPPRESSED, ClaimFilter, PreparedQueue, retrying
 from links.sql.engine.timing import TIMING
-from settlement.sql import Custom, MoveToTable, PutBack, SettlementAction
+from settlement.sql import Custom, MoveToTable, PutBack, RecordFailure, SettlementAction
 
 N = TypeVar("N", bound=Session)
 Q = TypeVar("Q", bound=Statements[Any])
@@ -168,12 +169,15 @@ def _all_true(results: Iterable[Result]) -> bool:
 
 
 def _batchable(actions: Actions) -> bool:
-    return not any(isinstance(action, (MoveToTable, Custom)) for action in actions.values())
+    return not any(isinstance(action, (MoveToTable, Custom, RecordFailure)) for action in actions.values())
 
 
 async def _apply(session: Session, queue: PreparedQueue[Any], row: ClaimedRow, action: SettlementAction) -> None:
     """Apply one action in the open transaction. The caller rolls back errors."""
     statements: Statements[Any] = queue.statements
+    if isinstance(action, RecordFailure):
+        await record_failure(session, queue, row.id, action.failure)
+        action = action.move
     if isinstance(action, MoveToTable | Custom):
         stored = row.attempt if statements.counts_on_claim or row.attempt is None else row.attempt - 1
         await move_or_custom(session, queue, Token(row.id, None, stored), action)

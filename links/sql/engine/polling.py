@@ -17,7 +17,7 @@ from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING, backoff, jitter
-from settlement.sql import Custom, Delay, MoveToGroup, MoveToTable, PutBack, SettlementAction
+from settlement.sql import Custom, Delay, MoveToGroup, MoveToTable, PutBack, RecordFailure, SettlementAction
 
 _MAX_TRACKED: Final = 10_000
 """How many due times or skipped rows are remembered. Regular polls find the rest."""
@@ -81,6 +81,8 @@ class PollSchedule:
                 wake(table, group)
             case MoveToTable(other):
                 wake(other, None)
+            case RecordFailure(move=move):
+                self.settled(move, row_id, table, wake)
             case _:
                 pass
 

@@ -1,0 +1,101 @@
+"""The record of why a message was dead-lettered, and the headers that store it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, Final
+
+import attrs
+
+from settlement.delivery import Delivery
+from settlement.groups import leaves
+from settlement.outcomes import DeadLetter, Outcome
+
+__all__ = ["FAILURE_HEADERS", "FailureRecord"]
+
+FAILURE_HEADERS: Final = (
+    "x-failure-error-type",
+    "x-failure-reason",
+    "x-failure-attempts",
+    "x-failure-source",
+    "x-failure-time",
+)
+"""The names of the headers that hold a `FailureRecord`, in the order of its attributes."""
+
+_MAX_BYTES: Final = 1000
+"""Pub/Sub allows 1,024 bytes per attribute."""
+_DESCRIBED_ERRORS: Final = 3
+
+
+@attrs.frozen
+class FailureRecord:
+    """Why a message was dead-lettered. `Policy(record_failure=True)` stores it in the dead letter's headers.
+
+    Attributes:
+        error_type: The name of the exception's class, or an empty string if nothing was raised. For an exception
+            group, that of the first exception inside it.
+        reason: The reason given to `DeadLetter` and the text of the exception. At most 1,000 bytes are stored.
+        attempts: The attempt number of the last delivery.
+        source: The queue, table, group or subscription that the message came from.
+        time: When the last delivery failed, by the consumer's clock.
+    """
+
+    error_type: str
+    reason: str
+    attempts: int
+    source: str
+    time: datetime
+
+    @classmethod
+    def from_headers(cls, headers: Mapping[str, bytes]) -> FailureRecord | None:
+        """Read the record of a dead letter.
+
+        Args:
+            headers: The dead letter's headers.
+
+        Returns:
+            The record, or None if it is missing or malformed.
+        """
+        try:
+            error_type, reason, attempts, source, time = (headers[name].decode() for name in FAILURE_HEADERS)
+            return cls(error_type, reason, int(attempts), source, datetime.fromisoformat(time))
+        except (KeyError, ValueError):
+            return None
+
+    @property
+    def headers(self) -> Mapping[str, bytes]:
+        """The record as headers that every transport accepts: UTF-8 of bounded length, without NUL characters."""
+        values = (self.error_type, self.reason, str(self.attempts), self.source, self.time.isoformat())
+        return dict(zip(FAILURE_HEADERS, map(_encode, values), strict=True))
+
+
+def failure_of(delivery: Delivery[Any], outcome: Outcome, error: Exception | None, now: datetime) -> FailureRecord:
+    """Build the record for a delivery that `outcome` dead-letters."""
+    error_type, reason = "", outcome.reason if isinstance(outcome, DeadLetter) else ""
+    if error is not None:
+        first, *others = leaves(error)
+        error_type = type(first).__name__
+        reason = ": ".join(filter(None, (reason, describe_error(error) if others else _text(first))))
+    elif not isinstance(outcome, DeadLetter):
+        reason = "the handler requested a retry, but no attempts were left"
+    return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now)
+
+
+def describe_error(error: Exception) -> str:
+    """Return the type and text of an exception, or of the first few distinct exceptions inside a group."""
+    texts = list(dict.fromkeys(f"{type(leaf).__name__}: {_text(leaf)}" for leaf in leaves(error)))
+    more = len(texts) - _DESCRIBED_ERRORS
+    return "; ".join(texts[:_DESCRIBED_ERRORS]) + (f"; and {more} more" if more > 0 else "")
+
+
+def _text(error: Exception) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 -- a broken `__str__` must not prevent the dead letter
+        return "<str() failed>"
+
+
+def _encode(text: str) -> bytes:
+    value = text[: _MAX_BYTES + 1].replace("\0", "\\x00").encode(errors="backslashreplace")
+    return value if len(value) <= _MAX_BYTES else value[: _MAX_BYTES - 3].decode(errors="ignore").encode() + b"..."
