@@ -123,7 +123,7 @@ class GivenUp:
         subscription: The subscription's name.
         delivery: The affected delivery.
         line: `FinalStatus.DROPPED` or `FinalStatus.DEAD_LETTERED`.
-        why: The type and text of the exception that caused it, otherwise the reason given to `Drop`. May be empty.
+        why: The type and text of the exception that caused it, otherwise the reason of the outcome. May be empty.
     """
 
     subscription: str

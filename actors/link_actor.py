@@ -7,7 +7,7 @@ transient failure the supervisor starts a new session with backoff, within the l
 other error stops the runtime.
 
 A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
-confirmer.
+confirmer. So does the change to and from an isolated session (`actors.isolation`), which is not a restart.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -31,6 +31,7 @@ from actors.dead_letter_publisher import DeadLetterPublisher
 from actors.delay_timer import DelayTimer
 from actors.drain import Drain
 from actors.in_flight import InFlight
+from actors.isolation import WIND_DOWN, Isolation
 from actors.lease_keeper import LeaseKeeper
 from actors.messages import AwaitingConfirmation
 from actors.pre_settlement import PreSettlement
@@ -75,18 +76,25 @@ class LinkActor:
     _size: int = attrs.field(default=1, init=False)
     _keeper: LeaseKeeper | None = attrs.field(default=None, init=False)
     _link: Link[Any] = attrs.field(init=False)
-    _intake: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
+    _intake: trio.CancelScope = attrs.field(init=False)
     _workers: list[Worker] = attrs.field(factory=list[Worker], init=False)
     _pre_settlement: PreSettlement | None = attrs.field(default=None, init=False)
+    _isolation: Isolation = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        self._isolation = Isolation(self.subscription.name, self.subscription.policy, self.drain)
+        self._prepare()
+
+    def _prepare(self) -> None:
         source, subscription = self.subscription.source, self.subscription
         self._size = subscription.size if isinstance(subscription, BatchSubscription) else 1
         default_status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
-        self.in_flight = InFlight(
-            source.limit(subscription.concurrency, self._size), self.recorder, self.timer, default_status, held
-        )
+        limit = source.limit(subscription.concurrency, self._size)
+        if self._isolation.active:
+            limit = self._size = 1
+        self.in_flight = InFlight(limit, self.recorder, self.timer, default_status, held)
+        self._intake = trio.CancelScope()
         if source.lease is not None:
             self._keeper = LeaseKeeper(subscription.name, source.lease, source.renewal, self.in_flight)
 
@@ -100,6 +108,18 @@ class LinkActor:
 
         Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds.
         """
+        await self._session(attached, progressed, gate)
+        while not self.drain.requested.is_set():  # the session ended because of a suspect
+            async with self._isolation.session():
+                await self._reattach(progressed, gate)
+            await self._reattach(progressed, gate)
+
+    async def _reattach(self, progressed: Callable[[], None], gate: trio.Event) -> None:
+        if not self.drain.requested.is_set():
+            self._prepare()
+            await self._session(lambda: None, progressed, gate)
+
+    async def _session(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> None:
         name, source = self.subscription.name, self.subscription.source
         async with attach(
             source,
@@ -170,6 +190,8 @@ class LinkActor:
             self._workers.remove(worker)
             if not self._workers:
                 pre_settlement.close()
+                if not self.drain.requested.is_set():
+                    nursery.cancel_scope.relative_deadline = WIND_DOWN
 
         try:
             async with trio.open_nursery() as nursery:
@@ -184,7 +206,7 @@ class LinkActor:
             pre_settlement.cancel_all()
 
     async def _receive(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
-        """Fill the backlog until a drain begins. Cancellation: the link releases a partly received batch."""
+        """Fill the backlog until the session must end. Cancellation: the link releases a partly received batch."""
         link, in_flight = self._link, self.in_flight
         failures = 0
         try:
@@ -193,6 +215,7 @@ class LinkActor:
                     free_slots = await in_flight.wait_for_slots()
                     if self.drain.requested.is_set():  # the drain itself freed this slot
                         break
+                    self._isolation.before_receive(self._intake)
                     try:
                         batch = await link.receive(free_slots)
                     except OperationFailed as error:
@@ -209,8 +232,13 @@ class LinkActor:
                         self._keeper.watch(batch)
                     backlog.put(batch)
                     progressed()
+                    if link.counts_crashes is True and self._isolation.screen(batch, self._intake):
+                        break
             link.stop()
-            await self._release(backlog.take_all())
+            waiting = backlog.take_all()
+            kept = self._isolation.count_before_suspect(waiting)
+            await self._release(waiting[kept:])
+            backlog.put(waiting[:kept])
         finally:
             backlog.close()
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import attrs
 import trio
 
-from links.abc import Broker, ConnectionState, Publisher
+from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
 from settlement.delivery import name_of
 from settlement.plans import Publish
@@ -38,7 +39,7 @@ class Publishers:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_report_delay, publisher, on_slow)
             try:
-                await publisher.send(step.letter)
+                await _send(publisher, step)
             except Exception as error:  # noqa: BLE001 -- raised below, outside the nursery's exception group
                 failure = error
             nursery.cancel_scope.cancel()
@@ -53,6 +54,22 @@ class Publishers:
         if name not in self._publishers:
             self._publishers[name] = self._broker.publisher(name)
         return self._publishers[name]
+
+
+async def _send(publisher: Publisher, step: Publish) -> None:
+    """Send the message. Its failure record is left out if that is what makes the destination refuse it."""
+    message = step.letter
+    if step.failure is None:
+        await publisher.send(message)
+        return
+    try:
+        await publisher.send(attrs.evolve(message, headers={**message.headers, **step.failure.headers}))
+    except PublishNotAccepted as refusal:
+        await publisher.send(message)
+        log.warning(
+            "%s: a dead letter was published to %s without its failure record, because it was refused with it: %s",
+            *(step.failure.source, publisher.name, refusal),
+        )
 
 
 async def _report_delay(publisher: Publisher, on_slow: Callable[[str], None]) -> None:

@@ -10,15 +10,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered
+from actors.rapid_retries import RapidRetries
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
-from settlement.groups import leaves
+from settlement.failures import describe_error
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
-from settlement.outcomes import Drop
+from settlement.outcomes import DeadLetter, Drop
 from settlement.plans import DelayBeyondLease, Plan, Unsayable
 from settlement.policy import Answer, Ending
-
-_DESCRIBED_ERRORS = 3
 
 CONSEQUENCES = {
     FinalStatus.ACKED: "the message will be acknowledged",
@@ -40,6 +39,7 @@ class LedgerRecorder:
     def __init__(self, subscription: str, dispatch: EventDispatcher) -> None:
         self.subscription = subscription
         self.ledger = Ledger()
+        self.rapid_retries = RapidRetries(subscription)
         self.degraded: dict[str, str] = {}
         """The latest error of each failing operation."""
         self._reporters: dict[str, set[object]] = {}
@@ -80,9 +80,9 @@ class LedgerRecorder:
 
     def decided(self, delivery: Delivery[Any], plan: Plan[Any], ending: Ending, cause: Exception | None) -> None:
         """Log and report a plan that has a notice, or that drops or dead-letters the delivery."""
-        reason = ending.reason if isinstance(ending, Drop) else ""
+        reason = ending.reason if isinstance(ending, Drop | DeadLetter) else ""
         if cause is not None:
-            reason = _describe(cause)
+            reason = describe_error(cause)
         given_up = plan.line in (FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
         if plan.notice is None and not given_up:
             return
@@ -159,10 +159,3 @@ class LedgerRecorder:
         """Withdraw every report of a link whose session has ended."""
         for operation in [operation for operation, reporters in self._reporters.items() if link in reporters]:
             self.withdraw(operation, link)
-
-
-def _describe(error: Exception) -> str:
-    """Return the type and text of an exception, or of the first few distinct exceptions inside a group."""
-    texts = list(dict.fromkeys(f"{type(leaf).__name__}: {leaf}" for leaf in leaves(error)))
-    more = len(texts) - _DESCRIBED_ERRORS
-    return "; ".join(texts[:_DESCRIBED_ERRORS]) + (f"; and {more} more" if more > 0 else "")

@@ -1,20 +1,23 @@
 """Outcomes, policies and the other values that handlers work with.
 
-A handler receives a `Delivery` and returns `Ack`, `Retry`, `RetryAfter` or `Drop`. A `Policy` sets the retry limit, the
-dead-letter destination and the response to exceptions. A `Ledger` counts what happened.
+A handler receives a `Delivery` and returns `Ack`, `Retry`, `RetryAfter`, `Drop` or `DeadLetter`. A `Policy` sets the
+retry limit, the dead-letter destination and the response to exceptions. A `Ledger` counts what happened.
 
 This package does no I/O, reads no clock and does not import trio.
 """
 
+from settlement.backoff import Backoff
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage
+from settlement.failures import FailureRecord
 from settlement.ledger import Balance, FinalStatus, Ledger
-from settlement.outcomes import Ack, Drop, Duration, Outcome, Retry, RetryAfter
+from settlement.outcomes import Ack, DeadLetter, Drop, Duration, Outcome, Retry, RetryAfter
 from settlement.plans import Plan, Publish, Wait
-from settlement.policy import DeadLetter, FailFast, Policy
+from settlement.policy import FailFast, Policy
 
 __all__ = [
     "Ack",
+    "Backoff",
     "Balance",
     "Copies",
     "DeadLetter",
@@ -23,6 +26,7 @@ __all__ = [
     "Drop",
     "Duration",
     "FailFast",
+    "FailureRecord",
     "FinalStatus",
     "Hold",
     "Ledger",
