@@ -36,7 +36,7 @@ from examples.orders import (
     handle_dead_letter,
 )
 from links.amqp import AmqpBroker, EmbeddedBroker
-from settlement import Hold, Ledger, Policy, RetryAfter
+from settlement import Backoff, Hold, Ledger, Policy
 
 QUEUE, DEAD = "example.orders", "example.orders.dead"
 STALL_TIMEOUT = 5.0
@@ -74,7 +74,7 @@ def subscriptions(broker: AmqpBroker) -> tuple[Subscription[Order], Subscription
         broker.queue(QUEUE, delays=Hold(50)),
         fulfil,
         decode=decode,
-        policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD, on_error=RetryAfter(RETRY_DELAY)),
+        policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter=DEAD, on_error=Backoff(RETRY_DELAY)),
         concurrency=CONCURRENCY,
     )
     return orders, Subscription(broker.queue(DEAD), handle_dead_letter, policy=STOP_ON_FAILURE)

@@ -4,7 +4,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.memory import MemoryBroker
-from settlement import Ack, Delivery, Outcome, Policy, RetryAfter
+from settlement import Ack, Backoff, Delivery, Outcome, Policy, RetryAfter
 
 
 async def greet(delivery: Delivery[str]) -> Outcome:
@@ -18,7 +18,7 @@ async def greet(delivery: Delivery[str]) -> Outcome:
 async def main() -> None:
     """Publish the messages and consume them until the queue is empty."""
     broker = MemoryBroker()
-    policy = Policy(max_attempts=3, dead_letter="names.dead", on_error=RetryAfter(10))
+    policy = Policy(max_attempts=3, dead_letter="names.dead", on_error=Backoff())
     async with open_runtime(Subscription(broker.queue("names"), greet, decode=bytes.decode, policy=policy)):
         for body in (b"Ada", b"Godot"):
             await broker.publisher("names").publish(body)

@@ -31,7 +31,7 @@ import trio
 
 from actors import Runtime, Subscription
 from links.sql import Lease, SqlBroker, Table
-from settlement import Ack, Delivery, Drop, FailFast, Ledger, Outcome, Policy, Retry, RetryAfter
+from settlement import Ack, Backoff, Delivery, Drop, FailFast, Ledger, Outcome, Policy, Retry, RetryAfter
 
 ORDERS = Table(
     "orders",
@@ -109,7 +109,7 @@ def subscriptions(broker: SqlBroker) -> list[Subscription[Order] | Subscription[
             broker.queue(ORDERS, claim=Lease(3.0)),
             fulfil,
             decode=decode,
-            policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter="dead_orders", on_error=RetryAfter(RETRY_DELAY)),
+            policy=Policy(max_attempts=MAX_ATTEMPTS, dead_letter="dead_orders", on_error=Backoff(RETRY_DELAY)),
             concurrency=CONCURRENCY,
         ),
         Subscription(broker.queue(DEAD, claim=Lease(3.0)), handle_dead_letter, policy=STOP_ON_FAILURE),

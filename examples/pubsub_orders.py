@@ -40,7 +40,7 @@ from examples.orders import (
     handle_dead_letter,
 )
 from links.pubsub import EmbeddedPubSub, PubSubBroker
-from settlement import DeadLetter, Delivery, Ledger, Policy, RetryAfter
+from settlement import Backoff, DeadLetter, Delivery, Ledger, Policy
 
 ORDERS, DEAD = "example-orders", "example-orders-dead"
 MAX_ATTEMPTS = 5
@@ -91,7 +91,7 @@ def subscriptions(
 
     On the emulator, the library dead-letters failing orders instead of leaving that to Pub/Sub.
     """
-    on_error = DeadLetter() if on_emulator else RetryAfter(RETRY_DELAY)
+    on_error = DeadLetter() if on_emulator else Backoff(RETRY_DELAY)
     orders = Subscription(
         broker.subscription(ORDERS, create_with_topic=ORDERS),
         fulfil,
