@@ -42,6 +42,8 @@ class Isolation:
     def __init__(self, subscription: str, policy: Policy, drain: Drain) -> None:
         self.active = False
         """Whether the session holds only one delivery at a time."""
+        self.needed = False
+        """Whether a normal session has received a suspect, so that the next one must be isolated."""
         self._name, self._policy, self._drain = subscription, policy, drain
         self._quiet = QUIET
         self._saw_suspect = False
@@ -53,7 +55,7 @@ class Isolation:
         _LOCK.set(lock)
         try:
             await self._acquire(lock)
-            self.active, self._saw_suspect = True, False
+            self.active, self.needed, self._saw_suspect = True, False, False
             yield
         finally:
             self.active = False
@@ -81,7 +83,7 @@ class Isolation:
 
     def screen(self, batch: Sequence[Received[Any]], intake: trio.CancelScope) -> bool:
         """Mark the deliveries that have failed alone. Return True if this session must end because of a suspect."""
-        limit, must_end = self._policy.max_attempts, False
+        limit = self._policy.max_attempts
         if limit is None:
             return False
         for received in batch:
@@ -104,12 +106,12 @@ class Isolation:
                     extra=log_fields(self._name, delivery),
                 )
             else:
-                must_end = True
-        return must_end
+                self.needed = True
+        return self.needed
 
     def count_before_suspect(self, waiting: Sequence[Received[Any]]) -> int:
         """Return how many of these deliveries an ending session still handles. A claim is not split."""
-        for index, received in enumerate(waiting):
+        for index, received in enumerate(waiting if self.needed else ()):
             if self._policy.overrun(received.delivery) == 1:
                 return index if received.claim is None else [each.claim for each in waiting].index(received.claim)
         return 0

@@ -109,7 +109,7 @@ class LinkActor:
         Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds.
         """
         await self._session(attached, progressed, gate)
-        while not self.drain.requested.is_set():  # the session ended because of a suspect
+        while self._isolation.needed and not self.drain.requested.is_set():
             async with self._isolation.session():
                 await self._reattach(progressed, gate)
             await self._reattach(progressed, gate)
