@@ -27,9 +27,10 @@ from links.logs import log, log_fields
 from settlement.aliases import InheritsKeywordAliases, ShadowableAlias, keyword_aliases
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
+from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration, as_seconds
-from settlement.plans import Plan, Publish
+from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy
 
 __all__ = [
@@ -157,6 +158,9 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             letter is refused, the runtime then sends `Plan.instead` rather than repeating the publish.
         detaches_on_pause: Whether a paused subscription releases its prefetched deliveries and detaches. Set it to
             False if that would use up attempts or lose messages. The deliveries are kept, and their leases renewed.
+        counts_crashes: True if the link supports `Policy.isolate_crashes`: a crash raises `Delivery.redelivery_count`,
+            releasing an unstarted delivery does not, detaching loses no message, and a link attached with `limit=1`
+            holds only one.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
             is resolved.
@@ -167,6 +171,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     pipelines: bool = False
     broker_dead_letters: bool = False
     detaches_on_pause: bool = True
+    counts_crashes: bool = False
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     @abstractmethod
@@ -416,6 +421,22 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         Cancellation:
             Everything acquired so far is released within `close_timeout`.
         """
+
+    def with_failure_record(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
+        """Make a dead-letter plan store its cause, without I/O. Override this if the plan moves instead of publishing.
+
+        Args:
+            plan: A plan from `decide` that dead-letters a delivery.
+            failure: The record to store.
+
+        Returns:
+            By default, the plan with `Publish.failure` set in its steps.
+        """
+
+        def recording(steps: tuple[Step, ...]) -> tuple[Step, ...]:
+            return tuple(attrs.evolve(step, failure=failure) if isinstance(step, Publish) else step for step in steps)
+
+        return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
     def check(self, policy: Policy) -> None:
         """Check, without I/O, that this source supports a policy. Accepts every policy by default.

@@ -421,7 +421,7 @@ class Outbox:
         `Ack`, `Drop` and None mark the record before the settlement or, if the handler used `transaction`, after the
         settlement has committed. A failure to mark it is logged and does not change the outcome. `Retry` and
         `RetryAfter` leave the record unmarked, and make `min_age` count from when the retry is due. Use `observe` to
-        apply the policy's decisions to the record too.
+        apply `DeadLetter` and the policy's decisions to the record too.
 
         Args:
             handler: An async function that takes a delivery and returns an outcome.

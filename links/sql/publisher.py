@@ -196,7 +196,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
     For example, to relay a queue table to AMQP::
 
         relay = forward(amqp.publisher("orders"))
-        Subscription(broker.queue(ORDERS), relay, policy=Policy(on_error=RetryAfter(5.0)))
+        Subscription(broker.queue(ORDERS), relay, policy=Policy(on_error=Backoff()))
 
     The handler returns `Ack` once the destination has confirmed the message. If publishing raises an error, such as
     `PublishNotAccepted` or `LinkBroken`, the subscription's policy decides the outcome. While the destination is

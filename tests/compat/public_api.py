@@ -47,6 +47,7 @@ MODULES = (
     "settlement.attempts",
     "settlement.delays",
     "settlement.delivery",
+    "settlement.failures",
     "settlement.groups",
     "settlement.ledger",
     "settlement.memory",
