@@ -17,6 +17,8 @@ CHART_FOLDER: Final = PAGE.with_name("charts")
 
 SECTIONS: Final = {
     "growth": r"\w+-growth",
+    "backlog": "postgres-burst|sqlite-scheduled",
+    "payload-memory": "payload-memory",
     "memory": "memory",
     "amqp-publish": "amqp-publish",
     "amqp-artemis": "amqp-artemis",

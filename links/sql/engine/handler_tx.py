@@ -1,6 +1,6 @@
 """Handler transactions that run on a connection of their own, separately from the row's claim.
 
-The row is not locked while the handler runs, so its lease is still renewed. The ack is applied in the handler's
+The row is not locked unless the handler locks it, so its lease is still renewed. The ack is applied in the handler's
 transaction: the writes commit only with it, and anything uncertain is rolled back.
 """
 
@@ -31,7 +31,7 @@ from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended
 from links.sql.engine.polling import SettleDeadline
 from links.sql.engine.runner import Runner, while_busy
-from links.sql.engine.session import Disconnected, Failure, Session, SessionError, StatementFailed, caused_by
+from links.sql.engine.session import Disconnected, Failure, Session, SessionError, Statement, StatementFailed, caused_by
 from links.sql.engine.timing import TIMING
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
@@ -163,6 +163,8 @@ class HandlerTransaction:
         self._connection: Any = None
         self._committing = False
         self._refused_since: float | None = None
+        self.holds_row = False
+        """Whether the latest renewal found the delivery's row locked, and so left the stored lease as it was."""
 
     @property
     def is_open(self) -> bool:
@@ -186,8 +188,11 @@ class HandlerTransaction:
         if connection is not None:
             connection.end()
 
-    async def commit(self, ack: Callable[[Any], Awaitable[None]]) -> Verdict:
-        """Run `ack` on the session and commit. Only after `NotApplied` is the transaction still open."""
+    async def commit(self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True) -> Verdict:
+        """Keep or undo the handler's writes and run `first` in the same round trip. Then run `ack` and commit.
+
+        Only after `NotApplied` is the transaction still open.
+        """
         runner = self._runner
         if runner is None or runner.session.is_lost():
             self.abort()
@@ -196,7 +201,7 @@ class HandlerTransaction:
             self.abort()
             return LeaseLost(f"a statement was still running when the handler returned, so {_ROLLED_BACK}")
         try:
-            verdict = await runner.run(partial(self._commit, runner.session, ack))
+            verdict = await runner.run(partial(self._commit, runner.session, ack, *first, keep=keep))
         except Disconnected as error:
             verdict = lock_lost(_ROLLED_BACK, error)
             if self._committing:
@@ -206,14 +211,17 @@ class HandlerTransaction:
             self._release()
         return verdict
 
-    async def _commit(self, session: Session, ack: Callable[[Any], Awaitable[None]]) -> Verdict:
+    async def _commit(
+        self, session: Session, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool
+    ) -> Verdict:
         verdict: Verdict
         try:
-            intact = await session.leave_handler(_SAVEPOINT, keep=True)
+            intact = await session.leave_handler(*first, _SAVEPOINT, keep=keep)
             verdict = await self._ack(session, ack) if intact else transaction_ended()
             if verdict is None:
                 self._committing = True
                 await session.commit()
+                await session.clean()
                 return None
         except StatementFailed as error:
             verdict = caused_by(LeaseLost(str(error)), error)
@@ -221,6 +229,7 @@ class HandlerTransaction:
                 verdict = None if session.committed else lock_lost(f"COMMIT failed and {_ROLLED_BACK}", error)
         if not isinstance(verdict, NotApplied):
             await session.rollback()
+            await session.clean()
         return verdict
 
     async def _ack(self, session: Session, ack: Callable[[Any], Awaitable[None]]) -> Verdict:
@@ -252,6 +261,7 @@ class HandlerTransaction:
             with contextlib.suppress(SessionError):
                 intact = await runner.session.leave_handler(keep=False)
             await runner.session.rollback()
+            await runner.session.clean()
 
         with contextlib.suppress(Disconnected):
             await runner.run(undo)

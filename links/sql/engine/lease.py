@@ -345,11 +345,29 @@ class Settle(_RowOperation):
 
 
 class Extend(_RowOperation):
-    """Renew leases. `tokens` has the new token of each delivery whose result is None."""
+    """Renew leases. `tokens` has the new token of each delivery whose result is None.
 
-    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
+    The handlers of the deliveries `in_transaction` may have locked their own rows. Such a row cannot be renewed, but
+    nobody can claim it either, so it counts as renewed with its old token.
+    """
+
+    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, in_transaction: Deliveries) -> None:
         super().__init__(store, deliveries)
+        self._in_transaction = in_transaction
         self.tokens: dict[Received[Any], Token] = {}
+
+    async def run(self, session: Session) -> None:
+        await super().run(session)
+        # An expired FIFO lease is reported as lost, but its group cannot move on while the row is locked.
+        missed = [each for each in self._in_transaction if isinstance(self.results[each], RowLocked | LeaseLost)]
+        if not (tokens := [received.token for received in missed]):
+            return
+        async with session.atomic():
+            unlocked = await self._store.lock(session, tokens)
+            stored = await self._store.stored(session, [token.id for token in tokens])
+        for index, received in enumerate(missed):
+            if index not in unlocked and received.token in stored:
+                self.results[received], self.tokens[received] = None, received.token
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
         store = self._store

@@ -17,6 +17,7 @@ import trio
 
 from links.abc import Link, Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
+from links.sql.engine.codec import Token
 from links.sql.engine.database import LinkContext
 from links.sql.engine.executor import Job
 from links.sql.engine.handler_tx import (
@@ -125,6 +126,16 @@ class LeaseTransactions:
             received.expires = trio.current_time() + self._store.duration
         return current is None
 
+    def is_open(self, received: Received[Any]) -> bool:
+        """Return whether a delivery's handler has begun a transaction that has not ended."""
+        return (current := self.active.get(handle_of(received.delivery))) is not None and current.is_open
+
+    def extended(self, received: Received[Any], token: Token) -> None:
+        """Note the token that `Extend` returned for a delivery."""
+        if current := self.active.get(handle_of(received.delivery)):
+            current.holds_row = token == received.token
+        received.token = token
+
     async def end(self, settlements: Sequence[Settlement], close_timeout: float) -> dict[Received[Any], Verdict]:
         """Commit the transactions that were acked, and roll back the others.
 
@@ -132,12 +143,22 @@ class LeaseTransactions:
         `close_timeout`.
         """
         ending = {each: found for each in settlements if (found := self.active.get(handle_of(each.received.delivery)))}
-        acked = {each for each, current in ending.items() if each.plan.line is FinalStatus.ACKED and current.is_open}
+        # These settlements are part of their handlers' transactions.
+        joined = {each for each, current in ending.items() if each.plan.line is FinalStatus.ACKED and current.is_open}
         verdicts: dict[Settlement, Verdict] = {}
 
         async def end(each: Settlement, current: HandlerTransaction) -> None:
-            ack = partial(settle_in_transaction, self._store, each.received.token, cast("Any", each.plan.verb))
-            verdicts[each] = await (current.commit(ack) if each in acked else current.rollback())
+            token, schema = each.received.token, self._store.queue.statements.schema
+            settle = partial(settle_in_transaction, self._store, token, cast("Any", each.plan.verb))
+            if each not in joined and current.holds_row:
+                # The stored lease may have expired. After a rollback, another consumer could claim the row first.
+                relock = schema.exists(self._store.queue.table.id) + schema.skip_locked, {"id": token.id}
+                verdict = await current.commit(settle, relock, keep=False)
+                if verdict is None or isinstance(verdict, SettlementUnknown):
+                    joined.add(each)
+                    verdicts[each] = verdict
+                    return
+            verdicts[each] = await (current.commit(settle) if each in joined else current.rollback())
 
         with trio.move_on_after(close_timeout, shield=True):
             async with trio.open_nursery() as nursery:
@@ -150,15 +171,20 @@ class LeaseTransactions:
         )
         for each, current in ending.items():
             if each not in verdicts:
-                verdicts[each] = current.abort() or (LeaseLost(late) if each in acked else None)
+                verdicts[each] = current.abort() or (LeaseLost(late) if each in joined else None)
             if isinstance(verdicts[each], NotApplied):
                 continue
             self.active.pop(handle_of(each.received.delivery), None)
             if verdicts[each] is not None:  # the lease may still be ours
                 self._rows.abandon([each.received])
-            elif each in acked:
+            elif each in joined:
                 self._rows.remove(each.received)
-        return {each.received: verdict for each, verdict in verdicts.items() if each in acked or verdict is not None}
+        return {each.received: verdict for each, verdict in verdicts.items() if each in joined or verdict is not None}
+
+    def undo(self, received: Received[Any]) -> None:
+        """Abort a delivery's transaction, unless its lock must protect the row until the settlement."""
+        if (current := self.active.get(handle_of(received.delivery))) and not current.holds_row:
+            self.discard(received)
 
     def discard(self, received: Received[Any]) -> None:
         """Abort a delivery's transaction, as soon as its handler has left the block."""
@@ -390,7 +416,8 @@ class LeaseLink(Link[R]):
                 raise ConnectionBroken(f"{doing} failed: {self._executor.error}")
             return []
         self._rows.extending.update(deliveries)
-        job = self._job(Extend(self._store, deliveries), self._on_extended)
+        in_transaction = [*filter(self._transactions.is_open, deliveries)]
+        job = self._job(Extend(self._store, deliveries, in_transaction), self._on_extended)
         await self._executor.execute(job)
         job.check(doing)
         return [each for each in deliveries if isinstance(job.operation.results[each], LeaseLost | SettlementUnknown)]
@@ -401,7 +428,7 @@ class LeaseLink(Link[R]):
         for received in extend.deliveries:
             result = extend.results.get(received, job.error)
             if result is None:
-                received.token = extend.tokens[received]
+                self._transactions.extended(received, extend.tokens[received])
                 received.expires = (job.started_at or 0.0) + self._store.duration
             elif isinstance(result, LeaseLost | SettlementUnknown):
                 rows.remove(received)
@@ -438,7 +465,7 @@ class LeaseLink(Link[R]):
                 self._release([received])
 
     def undo(self, received: Received[R]) -> None:
-        self._transactions.discard(received)
+        self._transactions.undo(received)
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
         """Release rows. After an error or a cancellation, `aclose` releases those that remain."""

@@ -154,6 +154,8 @@ class DedicatedHolder:
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         try:
             await self._runner.run(partial(self._claim.release, rows, last=last))
+            if last and self._runner.session.dirty:
+                await self._runner.run(self._runner.session.clean)
         except Disconnected:
             self.close()
 

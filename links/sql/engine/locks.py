@@ -249,8 +249,14 @@ class LockClaim(ABC):
             if verdict is not None:
                 self.verdicts = dict.fromkeys(actions, verdict)
                 await self._end()
+                await self._session.clean()
                 return Settled(self.verdicts, rest, transient=transient)
             self._kept_since = time.monotonic() if keep else None
+        if self._session.dirty:
+            settled = await self._settle(actions, rest, None)
+            if not self._session.in_transaction:  # otherwise the row is still held
+                await self._session.clean()
+            return settled
         # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
         queue = self._queue
         chained = queue.fresh and not queue.table.fifo and "claim" not in queue.spec.custom

@@ -171,7 +171,7 @@ class ThreadRunner(Runner):
             if self._closing:
                 return False
             self._closing = True
-            self.session.interrupt()
+            (self.session.interrupt if self._in_use else self.session.retire)()
             return not self._in_use
 
     def close(self) -> None:

@@ -179,6 +179,11 @@ class TableSchema(Generic[C]):
         """Why writing to this table could destroy other rows, if it could."""
         return None
 
+    @property
+    def online_index(self) -> str:
+        """The option with which CREATE INDEX does not block writes to this table, if it needs one."""
+        return ""
+
     def fills(self, name: str) -> bool:
         """Return whether anything may give this column a value when an insert omits it."""
         return self[name].filled or self[name].computed or self.triggers
@@ -190,6 +195,10 @@ class TableSchema(Generic[C]):
     def update(self, assignments: str, condition: str) -> str:
         """Return an UPDATE."""
         return f"UPDATE {self.sql} AS j SET {assignments} WHERE {condition}"  # noqa: S608 -- built from quoted names
+
+    def delete(self, key: str, *conditions: str) -> str:
+        """Return a DELETE of the rows whose unique column `key` is in the list `ids`."""
+        return f"DELETE FROM {self.sql} WHERE " + " AND ".join((self[key].among("ids"), *conditions))  # noqa: S608 -- built from quoted names
 
     def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
         """Return an INSERT of a VALUES list or a SELECT. `returning` names a column for `Catalog.inserted_id`."""

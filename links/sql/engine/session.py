@@ -121,6 +121,8 @@ class Session(ABC):
     """Whether `enter_handler` has been called, and `leave_handler` has not."""
     modified = False
     """Whether a handler may have changed settings, which `commit` and `rollback` must restore."""
+    dirty = False
+    """Whether a handler may have left state that only `clean` discards."""
     _depth = 0
 
     @abstractmethod
@@ -150,6 +152,10 @@ class Session(ABC):
     def interrupt(self) -> None:
         """Make the running statement fail. Always called in trio, so it must not block."""
         self.close()
+
+    def retire(self) -> None:
+        """Like `interrupt`, for an idle connection that is about to be closed."""
+        self.interrupt()
 
     async def stop_on_server(self) -> None:  # noqa: B027 -- optional
         """After `interrupt`, stop a statement that the server would otherwise keep running. Never raises."""
@@ -255,6 +261,9 @@ class Session(ABC):
         """Return the statements that undo a handler's settings once its transaction has ended."""
         return ()
 
+    async def clean(self) -> None:  # noqa: B027 -- optional
+        """If the session is `dirty`, make it like a new one, without locks. Never raises: on failure it is closed."""
+
     async def reset(self) -> None:  # noqa: B027 -- optional
         """Discard the session state that an earlier handler left on a pooled connection."""
 
@@ -263,7 +272,7 @@ class Session(ABC):
         """Begin a transaction unless one is open, and mark the point where a handler's writes start."""
 
     @abstractmethod
-    async def leave_handler(self, *after: str, keep: bool) -> bool:
+    async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         """Keep or undo the handler's writes, make the session fit for a settlement, and run `after`.
 
         Returns False if the handler ended the transaction. Raises `StatementFailed` if an error has aborted it.

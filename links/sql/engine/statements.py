@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import zip_longest
 from operator import itemgetter
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
@@ -35,6 +36,7 @@ class QueueSpec:
         subscription: The subscription's name, for messages.
         dead_letter: The table that dead letters move to, if any.
         custom: The user's statements, by event.
+        crowded: The priorities that are known to have many future rows, in ascending order.
     """
 
     table: Table[Any]
@@ -43,6 +45,7 @@ class QueueSpec:
     subscription: str
     dead_letter: str | None
     custom: Mapping[str, str]
+    crowded: Sequence[float] = ()
 
     def __str__(self) -> str:
         return f"subscription {self.subscription!r}, table {self.table.name!r}"
@@ -124,14 +127,36 @@ class Statements(ABC, Generic[S]):
     not_skipped: str
     """A condition that excludes the ids in the list parameter `skip`, which may be empty."""
 
-    def next_rows(self, *conditions: str) -> str:
-        """Return the clauses from FROM to LIMIT for the next claimable rows. Binds `group`, `skip` and `limit`."""
+    def next_rows(self, *conditions: str, lock: str = "") -> str:
+        """Return the clauses from FROM to `lock` for the next claimable rows. Binds `group`, `skip` and `limit`."""
         source, where = f"FROM {self.schema.sql} AS j", all_of(self.claimable, self.not_skipped, *conditions)
+        if self.table.priority and (crowded := self.spec.crowded):
+            # An index scan stops at the first future row only if it covers a single priority.
+            priority = self.schema[self.table.priority].ref
+            ranges = [f"{priority} < {crowded[0]}"]
+            for low, high in zip_longest(crowded, crowded[1:]):
+                below = "" if high is None else f"{priority} < {high}"
+                ranges += [f"{priority} = {low} AND {self.due}", all_of(f"{priority} > {low}", below)]
+            return self._in_ranges(ranges, where, lock)
         if not self.table.fifo:
-            return f"{source}{self.index_hint} WHERE {where} {self.order_by} LIMIT %(limit)s"
+            return self._first(where, lock)
         # Select the head by id: skipping a locked head would return the row after it.
         head = f"SELECT {self.id.ref} {source}{self.index_hint} WHERE {self.unfinished} {self.order_by} LIMIT 1"
-        return f"{source} WHERE {self.id.ref} = ({head}) AND {where} LIMIT %(limit)s"
+        return f"{source} WHERE {self.id.ref} = ({head}) AND {where} LIMIT %(limit)s{lock}"
+
+    def _first(self, where: str, lock: str = "") -> str:
+        return f"FROM {self.schema.sql} AS j{self.index_hint} WHERE {where} {self.order_by} LIMIT %(limit)s{lock}"
+
+    def _in_ranges(self, ranges: Sequence[str], where: str, lock: str) -> str:
+        """Read consecutive ranges of the index until there are enough rows. An outer ORDER BY would read them all."""
+        parts = (f"SELECT * FROM (SELECT j.* {self._first(all_of(each, where), lock)}) AS part" for each in ranges)
+        return f"FROM ({' UNION ALL '.join(parts)}) AS j LIMIT %(limit)s"
+
+    def row_at(self, offset: int, above: float | None) -> str:
+        """Select the priority of one row in claim order, and whether it is due. Binds `group` and `limit`."""
+        priority = self.schema[self.order[0]].ref
+        where = all_of(self.unfinished, None if above is None else f"{priority} > {above}")
+        return f"SELECT {priority}, {self.due} {self._first(where)} OFFSET {offset}"
 
     @cached_property
     def candidates(self) -> str:
@@ -144,7 +169,7 @@ class Statements(ABC, Generic[S]):
     @cached_property
     def lock_next(self) -> str:
         """Lock `next_rows`, and select them for `row`."""
-        return f"SELECT {', '.join(self.selected())} {self.next_rows(self.guarded)}{self.claim_lock}"
+        return f"SELECT {', '.join(self.selected())} {self.next_rows(self.guarded, lock=self.claim_lock)}"
 
     @cached_property
     def relock(self) -> str:
@@ -208,7 +233,7 @@ class Statements(ABC, Generic[S]):
     @property
     def delete_by_ids(self) -> str:
         """Delete the rows `ids`."""
-        return f"DELETE FROM {self.schema.sql} WHERE {self.by_ids}"
+        return self.schema.delete(self.table.id)
 
     def _end_claim(self, column: Column | None = None, value: str = "", *, retried: bool = False) -> str:
         parts = (

@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
+from decimal import Decimal
 from typing import Any, ClassVar, Final, Generic, TypeVar
+
+import attrs
 
 from links.abc import log, log_fields
 from links.errors import LinkRefused
@@ -29,6 +32,9 @@ SUPPRESSED: Final = "the settlement affected no rows: a trigger suppressed the s
 _TRIES: Final = 8
 _SCHEMA_TRIES: Final = 5
 _CONFLICT_PAUSE: Final = 0.002
+_CROWD: Final = 500
+"""From this many future rows on, it pays to give their priority an index scan of its own."""
+_MAX_CROWDED: Final = 16
 
 
 async def retrying(
@@ -111,6 +117,7 @@ class PreparedQueue(Generic[Q]):
         self._fingerprint: object = None
         self._checked_at = self._data_checked_at = -math.inf
         self._warned: set[str] = set()
+        self._next_crowding_check = math.inf
 
     @property
     def fresh(self) -> bool:
@@ -131,6 +138,31 @@ class PreparedQueue(Generic[Q]):
             await self._inspect(session)
             self._fingerprint = fingerprint
         self._checked_at = time.monotonic()
+        # On a server, an open transaction is a settlement, which an error here could abort.
+        if self._checked_at >= self._next_crowding_check and (
+            self.catalog.cheap_fingerprint or not session.in_transaction
+        ):
+            self._next_crowding_check = self._checked_at + TIMING.crowding_check
+            with suppress(StatementFailed):  # the claim reports it
+                await self._check_crowding(session)
+
+    async def _check_crowding(self, session: Session) -> None:
+        """Find the priorities whose future rows claims have to read, and build statements that skip those rows."""
+        old = self.statements
+        crowded, priority, parameters = {*old.spec.crowded}, None, {"group": self.group, "limit": 1}
+        for _ in range(_MAX_CROWDED):
+            found = await session.execute(old.row_at(_CROWD, priority), parameters)
+            priority = found.value
+            if type(priority) not in (int, float, Decimal) or not math.isfinite(priority) or found.rows[0][1]:
+                break
+            crowded.add(priority)
+            if len(crowded) == _MAX_CROWDED:
+                self._next_crowding_check = math.inf
+                break
+        if len(crowded) > len(old.spec.crowded):
+            new = self._build(attrs.evolve(self.spec, crowded=sorted(crowded)), old.schema)
+            if self.statements is old:  # otherwise another connection has refreshed them
+                self.statements = new
 
     async def reload(self, session: Session) -> None:
         """Refresh at once, after an error that suggests a schema change. An open transaction stays usable."""
@@ -144,6 +176,8 @@ class PreparedQueue(Generic[Q]):
         validator = Validator(session, self.catalog, str(spec))
         statements = self._build(spec, await validator.queue(spec))
         warnings = await validator.statements(statements)
+        scheduled = statements.order[:2] == (spec.table.priority, spec.table.retry_after) and not spec.table.fifo
+        indexed = scheduled and "claim" not in spec.custom and not await self.catalog.claim_scan(session, statements)
         if spec.dead_letter is not None:
             validator = Validator(session, self.catalog, f"{spec}: dead-letter table {spec.dead_letter!r}")
             self._dead, more = await validator.dead_letter(spec.dead_letter, statements)
@@ -151,6 +185,7 @@ class PreparedQueue(Generic[Q]):
         if spec.dead_letter is not None or spec.table.processed_at is None:  # otherwise no row is deleted
             self.foreign_keys = await self.catalog.foreign_keys(session, statements.schema)
         self.statements, self._data_checked_at = statements, -math.inf
+        self._next_crowding_check = -math.inf if indexed else math.inf
         for line in warnings:
             self._warn_once(line, line)
         await self.check_data(session)
@@ -278,8 +313,7 @@ class Purge:
             if not (ids := [row_id for (row_id,) in found.rows]):
                 return 0, None
             await self._check_references(session, schema, ids, first=after is None)
-            delete = f"DELETE FROM {schema.sql} WHERE {key.among('ids')} AND {old}"
-            deleted = await session.execute(delete, {**parameters, "ids": ids})
+            deleted = await session.execute(schema.delete(table.id, old), {**parameters, "ids": ids})
         return deleted.rowcount, ids[-1] if len(ids) == self.BATCH else None
 
     async def _validate(self, session: Session) -> TableSchema[Column]:

@@ -26,6 +26,10 @@ class Timing:
     """How long a table's schema is assumed to be unchanged."""
     data_check = 60.0
     """The time between an idle queue's checks for malformed values."""
+    crowding_check = 5.0
+    """The time between checks for priorities that have many future rows."""
+    keepalive = (30, 10, 3)
+    """TCP keepalive: the idle time before the first probe, the time between probes, and their number."""
     refused_ack = 5.0
     """How long a failing ack keeps its handler's writes if its locks would stop anyone from fixing the cause."""
     skip_first = 1.0

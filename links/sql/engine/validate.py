@@ -187,12 +187,13 @@ class Validator:
             warnings.append(
                 f"each claim {scan}, so claims slow down as the table grows; create the index"
                 f"{' (and declare retry_after NOT NULL)' if nullable else ''}: "
-                + catalog.ddl.create_index(parts, claim_index(table.roles, statements.order))
+                + catalog.ddl.create_index(parts, claim_index(table.roles, statements.order), schema.online_index)
             )
         if table.fifo and table.locked_until and not await catalog.has_lease_index(session, statements):
             warnings.append(
                 "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow down "
-                "as the group grows; create the index: " + catalog.ddl.create_index(parts, lease_index(table.roles))
+                "as the group grows; create the index: "
+                + catalog.ddl.create_index(parts, lease_index(table.roles), schema.online_index)
             )
         return [f"{self._subject}: {line}" for line in warnings if line]
 

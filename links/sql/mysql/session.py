@@ -12,7 +12,7 @@ import re
 import select
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from decimal import Decimal
 from importlib.metadata import version
 from typing import Any, Final, cast
@@ -47,7 +47,8 @@ _OLDEST: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6, 0)}
 """The first versions with SKIP LOCKED."""
 _SERVER: Final = (
     "SELECT VERSION(), @@max_allowed_packet, CONNECTION_ID(), DATABASE(), @@time_zone, @@sql_mode, "
-    "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, IF(@@log_bin, @@binlog_format, '')"
+    "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, IF(@@log_bin, @@binlog_format, ''), "
+    "@@init_connect"
 )
 _SETTINGS: Final = (
     "time_zone = '+00:00', innodb_lock_wait_timeout = 1, lock_wait_timeout = 10, wait_timeout = 31536000, "
@@ -70,6 +71,12 @@ _TRANSACTION_CONTROL: Final = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 """Implicit commits, such as by DDL, are detected at settlement."""
+_DML: Final = re.compile(r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE)
+_SIDE_EFFECT: Final = re.compile(r":=|\bINTO\s*@|\bGET_LOCK\b|;\s*\S", re.IGNORECASE)
+"""DML that matches none of this leaves nothing in the session, unless a trigger or stored function does."""
+_SET_ROLE: Final = re.compile(r"\bSET\s+ROLE\b(?!\s*=)", re.IGNORECASE)
+_COM_RESET_CONNECTION: Final = 0x1F
+_READ_COMMITTED: Final = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 # https://dev.mysql.com/doc/mysql-errors/en/server-error-reference.html, https://mariadb.com/kb/en/mariadb-error-codes/
 NO_SUCH_TABLE: Final = frozenset({1049, 1059, 1103, 1146})
@@ -171,6 +178,23 @@ def mark_as_unix_socket(connection: Any) -> None:
     connection._secure = True  # noqa: SLF001 -- see check_unix_socket_support
 
 
+def _reset_connection(connection: Any) -> None:
+    """Discard the session's variables, temporary tables and locks. PyMySQL has no public method for this."""
+    connection._execute_command(_COM_RESET_CONNECTION, b"")  # noqa: SLF001 -- the caller has a fallback
+    connection._read_ok_packet()  # noqa: SLF001 -- the caller has a fallback
+
+
+@contextlib.contextmanager
+def _no_read_timeout(connection: Any) -> Generator[None, None, None]:
+    """Let statements take any time. TCP keepalive still detects a server that has vanished."""
+    previous = getattr(connection, "_read_timeout", None)
+    connection._read_timeout = None  # noqa: SLF001 -- PyMySQL has no public setter
+    try:
+        yield
+    finally:
+        connection._read_timeout = previous  # noqa: SLF001 -- as above
+
+
 def _connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionBroken:
     """Classify a failure to connect as permanent or transient, and describe it without credentials."""
     kind: type[LinkRefused | ConnectionBroken] = LinkRefused
@@ -209,6 +233,8 @@ class MysqlSession(Session):
         self._closed = self._in_transaction = self._deadlocked = False
         self._our_settings: Sequence[str] = ()
         self._handler_settings = ""
+        self._resettable = False
+        """Whether a reset gives the state of a new connection. It neither repeats init_connect nor undoes SET ROLE."""
 
     async def open(self) -> None:
         try:
@@ -234,6 +260,9 @@ class MysqlSession(Session):
             self._socket = link = socket.create_connection((url.host, url.port), _CONNECT_TIMEOUT)
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in zip(("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"), TIMING.keepalive, strict=True):
+                with contextlib.suppress(AttributeError, OSError):  # not on every platform
+                    link.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
         context = url.tls.context_for(peek_greeting(link, TIMING.statement, lambda: self.closed), url.name)
         self._connection = connection = pymysql.Connection(
             host=url.host,
@@ -259,7 +288,7 @@ class MysqlSession(Session):
 
     def _configure(self) -> None:
         (server,) = self._send([_SERVER])
-        ((release, packet, number, database, zone, mode, row_wait, table_wait, idle, binlog),) = server.rows
+        ((release, packet, number, database, zone, mode, row_wait, table_wait, idle, binlog, init),) = server.rows
         product = "MariaDB" if "MariaDB" in release else "MySQL"
         if tuple(map(int, release.removeprefix("5.5.5-").partition("-")[0].split(".")[:3])) < _OLDEST[product]:
             raise LinkRefused(
@@ -272,6 +301,7 @@ class MysqlSession(Session):
                 "to ROW or MIXED on the server"
             )
         self.max_packet, self.database, self.connection_id = packet, database, number
+        self._resettable = not init
         # Without autocommit, what a handler writes after an implicit commit or rollback is not committed at once.
         self._handler_settings = (
             f"SET SESSION time_zone = {literal(zone)}, innodb_lock_wait_timeout = {row_wait}, lock_wait_timeout = "
@@ -282,17 +312,27 @@ class MysqlSession(Session):
             for each in (*mode.split(","), *_REQUIRED_MODES, *_ROUNDING_MODES[product])
             if each and each not in _EXCLUDED_MODES
         )
-        self._our_settings = (f"USE {DDL.quote(database)}", f"SET SESSION {_SETTINGS.format(mode=','.join(modes))}")
-        self._send([*self._restore_settings(), "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"])
+        self._our_settings = (
+            "SET NAMES utf8mb4",
+            f"USE {DDL.quote(database)}",
+            f"SET SESSION {_SETTINGS.format(mode=','.join(modes))}",
+        )
+        self._send([*self._restore_settings(), _READ_COMMITTED])
 
     @property
     def closed(self) -> bool:
         return self._closed
 
     def interrupt(self) -> None:
-        self._closed = True
         # During the handshake, ssl cannot wrap a socket that is no longer connected.
-        how = socket.SHUT_RD if self.connection_id is None else socket.SHUT_RDWR
+        self._shut_down(socket.SHUT_RD if self.connection_id is None else socket.SHUT_RDWR)
+
+    def retire(self) -> None:
+        """Leave the socket writable for COM_QUIT. Without that, the server logs the connection as aborted."""
+        self._shut_down(socket.SHUT_RD)
+
+    def _shut_down(self, how: int) -> None:
+        self._closed = True
         if (watched := self._socket) is not None:
             with contextlib.suppress(OSError):
                 watched.shutdown(how)
@@ -307,13 +347,13 @@ class MysqlSession(Session):
         self._closed = True
         connection, self._connection = self._connection, None
         watched, self._socket = self._socket, None
+        if connection is not None:
+            with contextlib.suppress(pymysql.MySQLError, OSError):
+                connection.close()
         if watched is not None:
             with contextlib.suppress(OSError):
                 watched.shutdown(socket.SHUT_RDWR)
             watched.close()
-        if connection is not None:
-            with contextlib.suppress(pymysql.MySQLError, OSError):
-                connection.close()
 
     def is_lost(self) -> bool:
         """An idle connection becomes readable only when the server closes it."""
@@ -428,12 +468,21 @@ class MysqlSession(Session):
         self._in_transaction |= self.modified  # without autocommit, any statement begins one
         await super().rollback(*after)
 
+    async def clean(self) -> None:
+        if self.dirty and self._resettable:
+            with contextlib.suppress(pymysql.MySQLError, AttributeError):  # a proxy or driver may not support this
+                _reset_connection(self._open_connection())
+                self._send([*self._restore_settings(), _READ_COMMITTED])
+                self.dirty = False
+        if self.dirty:
+            self.close()
+
     async def enter_handler(self) -> None:
         self.modified, self._deadlocked = True, False
         await self.batch(*([] if self.in_transaction else [self.begin]), self._handler_settings, HANDLER_SAVEPOINT)
         self.in_handler = True
 
-    async def leave_handler(self, *after: str, keep: bool) -> bool:
+    async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         self.in_handler = False
         if self._deadlocked:
             message = "a deadlock rolled back the handler's writes; the message will be redelivered"
@@ -457,9 +506,11 @@ class MysqlSession(Session):
                 "a deadlock rolled back the handler transaction; no further statements can run in it. Let this error "
                 "propagate or return Retry()",
             )
+        if not _DML.match(sql) or _SIDE_EFFECT.search(sql):
+            self.dirty, self._resettable = True, self._resettable and not _SET_ROLE.search(sql)
         connection = self._open_connection()
         try:
-            with connection.cursor() as cursor:
+            with _no_read_timeout(connection), connection.cursor() as cursor:
                 cursor.execute(sql, parameters or None)
                 return list(cursor.fetchall())
         except pymysql.MySQLError as error:

@@ -116,6 +116,22 @@ class MysqlSchema(TableSchema[MysqlColumn]):
         """A trigger can change or reject a write, but not skip it."""
         return False
 
+    def by_key(self, key: str) -> str:
+        """Name the table so that its rows are looked up by a unique column.
+
+        The optimizer would rather scan a small table, and wait for every locked or uncommitted row on the way.
+        """
+        names = [DDL.quote(index.name) for index in self.indexes if index.unique and index.columns == (key.lower(),)]
+        return f"{self.sql} AS j" + (f" FORCE INDEX ({names[0].replace('%', '%%')})" if names else "")
+
+    def delete(self, key: str, *conditions: str) -> str:
+        # Only the multi-table syntax takes an index hint, and it is ignored if an index has all the columns mentioned.
+        indexed = {name for index in self.indexes for name in index.columns}
+        others = [column for name, column in self.columns.items() if name not in indexed]
+        small = min(others, key=lambda column: column.textual or column.binary, default=self[key]).ref
+        where = all_of(self[key].among("ids"), f"({small} IS NULL OR {small} IS NOT NULL)", *conditions)
+        return f"DELETE j FROM {self.by_key(key)} WHERE {where}"
+
 
 def choose_index(indexes: Sequence[Index], constant: Sequence[str], order: Sequence[str]) -> tuple[str | None, int]:
     """Find an index that yields rows in `order` if the `constant` columns each have one value.
@@ -152,6 +168,13 @@ class MysqlStatements(Statements[MysqlSchema]):
         self.take_guard = f"SELECT GET_LOCK({guard}, 0)", {"group": spec.group}
         self.release_guard = f"DO RELEASE_LOCK({guard})", {"group": spec.group}
 
+    def update(self, assignments: str, written: Column | None = None) -> str:
+        return f"UPDATE {self.schema.by_key(self.table.id)} SET {assignments} WHERE {self.by_ids}"
+
+    def _in_ranges(self, ranges: Sequence[str], where: str, lock: str) -> str:
+        """One index scan can read several ranges."""
+        return self._first(f"({' OR '.join(ranges)}) AND {where}", lock)
+
     def literal(self, text: str) -> str:
         return super().literal(text.replace("\\", "\\\\"))
 
@@ -185,7 +208,7 @@ class LeaseStatements(MysqlStatements):
         )
         self.expiry = f"SELECT {expiry}"
         self.claim, self.claim_one = (
-            f"SELECT {expiry}, {', '.join(self.selected())} {self.next_rows(only)}{self.claim_lock}"
+            f"SELECT {expiry}, {', '.join(self.selected())} {self.next_rows(only, lock=self.claim_lock)}"
             for only in ("", self.id.equals("id"))
         )
         self.take, self.extend = self.update(", ".join(filter(None, (until, self.increment)))), self.update(until)

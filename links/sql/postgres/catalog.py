@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, ClassVar, Final
@@ -37,7 +38,7 @@ SELECT c.oid,
     c.relhasrules OR EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal),
     EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 18 = 16),
     c.relrowsecurity, c.relkind = 'r' AND EXISTS (SELECT FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid),
-    c.relpersistence = 'u'
+    c.relpersistence = 'u', c.relkind = 'p'
 FROM pg_catalog.pg_class c WHERE c.oid = to_regclass(%(name)s) AND c.relkind IN ('r', 'p')"""
 _KIND = "SELECT relkind::text FROM pg_catalog.pg_class WHERE oid = to_regclass(%(name)s)"
 _KINDS = {"v": "a view", "m": "a materialized view", "f": "a foreign table", "S": "a sequence", "c": "a type"}
@@ -74,6 +75,14 @@ JOIN pg_catalog.pg_attribute g ON g.attrelid = i.indrelid AND g.attnum = i.indke
 JOIN pg_catalog.pg_attribute l ON l.attrelid = i.indrelid AND l.attname = %(lock)s
 WHERE i.indrelid = %(oid)s AND i.indisvalid AND strpos(pg_get_expr(i.indpred, i.indrelid), quote_ident(l.attname)) > 0
 LIMIT 1"""
+_INDEXED = """
+SELECT a.attname FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid
+WHERE i.indrelid = %(oid)s AND i.indisvalid AND (
+    (a.attnum = ANY (i.indkey) AND i.indnkeyatts > 1)
+    OR pg_get_expr(i.indpred, i.indrelid) LIKE '%%(' || quote_ident(a.attname) || ' IS NULL)%%'
+    OR pg_get_expr(i.indpred, i.indrelid) LIKE '%%(' || quote_ident(a.attname) || '%% = %%')"""
+"""The columns by which an index can select rows and still return them in the order of another column."""
+_SORT: Final = re.compile(r"->  (Incremental )?Sort$")
 _CONNECTION_LIMIT: Final = """SELECT least(
     current_setting('max_connections')::int - CASE WHEN r.rolsuper THEN 0 ELSE
         current_setting('superuser_reserved_connections')::int
@@ -128,7 +137,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def describe(self, session: PostgresSession, table: str) -> PostgresSchema | None:
         if any(map(self.name_problem, split_name(table))):
             return None
-        for oid, triggers, after_update, secured, children, unlogged in (
+        for oid, triggers, after_update, secured, children, unlogged, partitioned in (
             await session.execute(_TABLE, {"name": regclass(table)})
         ).rows:
             columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
@@ -142,6 +151,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 row_security=secured,
                 children=children,
                 unlogged=unlogged,
+                partitioned=partitioned,
             )
         return None
 
@@ -224,9 +234,20 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         async with session.atomic(discard=True):
             await session.batch(*(f"SET LOCAL enable_{method} = off" for method in ("seqscan", "sort", "bitmapscan")))
             plan = await session.execute(f"EXPLAIN (COSTS OFF) {statements.candidates}", parameters)
-        if any("Sort" in step.strip().split("  ")[0] for (step,) in plan.rows):
+        if any(_SORT.search(step) for (step,) in plan.rows):
             return "reads and sorts every row that is due"
-        return "reads every row" if any("Seq Scan on" in step for (step,) in plan.rows) else None
+        if any("Seq Scan on" in step for (step,) in plan.rows):
+            return "reads every row"
+        # The plan cannot tell: while most rows match, it may use the primary key although there is a better index.
+        if statements.group or statements.processed_at:
+            indexed = (await session.execute(_INDEXED, {"oid": statements.schema.oid})).rows
+            for column, rows in (
+                (statements.processed_at, "finished rows"),
+                (statements.group, "the rows of other groups"),
+            ):
+                if column and (column.name,) not in indexed:
+                    return f"scans {rows}"
+        return None
 
     async def has_lease_index(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> bool:
         parameters = {"oid": statements.schema.oid, "group": statements.table.group, "lock": statements.lease.name}

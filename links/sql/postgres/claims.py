@@ -23,6 +23,7 @@ from links.sql.engine.session import (
     caused_by,
 )
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.postgres.plans import PlanWatch
 from links.sql.postgres.session import PostgresSession, array, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
 from links.sql.postgres.url import PostgresUrl
@@ -44,6 +45,15 @@ def _changed(result: Result) -> dict[int, Any]:
 
 class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     """Leases. A settlement and the next claim share one pipeline."""
+
+    def __init__(self, queue: PreparedQueue[LeaseStatements]) -> None:
+        super().__init__(queue)
+        self._plans = PlanWatch(queue)
+
+    async def _check_plans(self, session: PostgresSession) -> None:
+        await self._plans.check(session)
+        if self._plans.must_replan(session):
+            session.forget_prepared()
 
     def _claim(self, limit: int, skip: ClaimFilter, only: Any = None) -> list[tuple[str, Parameters]]:
         statements = self.queue.statements
@@ -67,7 +77,10 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def claim(
         self, session: PostgresSession, limit: int, skip: ClaimFilter, only: Any = None
     ) -> list[ClaimedRow] | None:
-        return await self._claimed(session, await session.pipeline(*self._claim(limit, skip, only)))
+        await self._check_plans(session)
+        results = await session.pipeline(*self._claim(limit, skip, only))
+        self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
+        return await self._claimed(session, results)
 
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
         settlement = self.queue.statements.settlement
@@ -79,11 +92,13 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def settle(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Collection[int]:
+        await self._check_plans(session)
         return _changed(await session.execute(*self._settlement(actions, tokens)))
 
     async def settle_and_claim(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token], skip: ClaimFilter
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
+        await self._check_plans(session)
         settled, *claim = await session.pipeline(self._settlement(actions, tokens), *self._claim(len(tokens), skip))
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
             return _changed(settled), await self._claimed(session, claim)
@@ -106,18 +121,26 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
     """Row locks. The guard is a transaction-level advisory lock."""
 
+    def __init__(self, queue: PreparedQueue[PostgresStatements], isolation: str) -> None:
+        super().__init__(queue, isolation)
+        self._plans = PlanWatch(queue)
+
     def begin(self) -> Sequence[Statement]:
         begin, guard = f"BEGIN ISOLATION LEVEL {self.isolation}", self.queue.statements.guard
         return [begin, (guard, {"group": self.queue.group})] if guard else [begin]
 
     def select(self, session: PostgresSession, limit: int, skip: ClaimFilter) -> Statement:
         sql = session.prepared(with_limit(self.queue.statements.lock_next, limit))
+        if self._plans.must_replan(session):
+            sql = f"DISCARD PLANS; {sql}"
         return sql, {"group": self.queue.group, "skip": skip.ids()}
 
     async def acquire(self, session: PostgresSession, limit: int, skip: ClaimFilter) -> Result | None:
+        await self._plans.check(session)
         await session.prepare(with_limit(self.queue.statements.lock_next, limit))
         _, *guard, rows = await session.batch(*self.begin(), self.select(session, limit, skip))
-        return None if guard and not guard[0].value else rows
+        self._plans.busy = bool(rows.rows)
+        return None if self.queue.table.fifo and not guard[0].value else rows
 
 
 class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
@@ -127,7 +150,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
 
     def __init__(self, queue: PreparedQueue[AdvisoryStatements], url: PostgresUrl) -> None:
         super().__init__(queue)
-        self._url = url
+        self._url, self._plans = url, PlanWatch(queue)
 
     async def open(self) -> None:
         async with temporary_session(self._url, exclusive=True):
@@ -139,6 +162,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
     async def acquire(
         self, session: PostgresSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
     ) -> list[ClaimedRow]:
+        await self._plans.check(session)
         statements = self.queue.statements
         rows: list[ClaimedRow] = []
 
@@ -146,6 +170,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
             parameters = self._parameters(wanted + _LOOKAHEAD, skip) | {"wanted": wanted, "id": only}
             (result,) = await session.batch((sql, parameters))
             skip.complete = only is None and result.value < wanted + _LOOKAHEAD
+            self._plans.busy = not skip.complete
             unused: list[int] = []
             for _, lock, claimable, counted, *values in result.rows:
                 if counted:

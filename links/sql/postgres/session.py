@@ -54,6 +54,9 @@ _SETTINGS: Final = {"DateStyle": "ISO", "extra_float_digits": "3", "default_tran
 _APPLY_SETTINGS: Final = "SELECT " + ", ".join(
     f"set_config('{name}', '{value}', false)" for name, value in _SETTINGS.items()
 )
+_KEEPALIVE: Final = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count")
+"""With these, the server frees the locks of a machine that has vanished. By default that takes over two hours."""
+_UNSET_KEEPALIVE: Final = f"SELECT name FROM pg_catalog.pg_settings WHERE name IN {_KEEPALIVE} AND source = 'default'"  # noqa: S608 -- constants
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
 _PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
@@ -165,6 +168,7 @@ class PostgresSession(Session):
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0
+        self._settings = _APPLY_SETTINGS
 
     async def open(self) -> None:
         self.connection, self._opened = await self._connect(), True
@@ -188,7 +192,8 @@ class PostgresSession(Session):
         if self.connection.info.server_version < _OLDEST:
             raise LinkRefused(f"{name}: PostgreSQL 12 or later is required; upgrade the server")
         settings = ", ".join(f"current_setting('{each}')" for each in ("transaction_read_only", *_SETTINGS))
-        ((backend, read_only, *values),) = (await self.batch(f"SELECT pg_backend_pid(), {settings}"))[0].rows
+        current, unset = await self.batch(f"SELECT pg_backend_pid(), {settings}", _UNSET_KEEPALIVE)
+        ((backend, read_only, *values),) = current.rows
         if read_only != "off":
             raise LinkRefused(
                 f"{name}: the server is read-only (a standby, or default_transaction_read_only is on); connect to the "
@@ -196,7 +201,9 @@ class PostgresSession(Session):
             )
         self.pooled = backend != self.connection.info.backend_pid  # a pooler invents its own process ids
         if not self.pooled:
-            await self.batch(_APPLY_SETTINGS)
+            keepalive = dict(zip(_KEEPALIVE, TIMING.keepalive, strict=True))
+            self._settings += "".join(f", set_config('{each}', '{keepalive[each]}', false)" for (each,) in unset.rows)
+            await self.batch(self._settings)
             return
         self.connection.prepare_threshold = None
         for (setting, wanted), value in zip(_SETTINGS.items(), values, strict=True):
@@ -352,20 +359,23 @@ class PostgresSession(Session):
         return await super().commit(before, after)
 
     def _restore_settings(self) -> Sequence[str]:
+        discard = ["RESET ALL", "CLOSE ALL", "UNLISTEN *", "DISCARD TEMP"]
+        if not self._exclusive:  # otherwise the claim is one of these locks
+            discard.append("SELECT pg_catalog.pg_advisory_unlock_all()")
         # In a transaction of their own, or they would become part of a claim that follows and may be rolled back.
-        return ["BEGIN", *_RESET_USER, "RESET ALL", *([] if self.pooled else [_APPLY_SETTINGS]), "END"]
+        return ["BEGIN READ WRITE", *_RESET_USER, *discard, *([] if self.pooled else [self._settings]), "END"]
 
     async def reset(self) -> None:
         await self.batch("DISCARD ALL")
         if not self.pooled:
-            await self.batch(_APPLY_SETTINGS)
+            await self.batch(self._settings)
 
     async def enter_handler(self) -> None:
         self.connection.prepare_threshold = None  # the handler may deallocate what psycopg has prepared
         await self.batch(*([] if self.in_transaction else [self.begin]), HANDLER_SAVEPOINT)
         self.in_handler = self.modified = True
 
-    async def leave_handler(self, *after: str, keep: bool) -> bool:
+    async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         self.in_handler = False
         if not self.in_transaction:
             return False
@@ -376,7 +386,7 @@ class PostgresSession(Session):
             )
         # Other settings stay until after COMMIT, where deferred triggers may read them.
         undo = (
-            [*_RESET_USER, "RESET search_path", "RESET statement_timeout"]
+            [*_RESET_USER, "RESET search_path", "RESET statement_timeout", "RESET client_encoding"]
             if keep
             else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
         )

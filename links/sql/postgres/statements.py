@@ -103,6 +103,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
         row_security: Whether policies can hide rows from a write.
         children: Whether other tables inherit from it. Partitions do not count.
         unlogged: Whether a server crash empties it.
+        partitioned: Whether its rows are stored in partitions.
     """
 
     oid: int
@@ -110,6 +111,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     row_security: bool
     children: bool
     unlogged: bool
+    partitioned: bool
 
     @staticmethod
     def fold(name: str) -> str:
@@ -118,6 +120,10 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     @property
     def suppresses_writes(self) -> bool:
         return self.triggers or self.row_security
+
+    @property
+    def online_index(self) -> str:
+        return "" if self.partitioned else "CONCURRENTLY "  # PostgreSQL does not support both together
 
     def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
         names = ", ".join(self[name].sql for name in columns)
@@ -210,7 +216,7 @@ class LeaseStatements(PostgresStatements):
             conditions += (self.guarded, f"(SELECT count(*) {leased} IS NOT NULL) = (SELECT count(*) FROM expired)")
         inner, outer = self._claimed_columns("d", "l.attempt")
         return (
-            f"WITH {expired}due AS MATERIALIZED (SELECT {inner} {self.next_rows(*conditions)}{self.claim_lock}), "
+            f"WITH {expired}due AS MATERIALIZED (SELECT {inner} {self.next_rows(*conditions, lock=self.claim_lock)}), "
             "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
             f"leased AS (UPDATE {table} j SET {', '.join(filter(None, (self._renew, self.increment)))} FROM numbered d "
             f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt) "
@@ -311,7 +317,8 @@ class AdvisoryStatements(PostgresStatements):
         if self.attempt:
             update = self.schema.update(self.increment, f"{self.id.ref} = ANY (ARRAY({taken}))")
             taken = f"{update} RETURNING {self.id.ref} AS c0, {self.attempt.ref} AS attempt"
-        mine = f"SELECT {self._inner} FROM {self.schema.sql} j WHERE {condition} AND {self.claimable}{self.claim_lock}"
+        claimable = f"COALESCE({self.claimable}, false)"  # keeps the planner from scanning the claim index for the ids
+        mine = f"SELECT {self._inner} FROM {self.schema.sql} j WHERE {condition} AND {claimable}{self.claim_lock}"
         return f"mine AS MATERIALIZED ({mine}), taken AS ({taken})"
 
 

@@ -324,7 +324,7 @@ class SqliteSession(Session):
         self._control(self.begin)
         self.in_handler = True
 
-    async def leave_handler(self, *after: str, keep: bool) -> bool:
+    async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         self.in_handler = False
         if not self.in_transaction:
             raise StatementFailed("an earlier error rolled back the handler's writes, so nothing could be committed")

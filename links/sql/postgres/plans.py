@@ -1,0 +1,68 @@
+"""Keep query plans fit for a table that was nearly empty at its last vacuum.
+
+Until autovacuum returns, two things make each statement read all the rows of a burst. Cached plans are not revised when
+the table grows. And if the vacuum left empty pages, the planner takes the new pages to be empty too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from typing import Any, Final
+from weakref import WeakSet
+
+from links.sql.engine.session import StatementFailed
+from links.sql.engine.tables import PreparedQueue
+from links.sql.engine.timing import TIMING
+from links.sql.postgres.session import PostgresSession
+
+_SMALL: Final = 500
+"""Up to this many rows, a bad plan costs little."""
+_STATISTICS: Final = """
+SELECT oid::regclass::text, pg_relation_size(oid) / current_setting('block_size')::int > 2 * relpages::bigint + 16,
+       reltuples, relpages, pg_has_role(relowner, 'USAGE')
+FROM pg_catalog.pg_class WHERE relkind = 'r' AND oid = ANY (
+    ARRAY(SELECT relid::oid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)) || %(oid)s::oid)"""
+_QUICKLY: Final = ("SET LOCAL default_statistics_target = 10", "SET LOCAL statement_timeout = '1s'")
+"""Sample 3,000 rows. Because the ANALYZE names its columns, autovacuum still follows with a full one."""
+
+
+class PlanWatch:
+    """Compares a busy queue's table, or each of its partitions, with the planner's statistics."""
+
+    def __init__(self, queue: PreparedQueue[Any]) -> None:
+        self._queue = queue
+        self.busy = "claim" in queue.spec.custom
+        """Whether the latest claim suggests a backlog. Custom claims do not report that."""
+        self._checked_at = -math.inf
+        self._replanned: WeakSet[PostgresSession] | None = None
+
+    async def check(self, session: PostgresSession) -> None:
+        """Look for a burst, unless that was done recently. Raises only `Disconnected`."""
+        if not self.busy or time.monotonic() < self._checked_at + TIMING.schema_cache or session.in_transaction:
+            return
+        self._checked_at = time.monotonic()
+        with contextlib.suppress(StatementFailed):  # the queue is only slower
+            (found,) = await session.batch((_STATISTICS, {"oid": self._queue.statements.schema.oid}))
+            for table, grown, rows, pages, owned in found.rows:
+                if grown:
+                    self._replanned = WeakSet()
+                if owned and rows < _SMALL and (grown or 0 <= rows < pages):
+                    await self._analyze(session, table.replace("%", "%%"))
+
+    async def _analyze(self, session: PostgresSession, table: str) -> None:
+        sql = self._queue.statements
+        roles = (sql.group, sql.locked_until, sql.processed_at, *(sql.schema[name] for name in sql.order))
+        columns = ", ".join(column.sql for column in roles if column)
+        large = f"SELECT 1 FROM {table} ORDER BY {sql.id.sql} LIMIT 1 OFFSET {2 * _SMALL}"  # noqa: S608 -- quoted names
+        if (await session.batch(*_QUICKLY, (large, {})))[-1].rows:
+            await session.batch(*_QUICKLY, (f"ANALYZE (SKIP_LOCKED) {table} ({columns})", {}))
+            self._replanned = WeakSet()
+
+    def must_replan(self, session: PostgresSession) -> bool:
+        """Return True once for each session after the table has outgrown its statistics."""
+        if self._replanned is None or session in self._replanned:
+            return False
+        self._replanned.add(session)
+        return True
