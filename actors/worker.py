@@ -370,7 +370,9 @@ class SingleWorker(Worker):
             if self._drain.requested.is_set():
                 await self._release([received])
             elif self._may_start(received):
-                following = await self._handle(received, backlog)
+                handling = self._handle(received, backlog)
+                del received  # `_handle` may run for the worker's whole life, and must not keep this body in memory
+                following = await handling
             received = following or backlog.take() or await backlog.receive()
 
     async def _handle(self, received: Received[Any], backlog: Backlog) -> Received[Any] | None:

@@ -103,7 +103,7 @@ def _environment(results: list[Result]) -> str:
     for environment in environments:
         for name, version in environment["versions"].items():
             versions[name].add(version)
-    rounds = [len(result.rounds["ratio"]) for result in results]
+    rounds = [len(result.rounds["ratio"]) for result in results if result.unit != "MB"]
     labels = {"date": "Date", "hardware": "Hardware", "system": "System", "file_system": "File system of the data"}
     rows = [
         ["Item", "Value"],

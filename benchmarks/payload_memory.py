@@ -1,6 +1,7 @@
 """`payload-memory-DATABASE`: the growth of a consumer's peak memory, against the bytes in flight.
 
-Target: at most 3 times those bytes, which is a ratio of 0.33. Each round has a new process. A table takes up to 320 MB.
+Target: at most 3 times those bytes, which is a ratio of 0.33. The figure hardly varies, so there is one round, in a
+new process. A table takes up to 240 MB.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from settlement import Ack, Delivery, Outcome
 
 SIZE: Final = 5_000_000
 CONCURRENCY: Final = 16
-COUNT: Final = 64
+COUNT: Final = 48
 
 
 def _megabytes(field: str) -> float:
@@ -55,29 +56,28 @@ def consume(url: str) -> float:
 
 
 def _comparison(
-    kind: str, url: str, execute: Callable[[str], object], body: str, versions: dict[str, str], rounds: int
+    kind: str, url: str, execute: Callable[[str], object], body: str, versions: dict[str, str]
 ) -> Comparison:
     def measure() -> float:
-        execute("INSERT INTO jobs (body) VALUES " + ", ".join([f"({body})"] * COUNT))
-        return float(subprocess.check_output([sys.executable, "-m", __name__, url]))
+        execute("INSERT INTO jobs (body) VALUES " + ", ".join([f"({body})"] * COUNT))  # noqa: S608 -- constants
+        return float(subprocess.check_output([sys.executable, "-m", __name__, url]))  # noqa: S603 -- this module
 
     peer = Peer(f"payload-memory-{kind}", "the payloads in flight", lambda: CONCURRENCY * SIZE / 1e6)
-    return Comparison(measure, [peer], rounds, "MB", versions=versions)
+    return Comparison(measure, [peer], 1, "MB", versions=versions)
 
 
-def comparisons(*, quick: bool) -> Iterator[Comparison]:
-    rounds = 1 if quick else 3
+def comparisons(*, quick: bool) -> Iterator[Comparison]:  # noqa: ARG001 -- always quick
     with tempfile.TemporaryDirectory() as folder, closing(sqlite3.connect(f"{folder}/jobs.db")) as file:
         file.executescript(TABLE.ddl("sqlite"))
         url, versions = f"sqlite:///{folder}/jobs.db", {"SQLite": sqlite3.sqlite_version}
-        yield _comparison("sqlite", url, file.executescript, f"zeroblob({SIZE})", versions, rounds)
+        yield _comparison("sqlite", url, file.executescript, f"zeroblob({SIZE})", versions)
     with postgres_rounds.postgresql() as (url, versions), psycopg.connect(url, autocommit=True) as connection:
         postgres_rounds.fill(url, TABLE, 0)
         body = f"repeat('x', {SIZE})::bytea"
-        yield _comparison("postgres", url, lambda sql: connection.execute(sql.encode()), body, versions, rounds)
+        yield _comparison("postgres", url, lambda sql: connection.execute(sql.encode()), body, versions)
     for kind, url, versions in mysql_rounds.servers():
         mysql_rounds.execute(url, TABLE.ddl("mysql").partition(";")[0])
-        yield _comparison(kind, url, partial(mysql_rounds.execute, url), f"REPEAT('x', {SIZE})", versions, rounds)
+        yield _comparison(kind, url, partial(mysql_rounds.execute, url), f"REPEAT('x', {SIZE})", versions)
 
 
 if __name__ == "__main__":

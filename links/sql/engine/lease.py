@@ -11,6 +11,7 @@ been applied by the old connection, so its result is unknown rather than lost.
 from __future__ import annotations
 
 import contextlib
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from functools import partial
@@ -18,7 +19,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
-from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.codec import ClaimedRow, Token, body_of
 from links.sql.engine.custom import custom_claim, move_or_custom, run_for_row
 from links.sql.engine.session import Failure, NoRowsAffected, Operation, Session, StatementFailed
 from links.sql.engine.statements import Statements
@@ -50,6 +51,9 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     Each call is atomic, and joins the session's transaction if one is open. Results refer to tokens by list index.
     """
+
+    rows_per_statement = sys.maxsize
+    """A driver that buffers whole results lowers this while payloads are large."""
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue, self.duration = queue, lease_of(queue.spec.strategy)
@@ -180,6 +184,7 @@ class Claim(Operation):
                     return
                 continue
             try:
+                wanted = min(wanted, self._store.rows_per_statement)
                 skip.complete = await self._lease(session, wanted) < wanted
                 continue
             except StatementFailed as error:
@@ -207,6 +212,8 @@ class Claim(Operation):
     def add(self, found: Sequence[ClaimedRow]) -> None:
         """Record the result of `LeaseStore.claim`."""
         for row in found:
+            if type(row.payload) is str:  # otherwise the whole claim would be in memory both as text and as bytes
+                row.payload = body_of(row.payload)
             if row.until is None:
                 self.skip.failed[row.id] = NoRowsAffected("a trigger suppressed or changed the update of locked_until")
             else:

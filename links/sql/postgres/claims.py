@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Sequence
+from operator import length_hint
 from typing import Any, Final
 
 from links.errors import OperationFailed
@@ -29,6 +30,8 @@ from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, P
 from links.sql.postgres.url import PostgresUrl
 from settlement.sql import SettlementAction
 
+_RESULT_BYTES: Final = 16 * 2**20
+"""How much payload one lease statement should return. libpq keeps a copy of it all until the last row is read."""
 _LOOKAHEAD: Final = 15
 """How many extra rows an advisory claim examines, because others may hold the first ones."""
 
@@ -68,6 +71,9 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         if guard and not guard[0].value:
             return None
         rows = [statements.row(values, until) for until, *values in claim.rows]
+        if rows:
+            size = sum([length_hint(row.payload) for row in rows])
+            self.rows_per_statement = max(_RESULT_BYTES * len(rows) // (size + 1), 1)
         if rows and statements.schema.after_update_triggers:
             stored = await self.stored(session, [row.id for row in rows])
             for row in rows:
@@ -78,7 +84,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self, session: PostgresSession, limit: int, skip: ClaimFilter, only: Any = None
     ) -> list[ClaimedRow] | None:
         await self._check_plans(session)
-        results = await session.pipeline(*self._claim(limit, skip, only))
+        results = await session.pipeline(*self._claim(limit, skip, only), binary=self.queue.statements.binary)
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
         return await self._claimed(session, results)
 
@@ -98,8 +104,12 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def settle_and_claim(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token], skip: ClaimFilter
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
+        if len(tokens) > self.rows_per_statement:
+            return await self.settle(session, actions, tokens), None
         await self._check_plans(session)
-        settled, *claim = await session.pipeline(self._settlement(actions, tokens), *self._claim(len(tokens), skip))
+        settled, *claim = await session.pipeline(
+            self._settlement(actions, tokens), *self._claim(len(tokens), skip), binary=self.queue.statements.binary
+        )
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
             return _changed(settled), await self._claimed(session, claim)
         return _changed(settled), None

@@ -243,11 +243,13 @@ class PostgresSession(Session):
 
     # --- statements
 
-    async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS, *, describe: bool = False) -> Result:
+    async def execute(
+        self, sql: str, parameters: Parameters = NO_PARAMETERS, *, describe: bool = False, binary: bool = False
+    ) -> Result:
         try:
             prepare = False if sql.startswith("EXPLAIN") else None
             return await self._result(
-                await self.connection.execute(sql.encode(), parameters, prepare=prepare), describe
+                await self.connection.execute(sql.encode(), parameters, prepare=prepare, binary=binary), describe
             )
         except _ERRORS as error:
             raise self._translate(error) from error
@@ -262,13 +264,16 @@ class PostgresSession(Session):
         columns = [column.name for column in cursor.description or ()] if describe else ()
         return Result(await cursor.fetchall(), cursor.rowcount, columns)
 
-    async def pipeline(self, *statements: tuple[str, Parameters]) -> list[Result]:
+    async def pipeline(self, *statements: tuple[str, Parameters], binary: bool = False) -> list[Result]:
         """Run prepared statements in one round trip and one transaction. Cancellation: the connection is closed."""
         if len(statements) == 1:
-            return [await self.execute(*statements[0])]
+            return [await self.execute(*statements[0], binary=binary)]
         try:
             async with self.connection.pipeline():
-                cursors = [await self.connection.execute(sql.encode(), parameters) for sql, parameters in statements]
+                cursors = [
+                    await self.connection.execute(sql.encode(), parameters, binary=binary)
+                    for sql, parameters in statements
+                ]
             return [await self._result(cursor) for cursor in cursors]
         except _ERRORS as error:
             if getattr(error, "pgresult", None) is None:  # a client error: what was already sent may have committed

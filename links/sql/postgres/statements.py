@@ -197,6 +197,10 @@ class LeaseStatements(PostgresStatements):
             f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END",
         )
         self.claim, self.claim_one = self._claim(), self._claim(f"{self.id.ref} = {self.id.bound('id')}")
+        content = (self.table.payload, self.table.headers, self.table.partition_key)
+        types = {schema[name].base_type for name in content if name}
+        self.binary = self.table.payload is not None and types <= _ROUND_TRIP_TYPES | JSON_TYPES
+        """Whether claims can be read in binary format. As text, a bytea takes twice its size."""
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
         renewed = f"CASE WHEN {lease.ref} <> held.token THEN {self._new_token} END"
         self.extend = self._update(self._renew, renewed, live if self.table.fifo else "")
