@@ -242,6 +242,7 @@ class LeaseLink(Link[R]):
         Cancellation: the rows of a running claim are released with their attempts restored. That is shielded for one
         close timeout.
         """
+        in_flight = len(self._rows.held) - len(self._ahead)
         while True:
             if self._ahead:
                 await trio.lowlevel.checkpoint_if_cancelled()
@@ -250,8 +251,12 @@ class LeaseLink(Link[R]):
             if self._stopped:
                 await trio.sleep_forever()
             await self._schedule.until_due()
-            if not self._ahead and not self._stopped and (claimed := await self._claim(limit)):
-                return claimed
+            # Also fill the slots that were freed during the wait. A second claim for them would split a backlog into
+            # two batches that take turns for as long as it lasts, at twice the round trips.
+            freed = max(in_flight - len(self._rows.held), 0)
+            if not self._ahead and not self._stopped and (claimed := await self._claim(limit + freed)):
+                self._ahead.extendleft(reversed(claimed[limit:]))
+                return claimed[:limit]
 
     def _take_ahead(self, limit: int) -> list[Received[R]]:
         """Release rows with less than three quarters of their lease, which the keeper might not renew in time."""

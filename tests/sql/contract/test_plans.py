@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from links.sql import transaction
 from settlement import Delivery
@@ -140,6 +141,21 @@ async def test_a_burst_after_a_vacuum_is_read_by_index(
     await until(lambda: not backend.run(sessions))  # a session reports its counters when it ends
     ((read,),) = backend.run("SELECT sum(pg_stat_get_tuples_returned(oid)) FROM pg_class WHERE relname ~ '^jobs'")
     assert 0 < read < 10 * MANY
+
+
+@backends("sqlite lease")
+async def test_one_claim_fills_the_slots_that_were_freed_while_the_queue_was_empty(backend: Backend) -> None:
+    backend.add(b"trickle")
+    async with linked(backend.queue(), limit=4) as link:
+        first = await link.receive(4)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(link.receive, 3)
+            await trio.testing.wait_all_tasks_blocked()
+            await settle(link, first)
+            await link.extend(first)  # queued behind any claim that began before the settlement ended
+            backend.add(*[b"burst"] * 5)
+        assert backend.run("SELECT count(locked_until) FROM jobs") == [(4,)]
+        assert len(await link.receive(1)) == 1
 
 
 @backends("lease", long=("mysql", "mariadb"))

@@ -48,8 +48,9 @@ async def test_cost_of_a_settlement_and_the_next_claim(
     monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
     monkeypatch.setattr("links.sql.mysql.claims._CANDIDATE_LIFETIME", 3600.0)
     backend = Backend.of(variant, size, request).create()
-    backend.add(*[b"a"] * size * (CYCLES + 2))
+    backend.add(*[b"a"] * size * (CYCLES + 3))
     async with linked(backend.queue(), limit=size, size=size) as link:
+        await settle(link, await receive(link, size))  # the first full claim causes a check of the table's statistics
         received = await receive(link, size)
         threads = record_calls(monkeypatch, trio.lowlevel, "start_thread_soon")
         sqlite = record_calls(monkeypatch, SqliteSession, "query")
