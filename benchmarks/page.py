@@ -17,6 +17,8 @@ CHART_FOLDER: Final = PAGE.with_name("charts")
 
 SECTIONS: Final = {
     "growth": r"\w+-growth",
+    "backlog": "postgres-burst|sqlite-scheduled",
+    "payload-memory": "payload-memory",
     "memory": "memory",
     "amqp-metrics": "amqp-metrics",
     "amqp-publish": "amqp-publish",
@@ -103,7 +105,7 @@ def _environment(results: list[Result]) -> str:
     for environment in environments:
         for name, version in environment["versions"].items():
             versions[name].add(version)
-    rounds = [len(result.rounds["ratio"]) for result in results]
+    rounds = [len(result.rounds["ratio"]) for result in results if result.unit != "MB"]
     labels = {"date": "Date", "hardware": "Hardware", "system": "System", "file_system": "File system of the data"}
     rows = [
         ["Item", "Value"],
