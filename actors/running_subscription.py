@@ -59,6 +59,19 @@ class Statistics:
         return self.in_hand
 
 
+def warn_of_default_drop(subscription: AnySubscription) -> None:
+    """Log a warning if the subscription drops undecodable messages without having chosen to."""
+    decodes = subscription.decode is not None or subscription.source.decodes
+    if decodes and subscription.policy.drops_undecodable_by_default:
+        log.warning(
+            "%s: messages that cannot be decoded will be dropped, so a decoding bug can empty the queue. To keep "
+            "them, set dead_letter or on_undecodable=FailFast() in the Policy; to drop them without this warning, "
+            "set on_undecodable=Drop()",
+            subscription.name,
+            extra=log_fields(subscription.name),
+        )
+
+
 class RunningSubscription:
     """The runtime's side of a `Subscription`."""
 
@@ -81,7 +94,7 @@ class RunningSubscription:
 
     async def run(self, startup: StartUp) -> None:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
-        self._warn_of_default_drop()
+        warn_of_default_drop(self.subscription)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.timer.run)
             try:
@@ -95,18 +108,6 @@ class RunningSubscription:
             finally:
                 self.timer.close()
                 self.timer.finish(trio.current_time() + self.drain.close_timeout)
-
-    def _warn_of_default_drop(self) -> None:
-        subscription = self.subscription
-        decodes = subscription.decode is not None or self.source.decodes
-        if decodes and subscription.policy.drops_undecodable_by_default:
-            log.warning(
-                "%s: messages that cannot be decoded will be dropped, so a decoding bug can empty the queue. To keep "
-                "them, set dead_letter or on_undecodable=FailFast() in the Policy; to drop them without this warning, "
-                "set on_undecodable=Drop()",
-                subscription.name,
-                extra=log_fields(subscription.name),
-            )
 
     async def _supervise(self, startup: StartUp) -> None:
         name, broker = self.subscription.name, self.source.broker

@@ -201,6 +201,16 @@ class Runtime:
         """The brokers of the subscriptions' sources, stored delays and dead letters."""
         return tuple(dict.fromkeys(broker for running in self._subscriptions.values() for broker in running.brokers))
 
+    @property
+    def subscriptions(self) -> tuple[AnySubscription, ...]:
+        """The subscriptions, including those added for `Stored` delays."""
+        return tuple(running.subscription for running in self._subscriptions.values())
+
+    @property
+    def instruments(self) -> tuple[Instrument, ...]:
+        """The instruments, outermost first."""
+        return self._instruments
+
     async def finished(self) -> None:
         """Wait until the runtime has stopped, for whatever reason.
 

@@ -25,9 +25,10 @@ from links.background import in_background
 from links.errors import NotConnected, SettlementError
 from links.logs import log, log_fields
 from settlement.aliases import InheritsKeywordAliases, ShadowableAlias, keyword_aliases
+from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.callables import argument_problem
-from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
-from settlement.failures import FailureRecord
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
+from settlement.failures import FAILURE_HEADERS, FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration, as_seconds
 from settlement.plans import Plan, Publish, Step
@@ -35,12 +36,15 @@ from settlement.policy import Ending, Policy
 
 __all__ = [
     "Broker",
+    "Browser",
     "ConnectionState",
+    "Depth",
     "Link",
     "Lost",
     "Order",
     "Presence",
     "Publisher",
+    "QueueAdmin",
     "Received",
     "Settlement",
     "SettlementMode",
@@ -541,6 +545,138 @@ class Publisher(InheritsKeywordAliases, ABC):
         """
 
 
+@attrs.frozen
+class Depth:
+    """How many messages a queue holds. A figure is None if the broker does not report it.
+
+    Attributes:
+        ready: The messages that can be delivered now. Includes rows under a row lock or advisory lock.
+        delayed: The messages that are not due yet.
+        in_flight: The messages that consumers hold.
+        oldest_age: The seconds since the oldest ready message became due. Also None if no message is ready.
+    """
+
+    ready: int | None = None
+    delayed: int | None = None
+    in_flight: int | None = None
+    oldest_age: float | None = None
+
+
+class Browser(ABC):
+    """One pass over the messages of a queue. Those that are not removed stay in it.
+
+    Cancelling a method leaves each of its messages either unchanged, or completely removed or moved.
+
+    Attributes:
+        total: The number of messages when the pass began, if known. The pass must then end even if more arrive.
+        incomplete: Why the pass may have missed messages, or None.
+    """
+
+    total: int | None = None
+    incomplete: str | None = None
+
+    @abstractmethod
+    async def read(self, wanted: int) -> Sequence[Received[Any]]:
+        """Return the next messages, or none at the end. `wanted` is a hint."""
+
+    @abstractmethod
+    async def remove(self, batch: Sequence[Received[Any]]) -> None:
+        """Delete messages and wait for confirmation. `NotApplied` means that none was deleted."""
+
+    def moves_to(self, target: QueueAdmin) -> bool:  # noqa: ARG002 -- for overrides
+        """Return whether `move` supports this target. False by default."""
+        return False
+
+    async def move(self, batch: Sequence[Received[Any]], target: QueueAdmin) -> None:
+        """Move messages atomically, resetting their attempts. `NotApplied` means that none was moved."""
+        raise NotImplementedError(f"{type(self).__name__} must implement move() if moves_to() returns True")
+
+
+class QueueAdmin:
+    """What `actors.admin` needs from a transport. The defaults suit a queue that is read through an ordinary link.
+
+    The async methods need an open broker. They change nothing, so cancelling them has no effect.
+
+    Attributes:
+        queue: The source, or a publisher to it if `browser` or `resolved` is implemented.
+        name: The name to show.
+        idle: Seconds without a message after which a queue of unknown depth counts as empty.
+    """
+
+    idle = 3.0
+
+    def __init__(self, queue: Source[Any] | Publisher) -> None:
+        self.queue, self.name = queue, queue.name
+
+    async def resolved(self) -> QueueAdmin:
+        """Return the admin of the queue behind this address, if finding it needs I/O. Raises `ValueError`."""
+        return self
+
+    async def depth(self) -> Depth:
+        """Count the messages. By default nothing is known."""
+        return Depth()
+
+    async def inspect(self, subscription: str, policy: Policy) -> bool:  # noqa: ARG002 -- for overrides
+        """Log unsafe settings that attaching does not report.
+
+        Return True, the default, if a link that never receives has no side effects. Otherwise do its checks here.
+        """
+        return True
+
+    async def dead_letters(self, policy: Policy) -> QueueAdmin:
+        """Find where this queue's dead letters are kept. Raises `ValueError` if that is unknown."""
+        to = policy.dead_letter
+        publisher = self.queue.broker.publisher(to) if isinstance(to, str) else to
+        if not isinstance(publisher, Publisher):
+            raise ValueError(f"the policy for {self.name!r} has no dead_letter")
+        return await publisher.broker.admin(publisher).resolved()
+
+    async def browser(self) -> Browser | None:
+        """Start a pass without a link. With None, the default, messages are received and later released."""
+        return None
+
+    async def publisher(self) -> Publisher:
+        """Return a publisher that reaches this queue."""
+        return self.queue.broker.publisher(self.queue.name)
+
+    async def read_warning(self) -> str | None:
+        """Describe the harm that reading can do, if any. Raises `LinkRefused` if it would destroy the queue."""
+        return f"reading {self.name!r} may use up a delivery attempt of each message, which the broker may then discard"
+
+    async def replay_warning(self) -> str | None:
+        """Describe who else receives what `publisher` sends, if anyone."""
+        return None
+
+    def identify(self, delivery: Delivery[Any]) -> str:
+        """Return an id that is the same in every pass."""
+        return delivery.id
+
+    def origin(self, delivery: Delivery[Any]) -> str | None:
+        """Return the name of the source that dead-lettered a message, if it was recorded."""
+        failure = FailureRecord.from_headers(delivery.headers)
+        return None if failure is None else failure.source
+
+    def is_named(self, origin: str) -> bool:
+        """Return whether a result of `origin` refers to this queue."""
+        return origin == self.name
+
+    def hides_later(self, delivery: Delivery[Any]) -> bool:  # noqa: ARG002 -- for overrides
+        """Return whether the broker withholds later messages with this key while this one is unsettled."""
+        return False
+
+    def clears(self, header: str) -> bool:
+        """Return whether a replay to this queue removes a header, because it describes earlier attempts."""
+        return header in FAILURE_HEADERS or header in (RETRY_HEADER, REPLAY_HEADER)
+
+    def replayed(self, received: Received[Any], added: Mapping[str, bytes]) -> OutgoingMessage:
+        """Convert a dead letter of any transport to a new message for this queue. Raises `ValueError`."""
+        if received.unreadable is not None:
+            raise ValueError(f"it cannot be parsed ({received.unreadable})")
+        delivery = received.delivery
+        headers = {name: value for name, value in publishable(delivery.headers).items() if not self.clears(name)}
+        return OutgoingMessage(delivery.body, {**headers, **added}, delivery.key, durable=True)
+
+
 class ConnectionState(Enum):
     """The state of a broker's connection.
 
@@ -615,6 +751,19 @@ class Broker(InheritsKeywordAliases, ABC):
         Raises:
             ValueError: If `to` is empty.
         """
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """Return the hooks that `actors.admin` uses, without I/O. Overriding this is optional.
+
+        Args:
+            queue: A source or publisher of this broker.
+
+        Raises:
+            ValueError: If it is unknown which queue a publisher reaches, which is the default.
+        """
+        if isinstance(queue, Publisher):
+            raise ValueError(f"cannot tell which queue receives what is published to {queue.name!r}")
+        return QueueAdmin(queue)
 
     @keyword_aliases(close_timeout="goodbye")
     @asynccontextmanager

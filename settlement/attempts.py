@@ -10,13 +10,16 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-__all__ = ["RETRY_HEADER", "attempt", "copied_headers", "header_count"]
+__all__ = ["REPLAY_HEADER", "RETRY_HEADER", "attempt", "copied_headers", "header_count"]
 
 RETRY_HEADER = "x-ruststream-retry-count"
 """The default name of the retry-count header.
 
 The RustStream messaging framework uses the same name, so services built on either can share a queue.
 """
+
+REPLAY_HEADER = "x-replay-id"
+"""Identifies the replay that published a message, so that the same replay skips it if it is dead-lettered again."""
 
 _DECIMAL = re.compile(rb"[0-9]{1,18}")
 

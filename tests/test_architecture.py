@@ -19,6 +19,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.testing.pytest_plugin": {"pytest", "links.amqp", "links.memory", "links.pubsub", "links.sql"},
     "settlement": {"attrs"},
     "actors.monitoring": SHARED | {"actors", "links.extras", "prometheus_client", "opentelemetry", "hypercorn"},
+    "actors.cli": SHARED | {"actors", "links.extras", "click", "rich"},
     "actors": SHARED,
     "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background", "links.logs"},
     "links.logs": {"settlement"},

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from typing import Any
 
+from links.abc import Publisher, QueueAdmin, Source
 from links.amqp.addresses import Address, Queue, Raw, Topic
+from links.amqp.admin import AmqpAdmin
 from links.amqp.base_broker import BaseBroker
 from links.amqp.management import Management, management
 from links.amqp.publisher import AmqpPublisher
+from links.amqp.rabbitmq import Peer
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
 from settlement.amqp import AT_LEAST_ONCE, Delays, Settle
+from settlement.delays import Hold
 
 __all__ = ["AmqpBroker"]
 
@@ -129,6 +134,12 @@ class AmqpBroker(BaseBroker):
             ValueError: If an argument is invalid.
         """
         return AmqpSource(self, Raw(address), delays=delays, settle=settle, credit=credit, count=count)
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        if isinstance(queue, AmqpPublisher) and (name := queue.address.queue(Peer("RabbitMQ"))):
+            queue = self.queue(name, delays=Hold(1))  # the other kinds warn about retries
+        return AmqpAdmin(self, queue) if isinstance(queue, AmqpSource) else super().admin(queue)
 
     def publisher(self, to: str | Address) -> AmqpPublisher:
         """Create a publisher. This does no I/O.

@@ -283,6 +283,17 @@ class AmqpSource(Source[bytes]):
             return info is not None and info.kind == "quorum"
         return isinstance(self._address, Queue) and peer.is_embedded
 
+    @property
+    def address(self) -> Address:
+        """The queue, topic or raw address."""
+        return self._address
+
+    def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
+        """Do the checks of `attach` without a link, and warn now about what a first delayed retry would."""
+        self._check_support(self._broker.connection, info, subscription, policy)
+        if self._delays is DEFAULT_DELAYS and not self.at_most_once:
+            self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
+
     def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from random import Random
+from typing import Any
 
 import trio
 
-from links.abc import ConnectionState, SettlementMode
+from links.abc import ConnectionState, Publisher, QueueAdmin, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.memory.admin import MemoryAdmin
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
@@ -92,6 +94,10 @@ class MemoryBroker(StoringBroker):
             ValueError: If `name` is empty, `delays` is unsupported, or `lease` or `limit` is not positive.
         """
         return MemoryQueue(self, name, delays=delays, lease=lease, limit=limit, settles=settles)
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        return MemoryAdmin(self.queue(queue.name), self.store(queue.name))
 
     def publisher(self, to: str) -> MemoryPublisher:
         """Create a publisher.

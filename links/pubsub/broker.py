@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
+from links.abc import Publisher, QueueAdmin, Source
+from links.pubsub.admin import PubSubAdmin, TopicAdmin
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
@@ -82,6 +85,12 @@ class PubSubBroker(BaseBroker):
             max_lease=max_lease,
             ack_deadline=ack_deadline,
         )
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        if isinstance(queue, PubSubPublisher):
+            return TopicAdmin(self, queue)
+        return PubSubAdmin(self, queue) if isinstance(queue, PubSubSource) else super().admin(queue)
 
     def publisher(self, to: str) -> PubSubPublisher:
         """Create a publisher for a topic. Does no I/O.

@@ -108,6 +108,11 @@ class PubSubSource(Source[bytes]):
         """The identity of this source: the broker's name and the subscription's resource name."""
         return (self.broker.name, self.subscription)
 
+    @property
+    def creates(self) -> bool:
+        """Whether attaching creates missing topics and subscriptions."""
+        return self._topic is not None
+
     def renewal(self) -> float:
         """Choose the time until the next lease renewal.
 

@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 import trio
 from trio.testing import MockClock
 
-from links.abc import Broker
+from links.abc import Broker, Publisher, QueueAdmin, Source
 from links.errors import LinkRefused
+from links.sql.engine.admin import TableAdmin
 from links.sql.engine.create import create_tables
 from links.sql.engine.database import Connections, Database
 from links.sql.engine.dialect import fetch_password
@@ -218,6 +219,13 @@ class SqlBroker(Broker):
         routes = self._routes.setdefault(name, [])
         if (table, group) not in routes:
             routes.append((table, group))
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        if not isinstance(queue, SqlQueue | SqlPublisher):
+            return super().admin(queue)
+        publisher = SqlPublisher(self._database, queue.table, queue.group)
+        return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
 
     def publisher(self, to: str | Table[Any], *, group: str | None = None) -> SqlPublisher:
         """Return a publisher that inserts rows into a table. Does no I/O.

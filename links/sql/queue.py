@@ -157,6 +157,7 @@ class SqlQueue(Source[R]):
             self._refuse_more("limit", limit)
         custom = check_custom(custom, strategy, table)
         _check_supported(database.dialect, custom)
+        self.custom_events = frozenset(custom)
         self._poll_interval = as_seconds(poll_interval)
         self._schedule: PollSchedule | None = None
         self._stores = False

@@ -27,6 +27,7 @@ import attrs
 PACKAGES = ("actors", "links", "settlement")
 MODULES = (
     "actors",
+    "actors.admin",
     "actors.errors",
     "actors.events",
     "actors.monitoring.metrics",

@@ -20,7 +20,13 @@ from tests.support.programs import ROOT, python
 pytestmark = pytest.mark.servers
 
 GUIDE = ("index", "tutorial", "concepts", "retries", "shutdown", "monitoring", "testing", "writing-a-transport")
-PAGES = ["README.md", "docs/applications.md", *(f"docs/{name}.md" for name in GUIDE), "docs/operations.md"]
+PAGES = [
+    "README.md",
+    "docs/applications.md",
+    *(f"docs/{name}.md" for name in GUIDE),
+    "docs/operations.md",
+    "docs/dead-letters.md",
+]
 
 
 def blocks(page, language="python"):

@@ -139,6 +139,20 @@ def load_headers(column: object) -> Mapping[str, bytes]:
     return {name: _bytes_from_json(value) for name, value in _object("headers", column).items()}
 
 
+def without_members(text: str, unwanted: Callable[[str], bool]) -> str:
+    """Remove members from a JSON object, keeping the exact text of the others. Raises `ValueError`."""
+    _object("the value", json.loads(text))
+    decode, kept, end = json.JSONDecoder().raw_decode, list[str](), 0
+    while (start := text.find('"', end)) >= 0:
+        name, end = decode(text, start)
+        while text[end] in ": \t\r\n":
+            end += 1
+        _, end = decode(text, end)
+        if not unwanted(name):
+            kept.append(text[start:end])
+    return "{" + ", ".join(kept) + "}"
+
+
 def _to_json(value: object) -> object:
     """Encode bytes as in a header, times as ISO 8601, and other non-JSON values with `str`."""
     match value:

@@ -1,0 +1,56 @@
+"""Short-lived access to queues."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Generator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from typing import Any, Final
+
+import trio
+
+from links.abc import Broker, Depth, Publisher, Source
+from links.errors import LinkBroken
+
+CLOSE_TIMEOUT: Final = 30.0
+"""Long enough to release a full window of held messages."""
+RESPONSE_TIMEOUT: Final = 120.0
+
+
+@asynccontextmanager
+async def reaching(*queues: object) -> AsyncGenerator[None, None]:
+    """Connect the closed brokers of any sources and publishers, without reconnecting. Cancellation: closes them."""
+    await trio.lowlevel.checkpoint()
+    async with AsyncExitStack() as stack:
+        for queue in queues:
+            if isinstance(queue, Source | Publisher) and not queue.broker.is_open:
+                await stack.enter_async_context(queue.broker.connect(CLOSE_TIMEOUT))
+        yield
+
+
+@contextmanager
+def responding(broker: Broker) -> Generator[None, None, None]:
+    """Raise `LinkBroken` if the block takes longer than `RESPONSE_TIMEOUT`."""
+    with trio.move_on_after(RESPONSE_TIMEOUT) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise LinkBroken(f"{broker.name} did not respond within {RESPONSE_TIMEOUT:g} s; check for locks and alarms")
+
+
+async def depth(source: Source[Any]) -> Depth:
+    """Count the messages in a queue, without receiving any. On a table this scans the unfinished rows.
+
+    Args:
+        source: The queue.
+
+    Returns:
+        The figures that the broker reports.
+
+    Raises:
+        LinkError: The broker is unreachable, or the queue does not exist.
+
+    Cancellation:
+        Has no effect on the queue.
+    """
+    async with reaching(source):
+        with responding(source.broker):
+            return await source.broker.admin(source).depth()

@@ -1,0 +1,89 @@
+"""A dead letter as an operator sees it, and the conditions that select it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
+
+import attrs
+from settlement.failures import FailureRecord
+
+from settlement.delivery import NO_HEADERS
+
+
+@attrs.frozen
+class DeadMessage:
+    """A dead letter.
+
+    Attributes:
+        id: The row or message id. An AMQP message without one has a digest, which identical messages share.
+        body: The message body.
+        headers: All headers.
+        key: The ordering or partition key, if any.
+        failure: What `Policy(record_failure=True)` stored, if anything.
+        origin: The source that dead-lettered the message, if that was recorded.
+        unreadable: Why the body or headers cannot be parsed, or None.
+    """
+
+    id: str
+    body: bytes
+    headers: Mapping[str, bytes]
+    key: str | None
+    failure: FailureRecord | None
+    origin: str | None
+    unreadable: str | None
+
+
+@attrs.frozen(kw_only=True)
+class Filter:
+    """Conditions that must all hold. A message without a failure record fails those that need one.
+
+    Raises:
+        ValueError: `ids` is not a collection of strings, or a time has no zone.
+
+    Attributes:
+        ids: The id is one of these. An empty collection selects nothing.
+        error_type: The recorded exception class has this name.
+        reason: The recorded reason contains this text.
+        since: The recorded time is not before this.
+        before: The recorded time is before this.
+        contains: The body contains these bytes.
+        headers: These headers have these values.
+        key: The message has this key.
+        where: This function returns True.
+        any_origin: Also select dead letters that are recorded as coming from another source.
+    """
+
+    ids: Collection[str] | None = None
+    error_type: str | None = None
+    reason: str | None = None
+    since: datetime | None = None
+    before: datetime | None = None
+    contains: bytes = b""
+    headers: Mapping[str, bytes] = NO_HEADERS
+    key: str | None = None
+    where: Callable[[DeadMessage], bool] | None = None
+    any_origin: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        if isinstance(self.ids, str) or not all(isinstance(each, str) for each in self.ids or ()):
+            raise ValueError(f"ids must be a collection of strings, such as ['12'], not {self.ids!r}")
+        for time in (self.since, self.before):
+            if time is not None and (not isinstance(time, datetime) or time.utcoffset() is None):
+                raise ValueError(f"since and before must be datetimes with a time zone, not {time!r}")
+
+    def matches(self, message: DeadMessage) -> bool:
+        """Return whether a message meets the conditions, whatever its origin."""
+        failure = message.failure
+        time = failure.time if failure and failure.time.tzinfo else None
+        return (
+            (self.ids is None or message.id in self.ids)
+            and (self.error_type is None or (failure is not None and failure.error_type == self.error_type))
+            and (self.reason is None or (failure is not None and self.reason in failure.reason))
+            and (self.since is None or (time is not None and time >= self.since))
+            and (self.before is None or (time is not None and time < self.before))
+            and self.contains in message.body
+            and all(message.headers.get(name) == value for name, value in self.headers.items())
+            and self.key in (None, message.key)
+            and (self.where is None or self.where(message))
+        )

@@ -1,0 +1,77 @@
+"""Loads the application that `MODULE:NAME` refers to."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, redirect_stdout
+from functools import wraps
+from importlib import import_module
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import click
+
+from actors.cli.terminal import Terminal
+from actors.runtime import Runtime
+from actors.subscription import AnySubscription, BatchSubscription, Subscription
+
+Application: TypeAlias = Runtime | Sequence[AnySubscription]
+
+
+def load(reference: str) -> Any:
+    """Import an object, also from the current directory. A function is called. Raises `UsageError`."""
+    module, _, name = reference.partition(":")
+    if not all(part.isidentifier() for part in (*module.split("."), *name.split("."))) or module.endswith(".py"):
+        # The text is not repeated, because it may be a URL with a password.
+        raise click.UsageError("expected MODULE:NAME, such as service:app for the variable app in service.py")
+    if (here := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, here)
+    try:
+        found = attrgetter(name)(import_module(module))
+        return found() if callable(found) and not inspect.iscoroutinefunction(found) else found
+    except Exception as error:
+        frames = traceback.walk_tb(error.__traceback__)
+        own = [f" (line {line})" for frame, line in frames if frame.f_globals.get("__name__") == module]
+        raise click.UsageError(
+            f"cannot load {reference}{''.join(own[-1:])}: {type(error).__name__}: {error}"
+        ) from error
+
+
+def _application(reference: str) -> Application:
+    found = load(reference)
+    if isinstance(found, Runtime):
+        return found
+    items: Any = found if type(found) in (list, tuple) else [found]
+    if not items or not all(isinstance(each, Subscription | BatchSubscription) for each in items):
+        raise click.UsageError(
+            f"{reference} must be a subscription, a list of subscriptions, a Runtime, or a synchronous function that "
+            f"returns one of these, not this {type(found).__name__}"
+        )
+    return list(items)
+
+
+def subscriptions_of(application: Application) -> Sequence[AnySubscription]:
+    """Return the subscriptions, including those for `Stored` delays. Raises `ValueError` for duplicate names."""
+    return (application if isinstance(application, Runtime) else Runtime(*application)).subscriptions
+
+
+def with_application(function: Callable[..., int]) -> Callable[..., None]:
+    """Make a command from `function(terminal, application, **options)`, which returns the exit code."""
+
+    @click.argument("reference", metavar="MODULE:APP")
+    @click.option("--json", "as_json", is_flag=True, help="Write one JSON object per line.")
+    @click.option("--debug", is_flag=True, help="Show the traceback of every error.")
+    @wraps(function)
+    def command(reference: str, *, as_json: bool, debug: bool, log_level: str = "warning", **options: Any) -> None:
+        terminal = Terminal(as_json=as_json, debug=debug)
+        with terminal.reporting():
+            with redirect_stdout(sys.stderr) if function.__name__ != "run" else nullcontext():  # keep results parsable
+                application = _application(reference)
+            with terminal.showing_log(log_level):
+                sys.exit(function(terminal, application, **options))
+
+    return command

@@ -1,0 +1,83 @@
+"""The command group, with `check` and `stats`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import attrs
+import click
+import trio
+
+from actors.admin import DeadLetters, check, depth
+from actors.admin.queues import reaching
+from actors.cli.application import Application, subscriptions_of, with_application
+from actors.cli.dead import dead
+from actors.cli.serving import run
+from actors.cli.terminal import BROKER, FAILED, Terminal
+from actors.subscription import AnySubscription
+from links.abc import Depth
+from links.errors import LinkError
+
+
+@click.group(commands=[run, dead], context_settings={"help_option_names": ["-h", "--help"]})
+def command() -> None:
+    """Run and operate message consumers.
+
+    MODULE:APP names a subscription, a list of them, a Runtime, or a function that returns one of these.
+
+    Exit codes: 0 success, 1 failed or not found, 2 wrong usage, 3 broker error, 4 incomplete, 128+N signal N.
+    """
+
+
+@command.command("check")
+@with_application
+@click.option("--strict", is_flag=True, help="Fail on warnings too.")
+def check_command(terminal: Terminal, application: Application, *, strict: bool) -> int:
+    """Report start-up errors and unsafe settings, without consuming."""
+    subscriptions = subscriptions_of(application)
+    findings = trio.run(check, *subscriptions)
+    errors = sum(each.level == "error" for each in findings)
+    for each in findings:
+        if terminal.as_json:
+            terminal.json(attrs.asdict(each))
+        else:
+            terminal.line(f"{each.subscription}: {each.level}: {each.text}", "red" if each.level == "error" else "")
+    if not terminal.as_json:
+        terminal.line(f"{len(subscriptions)} checked: {errors} error(s), {len(findings) - errors} warning(s)")
+    return FAILED if errors or (strict and findings) else 0
+
+
+@command.command()
+@with_application
+def stats(terminal: Terminal, application: Application) -> int:
+    """Show each queue's depth, oldest age and dead letters.
+
+    A dash means that the broker does not report the figure.
+    """
+    rows = [trio.run(_measure, each) for each in subscriptions_of(application)]
+    errors = [f"{row['subscription']}: {row['error']}" for row in rows if row["error"]]
+    for row in rows:
+        if terminal.as_json:
+            terminal.json(row)
+        elif row["oldest_age"] is not None:
+            row["oldest_age"] = timedelta(seconds=round(row["oldest_age"]))
+    if not terminal.as_json:
+        headings = ("Subscription", "Ready", "Delayed", "In flight", "Oldest", "Dead")
+        terminal.table(headings, ([*row.values()][:-1] for row in rows))
+    for error in errors:
+        terminal.note("error", error)
+    return BROKER if errors else 0
+
+
+async def _measure(subscription: AnySubscription) -> dict[str, Any]:
+    row = {"subscription": subscription.name, **attrs.asdict(Depth()), "dead": None, "error": None}
+    try:
+        async with reaching(subscription.source):
+            row |= attrs.asdict(await depth(subscription.source))
+            with suppress(ValueError):  # no known destination
+                row["dead"] = await DeadLetters(subscription).count()
+    except LinkError as error:
+        row["error"] = str(error)
+    return row

@@ -1,0 +1,144 @@
+"""Output, questions and exit codes. All text from messages and servers passes through `escape` or JSON."""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+import traceback
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager, nullcontext
+from datetime import UTC, datetime
+from typing import Final
+
+import click
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+from rich.table import Column, Table
+from rich.text import Text
+
+from actors.admin import Report
+from actors.errors import LinkGaveUp
+from links.abc import log
+from links.errors import LinkError
+from settlement.groups import leaves
+
+FAILED, USAGE, BROKER, INCOMPLETE, INTERRUPTED = 1, 2, 3, 4, 130
+_UNLIMITED: Final = 10_000
+
+
+def escape(value: object, *, lines: bool = False) -> str:
+    """Make control characters, invisible formatting and invalid UTF-8 visible. With `lines`, keep line breaks."""
+    text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
+    return "".join(c if c.isprintable() or (lines and c == "\n") else c.encode("unicode_escape").decode() for c in text)
+
+
+class Terminal(logging.Handler):
+    """Writes results to standard output, and everything else, including the log, to standard error."""
+
+    def __init__(self, *, as_json: bool, debug: bool) -> None:
+        super().__init__()
+        self.as_json, self.debug = as_json, debug
+        self._out = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _UNLIMITED)
+        self._err = Console(file=sys.stderr)
+
+    def json(self, value: object) -> None:
+        """Write one line of ASCII JSON."""
+        click.echo(json.dumps(value), file=self._out.file)
+
+    def line(self, text: object, style: str = "") -> None:
+        """Write one line of the result."""
+        self._out.print(Text(escape(text), style), soft_wrap=True)
+
+    def table(self, headings: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+        """Write a table. The first column is never wrapped, so that ids can be copied."""
+        columns = [Column(each, overflow="fold", no_wrap=not index) for index, each in enumerate(headings)]
+        table = Table(*columns, box=None, pad_edge=False, show_header=any(headings))
+        for row in rows:
+            table.add_row(*(Text("-" if cell is None else escape(cell)) for cell in row))
+        self._out.print(table)
+
+    def note(self, level: str, text: str, trace: str = "", *, prefix: str = "", **fields: object) -> None:
+        """Write a diagnostic."""
+        if self.as_json:
+            entry = {"level": level, "message": text, **fields, **({"traceback": trace} if trace else {})}
+            click.echo(json.dumps(entry, default=str), file=self._err.file)
+        else:
+            label = (f"{level.capitalize()}: ", {"error": "bold red", "warning": "yellow"}.get(level, "dim"))
+            self._err.print(Text.assemble(escape(trace, lines=True), prefix, label, escape(text)), soft_wrap=True)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a log record."""
+        try:
+            time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="seconds")
+            trace = "".join(traceback.format_exception(record.exc_info[1])) if record.exc_info else ""
+            fields = {name: getattr(record, name, None) for name in ("subscription", "delivery_id", "attempt")}
+            self.note(record.levelname.lower(), record.getMessage(), trace, prefix=f"{time} ", time=time, **fields)
+        except Exception:  # noqa: BLE001 -- logging must not raise
+            self.handleError(record)
+
+    def confirm(self, question: str) -> None:
+        """Exit unless the user agrees. Without a terminal, there is nobody to ask."""
+        if not sys.stdin.isatty():
+            raise click.UsageError(f"{question} There is no terminal to ask, so nothing was done; pass --yes")
+        if not click.confirm(escape(question), err=True):
+            sys.exit(FAILED)
+
+    @contextmanager
+    def progress(self, title: str) -> Generator[Callable[[Report], None], None, None]:
+        """Show a progress bar if standard error is a terminal. If the block fails, say how far it got."""
+        latest = Report()
+        columns = (title, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+        hidden = self.as_json or not self._err.is_terminal
+        bar = Progress(*columns, console=self._err, transient=True, redirect_stdout=False)
+        task = bar.add_task(title, total=None)
+
+        def update(report: Report) -> None:
+            nonlocal latest
+            latest = report
+            bar.update(task, total=report.total, completed=report.scanned)
+
+        try:
+            with nullcontext() if hidden else bar:
+                yield update
+        except BaseException:
+            if latest.done:
+                self.note("warning", f"stopped after {latest.done} dead letters; run the command again to continue")
+            raise
+
+    @contextmanager
+    def reporting(self) -> Generator[None, None, None]:
+        """Turn expected exceptions into a line of text and an exit code."""
+        try:
+            yield
+        except (Exception, BaseExceptionGroup, KeyboardInterrupt) as group:  # noqa: BLE001 -- all are reported
+            sys.exit(max(self._report(error) for error in leaves(group)))
+
+    def _report(self, error: BaseException) -> int:
+        text, expected = str(error), True
+        match error:
+            case KeyboardInterrupt() | click.Abort():
+                code, text = INTERRUPTED, "interrupted"
+            case BrokenPipeError():
+                raise error  # click exits quietly
+            case click.UsageError() | ValueError():
+                code = USAGE
+            case LinkError() | LinkGaveUp():
+                code = BROKER
+            case _:  # a bug in a handler or the library
+                code, expected = FAILED, False
+        self.note("error", text, "" if expected and not self.debug else "".join(traceback.format_exception(error)))
+        return code
+
+    @contextmanager
+    def showing_log(self, level: str) -> Generator[None, None, None]:
+        """Show log records, unless the application has configured logging."""
+        root, previous = logging.getLogger(), log.level
+        if all(isinstance(each, logging.NullHandler) for each in log.handlers + root.handlers):
+            root.addHandler(self)
+        log.setLevel(level.upper())
+        try:
+            yield
+        finally:
+            root.removeHandler(self)
+            log.setLevel(previous)

@@ -1,0 +1,27 @@
+"""Depth and dead-letter hooks for an in-memory queue."""
+
+from __future__ import annotations
+
+from links.abc import Depth, QueueAdmin, Source
+from links.memory.store import MemoryStore
+
+
+class MemoryAdmin(QueueAdmin):
+    """The `QueueAdmin` of an in-memory queue."""
+
+    def __init__(self, queue: Source[bytes], store: MemoryStore) -> None:
+        super().__init__(queue)
+        self._store = store
+
+    async def depth(self) -> Depth:
+        """Count the messages. They have no timestamps."""
+        store = self._store
+        store.tick()
+        return Depth(len(store.fresh) + len(store.returned), len(store.delayed), store.unsettled)
+
+    async def read_warning(self) -> None:
+        """Return None, because a release is not counted."""
+
+    def clears(self, header: str) -> bool:
+        """Include this broker's retry header."""
+        return header == self._store.broker.retry_header or super().clears(header)

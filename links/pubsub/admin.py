@@ -1,0 +1,124 @@
+"""Checks and dead-letter hooks for Pub/Sub. Its API reports no depth; only Cloud Monitoring does."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from links.abc import Publisher, QueueAdmin, log
+from links.errors import LinkRefused
+from links.pubsub.base_broker import BaseBroker
+from links.pubsub.codec import ATTEMPT_HEADER
+from links.pubsub.connection import CallFailed
+from links.pubsub.names import resource_name
+from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.source import PubSubSource
+from links.pubsub.topology import lacks_subscription, link_error, read_settings
+from links.pubsub.wire import GET_SUBSCRIPTION, GET_TOPIC, LIST_TOPIC_SUBSCRIPTIONS, Method
+from settlement.delivery import Delivery
+from settlement.policy import Policy
+
+_FORWARDED: Final = "CloudPubSubDeadLetterSource"
+"""The prefix of the attributes that Pub/Sub adds when it moves a message."""
+
+
+async def _get(broker: BaseBroker, method: Method, name: str, *tolerated: str) -> Any:
+    """Make a read-only request about a resource. Return None if it fails with a tolerated status code."""
+    await broker.until_up()
+    try:
+        return await broker.connection.call(method, method.request(**{method.resource: name}))
+    except CallFailed as error:
+        if error.failure.code in tolerated:
+            return None
+        remedies = {"PERMISSION_DENIED": "grant roles/pubsub.viewer", "NOT_FOUND": "check the name, or create it"}
+        raise link_error(name, error.failure, remedies.get(error.failure.code, "")) from error
+
+
+class TopicAdmin(QueueAdmin):
+    """A dead-letter topic, which is read through a subscription."""
+
+    def __init__(self, broker: BaseBroker, publisher: PubSubPublisher) -> None:
+        super().__init__(publisher)
+        self._broker, self._topic = broker, publisher.topic
+
+    async def resolved(self) -> QueueAdmin:
+        """Choose the subscription that is named like the topic, or else its only one."""
+        names = list((await _get(self._broker, LIST_TOPIC_SUBSCRIPTIONS, self._topic)).subscriptions)
+        if (namesake := self._topic.replace("/topics/", "/subscriptions/")) in names:
+            names = [namesake]
+        if len(names) != 1:
+            raise ValueError(f"dead-letter topic {self.name!r} has {len(names)} subscriptions, and none has its name")
+        name = names[0].removeprefix(f"projects/{self._broker.project}/subscriptions/")
+        return PubSubAdmin(self._broker, PubSubSource(self._broker, name))
+
+
+class PubSubAdmin(QueueAdmin):
+    """The `QueueAdmin` of a subscription."""
+
+    idle = 10.0
+
+    def __init__(self, broker: BaseBroker, source: PubSubSource) -> None:
+        super().__init__(source)
+        self._broker, self._source = broker, source
+        self._ordered = True
+
+    async def _settings(self, *tolerated: str) -> Any:
+        return await _get(self._broker, GET_SUBSCRIPTION, self._source.subscription, *tolerated)
+
+    async def inspect(self, subscription: str, policy: Policy) -> bool:
+        """Only read settings. Attaching would receive messages, create resources and write the dead-letter policy."""
+        broker, creates = self._broker, self._source.creates
+        settings = await self._settings("PERMISSION_DENIED", *["NOT_FOUND"] * creates)
+        if settings is None:
+            why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
+            log.warning("%s: Pub/Sub subscription %r %s, so it was not checked", subscription, self.name, why)
+        topic = policy.dead_letter_name or (settings and settings.dead_letter_policy.dead_letter_topic)
+        if topic and not (creates and policy.dead_letter):
+            topic = resource_name("topic", topic, broker.project)
+            await _get(broker, GET_TOPIC, topic, "PERMISSION_DENIED")
+            if await lacks_subscription(broker.connection, topic):
+                log.warning("%s: dead-letter topic %r has no subscription to keep its messages", subscription, topic)
+        return False
+
+    async def dead_letters(self, policy: Policy) -> QueueAdmin:
+        """Fall back on the subscription's own dead-letter policy."""
+        if policy.dead_letter is None and (topic := (await self._settings()).dead_letter_policy.dead_letter_topic):
+            policy = Policy(dead_letter=topic)
+        return await super().dead_letters(policy)
+
+    async def publisher(self) -> Publisher:
+        """Publish to the subscription's topic."""
+        settings = await self._settings()
+        if settings.detached or "/" not in settings.topic:
+            raise LinkRefused(f"subscription {self.name!r} has no topic, so nothing was replayed; create it again")
+        return self._broker.publisher(settings.topic)
+
+    async def read_warning(self) -> str | None:
+        """Warn unless the subscription is known to have no retry limit."""
+        await self._broker.until_up()
+        settings = await read_settings(self._broker.connection, self._source.subscription)
+        self._ordered = settings is None or settings.ordered
+        return await super().read_warning() if settings is None or settings.max_attempts else None
+
+    async def replay_warning(self) -> str | None:
+        """Warn unless this is known to be its topic's only subscription."""
+        topic = (await self.publisher()).name
+        listed = await _get(self._broker, LIST_TOPIC_SUBSCRIPTIONS, topic, "PERMISSION_DENIED")
+        if listed is not None and len(listed.subscriptions) == 1:
+            return None
+        return f"a replay reaches every subscription of topic {topic!r}, including those that handled the message"
+
+    def origin(self, delivery: Delivery[Any]) -> str | None:
+        """Prefer what Pub/Sub recorded when it moved the message."""
+        return delivery.headers.get(f"{_FORWARDED}Subscription", b"").decode() or super().origin(delivery)
+
+    def hides_later(self, delivery: Delivery[Any]) -> bool:
+        """Return whether the message has a key, unless `read_warning` found that ordering is off."""
+        return self._ordered and delivery.key is not None
+
+    def clears(self, header: str) -> bool:
+        """Include the attributes that Pub/Sub adds."""
+        return header == ATTEMPT_HEADER or header.startswith(_FORWARDED) or super().clears(header)
+
+    def is_named(self, origin: str) -> bool:
+        """Accept the short name and the resource name."""
+        return origin in (self._source.subscription, self._source.subscription.rpartition("/")[2])

@@ -1,0 +1,122 @@
+"""`site` is a queue and its dead-letter queue, on each transport."""
+
+import uuid
+from contextlib import AsyncExitStack
+
+import pytest
+import trio
+
+from actors import Subscription, open_runtime
+from actors.admin import DeadLetters
+from links.amqp import EmbeddedBroker
+from links.pubsub import EmbeddedPubSub
+from tests.servers import shared
+from tests.support.availability import skip_if_unavailable
+from tests.support.dead_letter_app import queues, subscribe, table
+from tests.support.pubsub_fixtures import create_subscription
+from tests.support.rabbitmq_fixtures import Rabbit, node
+from tests.support.sql_databases import DATABASES, dialect_of, run_script, url_of
+from tests.support.sql_variants import Backend
+
+KINDS = {
+    "memory": "memory",
+    "sqlite": "sqlite",
+    "postgres": "postgres servers",
+    "mariadb": "mysql servers",
+    "mysql": "mysql servers long",
+    "amqp": "amqp long",
+    "4.3-quorum": "amqp servers",
+    "4.3-classic": "amqp servers long",
+    "4.0-quorum": "amqp servers long",
+    "artemis": "amqp servers long",
+    "activemq": "amqp servers long",
+    "pubsub": "pubsub slow",
+    "emulator": "pubsub servers long",
+}
+
+
+def pytest_generate_tests(metafunc):
+    """Run on every kind, or on those in the test function's `kinds` attribute."""
+    if "kind" in metafunc.fixturenames:
+        names = getattr(metafunc.function, "kinds", KINDS)
+        marked = [pytest.param(name, marks=[getattr(pytest.mark, m) for m in KINDS[name].split()]) for name in names]
+        metafunc.parametrize("kind", marked)
+
+
+class Site:
+    def __init__(self, url, name):
+        self.url = url
+        self.queue, self.dead = queues(url, name, f"dead_{name}")
+        self.broker = self.queue.broker
+
+    def subscription(self, *handler, **options):
+        return subscribe(self.queue, self.dead.name, *handler, **options)
+
+    def letters(self, **options):
+        return DeadLetters(self.subscription(), **options)
+
+    async def fill(self, count, padding=b""):
+        """Add dead letters whose bodies are the numbers below `count`."""
+        publisher = self.broker.publisher(self.dead.name)
+        for start in range(0, count, 500):
+            bodies = [b"%d%b" % (number, padding) for number in range(start, min(count, start + 500))]
+            if hasattr(publisher, "publish_many"):
+                await publisher.publish_many(bodies)
+                continue
+            async with trio.open_nursery() as nursery:
+                for body in bodies:
+                    nursery.start_soon(publisher.publish, body)
+
+    async def take(self, count, source=None):
+        """Consume until `count` distinct bodies have arrived, and return the deliveries by body."""
+        found, complete = {}, trio.Event()
+
+        async def collect(delivery):
+            found[delivery.body] = delivery
+            if len(found) == count:
+                complete.set()
+
+        async with open_runtime(Subscription(source or self.queue, collect, concurrency=20)):
+            await complete.wait()
+        return found
+
+
+@pytest.fixture
+def server(kind, request):
+    """A URL, or None for an embedded server, and a queue name."""
+    name = f"q{uuid.uuid4().hex[:12]}"
+    if kind in DATABASES:
+        backend = Backend.of(f"{kind} lease", 1, request)
+        run_script(backend, table(name).ddl(dialect_of(backend)))
+        return url_of(backend), name
+    if kind[0].isdigit():
+        version, queue_type = kind.split("-")
+        rabbit = Rabbit(node(version), queue_type)
+        rabbit.arrive()
+        request.addfinalizer(rabbit.leave)  # noqa: PT021 -- only this branch has a teardown
+        for each in (name, f"dead_{name}"):
+            trio.run(rabbit.declare, each)
+        return rabbit.url, name
+    if kind == "emulator":
+        with skip_if_unavailable("the Pub/Sub emulator"):
+            return f"pubsub://{shared.addresses('pubsub')[0]}", name
+    if kind in ("artemis", "activemq"):
+        with skip_if_unavailable(kind):
+            return shared.addresses(kind)[0], name
+    return "memory" if kind == "memory" else None, name
+
+
+@pytest.fixture
+async def site(kind, server):
+    url, name = server
+    async with AsyncExitStack() as stack:
+        if kind == "amqp":
+            url = await stack.enter_async_context(EmbeddedBroker().serve())
+        elif kind == "pubsub":
+            url = f"pubsub://{await stack.enter_async_context(EmbeddedPubSub().serve())}"
+        site = Site(url, name)
+        await stack.enter_async_context(site.broker.connect())
+        if url.startswith("pubsub"):
+            for source in (site.queue, site.dead):
+                await create_subscription(site.broker, source.name)
+        yield site
