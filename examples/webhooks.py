@@ -26,6 +26,8 @@ from fastapi import FastAPI, Request, Response
 SERVICE = Path(__file__).parent / "webhook_service"
 EVENTS = 60
 TIMEOUT = 180
+MAX_OUTAGE = 37
+"""Five attempts under the default `Backoff` span at least 37.5 seconds."""
 
 
 class Receiver:
@@ -55,7 +57,7 @@ class Receiver:
         app: Any = FastAPI()
         app.add_route("/hook", self._hook, methods=["POST"])
         config = hypercorn.Config.from_mapping(bind=["127.0.0.1:0"], errorlog=None)
-        urls: Any = await nursery.start(hypercorn.trio.serve, app, config)  # pyright: ignore
+        urls: Any = await nursery.start(hypercorn.trio.serve, app, config)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
         return f"{urls[0]}/hook"
 
     async def wait_for(self, count: int) -> None:
@@ -122,12 +124,12 @@ async def run(outage: float, folder: str, log: Path) -> None:
 def main(arguments: Sequence[str]) -> int:
     """Run the example and return the exit status."""
     parser = argparse.ArgumentParser(prog="examples/run webhooks", description="A webhook service during an outage.")
-    parser.add_argument("--outage", type=float, default=30, help="its length in seconds, up to 37 (default: 30)")
+    parser.add_argument("--outage", type=float, default=30, help="its length in seconds (default: 30)")
     default = Path(__file__).parent.parent / ".run" / "webhooks.log"
     parser.add_argument("--log", type=Path, default=default, help="the service's log (default: .run/webhooks.log)")
     options = parser.parse_args(arguments)
-    if not 0 <= options.outage <= 37:
-        parser.error("--outage must be from 0 to 37, because five attempts under Backoff() can end after 37.5 s")
+    if not 0 <= options.outage <= MAX_OUTAGE:
+        parser.error(f"--outage must be from 0 to {MAX_OUTAGE}; a longer one needs more than five attempts")
     options.log.parent.mkdir(parents=True, exist_ok=True)
     try:
         with tempfile.TemporaryDirectory() as folder:
