@@ -153,6 +153,8 @@ def _conclude(terminal: Terminal, report: Report) -> int:
         terminal.note("error", f"skipped {error}")
     if report.foreign:
         terminal.note("info", f"left out {report.foreign} from other queues; --any-origin includes them")
+    if report.total is None and not report.scanned:
+        terminal.note("info", "nothing arrived; messages that a killed process held can take a minute to return")
     if report.incomplete:
         terminal.note("warning", f"incomplete: {report.incomplete}")
     return INCOMPLETE if report.failed or report.incomplete else 0

@@ -16,14 +16,15 @@ from tests.support.sql_databases import DATABASES
 pytestmark = [pytest.mark.long, pytest.mark.servers]
 
 
-def command(site):
-    idle = "20" if site.url.startswith("pubsub") else "5"  # a killed process keeps its leases for 10 s
+def command(site, kind):
+    # A killed process keeps its leases for 10 s. Google's emulator can take a minute to redeliver.
+    idle = {"pubsub": "20", "emulator": "90"}.get(kind, "5")
     return [sys.executable, "-m", "tests.support.dead_letter_app", site.url, site.queue.name, site.dead.name, idle]
 
 
-def kill_during_replay(site, rng):
+def kill_during_replay(site, kind, rng):
     """Kill a replay at a random time soon after its first batch. Return False if it ended first."""
-    with subprocess.Popen(command(site), cwd=ROOT, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(command(site, kind), cwd=ROOT, stdout=subprocess.PIPE) as process:
         any(int(line) for line in process.stdout)
         trio.from_thread.run(trio.sleep, rng.uniform(0, 0.25) ** 2)
         process.kill()
@@ -35,9 +36,9 @@ def kill_during_replay(site, rng):
 async def test_killed_replays_lose_nothing(site, kind, report_measurement):
     await site.fill(1000)
     rng = random.Random(kind)  # noqa: S311 -- reproducible
-    kills = sum([await trio.to_thread.run_sync(kill_during_replay, site, rng) for _ in range(6)])
+    kills = sum([await trio.to_thread.run_sync(kill_during_replay, site, kind, rng) for _ in range(6)])
     assert kills
-    last = await trio.run_process(command(site), cwd=ROOT, capture_stdout=True)
+    last = await trio.run_process(command(site, kind), cwd=ROOT, capture_stdout=True)
     ready = (await depth(site.queue)).ready
     report_measurement(f"{kills} kills, {int(last.stdout.split()[-2])} left for the last run, {ready} in the queue")
     assert ready == 1000 or kind not in DATABASES
@@ -54,11 +55,11 @@ async def test_a_filter_reaches_past_thousands_of_held_messages(site):
 
 @pytest.mark.timeout(1200)
 @on("sqlite", "postgres", "mariadb", "4.3-quorum", "pubsub")
-async def test_memory_is_flat(site, report_measurement):
+async def test_memory_is_flat(site, kind, report_measurement):
     peaks = []
     for count in (10_000, 100_000):
         await site.fill(count, b" " * 200)
-        *_, done, peak = (await trio.run_process(command(site), cwd=ROOT, capture_stdout=True)).stdout.split()
+        *_, done, peak = (await trio.run_process(command(site, kind), cwd=ROOT, capture_stdout=True)).stdout.split()
         assert int(done) >= count
         peaks.append(int(peak) / 1024)
     report_measurement(f"peak RSS {peaks[0]:.1f} MiB for 10,000 and {peaks[1]:.1f} MiB for 100,000")
