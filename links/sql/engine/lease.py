@@ -11,6 +11,7 @@ been applied by the old connection, so its result is unknown rather than lost.
 from __future__ import annotations
 
 import contextlib
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from functools import partial
@@ -18,7 +19,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
-from links.sql.engine.codec import ClaimedRow, Token
+from links.sql.engine.codec import ClaimedRow, Token, body_of
 from links.sql.engine.custom import custom_claim, move_or_custom, run_for_row
 from links.sql.engine.failure_record import record_failure
 from links.sql.engine.session import Busy, Failure, NoRowsAffected, Operation, Session, StatementFailed
@@ -51,6 +52,9 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     Each call is atomic, and joins the session's transaction if one is open. Results refer to tokens by list index.
     """
+
+    rows_per_statement = sys.maxsize
+    """A driver that buffers whole results lowers this while payloads are large."""
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue, self.duration = queue, lease_of(queue.spec.strategy)
@@ -206,6 +210,7 @@ class Claim(Operation):
                     return
                 continue
             try:
+                wanted = min(wanted, self._store.rows_per_statement)
                 skip.complete = await self._lease(session, wanted) < wanted
                 continue
             except StatementFailed as error:
@@ -233,6 +238,8 @@ class Claim(Operation):
     def add(self, found: Sequence[ClaimedRow]) -> None:
         """Record the result of `LeaseStore.claim`."""
         for row in found:
+            if type(row.payload) is str:  # otherwise the whole claim would be in memory both as text and as bytes
+                row.payload = body_of(row.payload)
             if row.until is None:
                 self.skip.failed[row.id] = NoRowsAffected("a trigger suppressed or changed the update of locked_until")
             else:
@@ -371,13 +378,31 @@ class Settle(_RowOperation):
 
 
 class Extend(_RowOperation):
-    """Renew leases. `tokens` has the new token of each delivery whose result is None."""
+    """Renew leases. `tokens` has the new token of each delivery whose result is None.
+
+    The handlers of the deliveries `in_transaction` may have locked their own rows. Such a row cannot be renewed, but
+    nobody can claim it either, so it counts as renewed with its old token.
+    """
 
     share = 2
 
-    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
+    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, in_transaction: Deliveries) -> None:
         super().__init__(store, deliveries)
+        self._in_transaction = in_transaction
         self.tokens: dict[Received[Any], Token] = {}
+
+    async def run(self, session: Session) -> None:
+        await super().run(session)
+        # An expired FIFO lease is reported as lost, but its group cannot move on while the row is locked.
+        missed = [each for each in self._in_transaction if isinstance(self.results[each], RowLocked | LeaseLost)]
+        if not (tokens := [received.token for received in missed]):
+            return
+        async with session.atomic():
+            unlocked = await self._store.lock(session, tokens)
+            stored = await self._store.stored(session, [token.id for token in tokens])
+        for index, received in enumerate(missed):
+            if index not in unlocked and received.token in stored:
+                self.results[received], self.tokens[received] = None, received.token
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
         store = self._store

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Sequence
+from operator import length_hint
 from typing import Any, Final
 
 from links.errors import OperationFailed
@@ -23,11 +24,14 @@ from links.sql.engine.session import (
     caused_by,
 )
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.postgres.plans import PlanWatch
 from links.sql.postgres.session import PostgresSession, array, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
 from links.sql.postgres.url import PostgresUrl
 from settlement.sql import SettlementAction
 
+_RESULT_BYTES: Final = 16 * 2**20
+"""How much payload one lease statement should return. libpq keeps a copy of it all until the last row is read."""
 _LOOKAHEAD: Final = 15
 """How many extra rows an advisory claim examines, because others may hold the first ones."""
 
@@ -44,6 +48,15 @@ def _changed(result: Result) -> dict[int, Any]:
 
 class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     """Leases. A settlement and the next claim share one pipeline."""
+
+    def __init__(self, queue: PreparedQueue[LeaseStatements]) -> None:
+        super().__init__(queue)
+        self._plans = PlanWatch(queue)
+
+    async def _check_plans(self, session: PostgresSession) -> None:
+        await self._plans.check(session)
+        if self._plans.must_replan(session):
+            session.forget_prepared()
 
     @property
     def _lease(self) -> float:
@@ -62,6 +75,9 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         if guard and not guard[0].value:
             return None
         rows = [statements.row(values, until) for until, *values in claim.rows]
+        if rows:
+            size = sum([length_hint(row.payload) for row in rows])
+            self.rows_per_statement = max(_RESULT_BYTES * len(rows) // (size + 1), 1)
         if rows and statements.schema.after_update_triggers:
             stored = await self.stored(session, [row.id for row in rows])
             for row in rows:
@@ -71,7 +87,10 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def claim(
         self, session: PostgresSession, limit: int, skip: ClaimFilter, only: Any = None
     ) -> list[ClaimedRow] | None:
-        return await self._claimed(session, await session.pipeline(*self._claim(limit, skip, only)))
+        await self._check_plans(session)
+        results = await session.pipeline(*self._claim(limit, skip, only), binary=self.queue.statements.binary)
+        self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
+        return await self._claimed(session, results)
 
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
         settlement = self.queue.statements.settlement
@@ -83,12 +102,18 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def settle(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Collection[int]:
+        await self._check_plans(session)
         return _changed(await session.execute(*self._settlement(actions, tokens)))
 
     async def settle_and_claim(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token], skip: ClaimFilter
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
-        settled, *claim = await session.pipeline(self._settlement(actions, tokens), *self._claim(len(tokens), skip))
+        if len(tokens) > self.rows_per_statement:
+            return await self.settle(session, actions, tokens), None
+        await self._check_plans(session)
+        settled, *claim = await session.pipeline(
+            self._settlement(actions, tokens), *self._claim(len(tokens), skip), binary=self.queue.statements.binary
+        )
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
             return _changed(settled), await self._claimed(session, claim)
         return _changed(settled), None
@@ -110,18 +135,26 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
     """Row locks. The guard is a transaction-level advisory lock."""
 
+    def __init__(self, queue: PreparedQueue[PostgresStatements], isolation: str) -> None:
+        super().__init__(queue, isolation)
+        self._plans = PlanWatch(queue)
+
     def begin(self) -> Sequence[Statement]:
         begin, guard = f"BEGIN ISOLATION LEVEL {self.isolation}", self.queue.statements.guard
         return [begin, (guard, {"group": self.queue.group})] if guard else [begin]
 
     def select(self, session: PostgresSession, limit: int, skip: ClaimFilter) -> Statement:
         sql = session.prepared(with_limit(self.queue.statements.lock_next, limit))
+        if self._plans.must_replan(session):
+            sql = f"DISCARD PLANS; {sql}"
         return sql, {"group": self.queue.group, "skip": skip.ids()}
 
     async def acquire(self, session: PostgresSession, limit: int, skip: ClaimFilter) -> Result | None:
+        await self._plans.check(session)
         await session.prepare(with_limit(self.queue.statements.lock_next, limit))
         _, *guard, rows = await session.batch(*self.begin(), self.select(session, limit, skip))
-        return None if guard and not guard[0].value else rows
+        self._plans.busy = bool(rows.rows)
+        return None if self.queue.table.fifo and not guard[0].value else rows
 
 
 class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
@@ -131,7 +164,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
 
     def __init__(self, queue: PreparedQueue[AdvisoryStatements], url: PostgresUrl) -> None:
         super().__init__(queue)
-        self._url = url
+        self._url, self._plans = url, PlanWatch(queue)
 
     async def open(self) -> None:
         async with temporary_session(self._url, exclusive=True):
@@ -143,6 +176,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
     async def acquire(
         self, session: PostgresSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
     ) -> list[ClaimedRow]:
+        await self._plans.check(session)
         statements = self.queue.statements
         rows: list[ClaimedRow] = []
 
@@ -150,6 +184,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
             parameters = self._parameters(wanted + _LOOKAHEAD, skip) | {"wanted": wanted, "id": only}
             (result,) = await session.batch((sql, parameters))
             skip.complete = only is None and result.value < wanted + _LOOKAHEAD
+            self._plans.busy = not skip.complete
             unused: list[int] = []
             for _, lock, claimable, counted, *values in result.rows:
                 if counted:
