@@ -100,7 +100,8 @@ async def run(outage: float, folder: str, log: Path) -> None:
             env["WEBHOOK_URL"] = await receiver.start(nursery)
             process, url = await start_service(nursery, env, log)
             print(f"status page: {url}/consumer/\nservice log: {log}")
-            async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT, trust_env=False) as client:
+            limits = httpx.Limits(max_keepalive_connections=0)  # Hypercorn may close an idle one just as it is reused
+            async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT, limits=limits, trust_env=False) as client:
                 for number in range(EVENTS):
                     (await client.post("/events", json={"id": number, "kind": "paid"})).raise_for_status()
                 print(f"queued {EVENTS} events; the receiver is unavailable for {outage:g} s", flush=True)
