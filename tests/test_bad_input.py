@@ -235,8 +235,10 @@ async def test_an_invalid_return_value_is_a_type_error_handled_by_the_policy(
     (error,) = errors
     shown = "the class Ack; add the parentheses: Ack()" if result is Ack else repr(result)
     if result == DeadLetter():
-        shown += "; instead, raise an exception and map it with Policy(failures={YourError: DeadLetter()})"
-    assert str(error) == f"orders: a handler must return Ack(), Retry(), RetryAfter(delay), Drop() or None, not {shown}"
+        assert str(error) == "orders: the handler returned DeadLetter(), which requires Policy(dead_letter=...)"
+    else:
+        outcomes = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or None"
+        assert str(error) == f"orders: a handler must return {outcomes}, not {shown}"
 
 
 @pytest.mark.memory

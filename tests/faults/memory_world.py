@@ -146,12 +146,13 @@ class WatchedStore(MemoryStore):
 
 
 class WatchedPublisher(MemoryPublisher):
-    def _store(self, store: MemoryStore, message: OutgoingMessage) -> None:
+    def _store(self, store: MemoryStore, messages: list[OutgoingMessage]) -> None:
         try:
-            super()._store(store, message)
+            super()._store(store, messages)
         except LinkBroken:
             assert isinstance(store, WatchedStore)
-            store.history.on_unconfirmed(self.name, message, message.body)
+            for message in messages:
+                store.history.on_unconfirmed(self.name, message, message.body)
             raise
 
 

@@ -34,8 +34,8 @@ _TABLE = """CREATE TABLE audit (
     n BIGINT AUTO_INCREMENT PRIMARY KEY, what VARCHAR(20), id BIGINT, attempt INT, payload LONGBLOB,
     pid BIGINT, at DOUBLE, until DOUBLE
 )"""
-_WRITES = re.compile(r"SKIP LOCKED|^UPDATE |^DELETE FROM |\bCOMMIT$|GET_LOCK")
-_FINISHES = re.compile(r"^DELETE FROM |`processed_at` = ")
+_WRITES = re.compile(r"SKIP LOCKED|^UPDATE |^DELETE |\bCOMMIT$|GET_LOCK")
+_FINISHES = re.compile(r"^DELETE |`processed_at` = ")
 
 
 def audit(*, grouped: bool, marks: bool, leased: bool) -> list[str]:

@@ -130,7 +130,6 @@ class PostgresSchema(TableSchema[PostgresColumn]):
         row_security: Whether policies can hide rows from a write.
         children: Whether other tables inherit from it. Partitions do not count.
         unlogged: Whether a server crash empties it.
-        partitioned: Whether its rows are stored in partitions.
     """
 
     oid: int
@@ -139,7 +138,6 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     row_security: bool
     children: bool
     unlogged: bool
-    partitioned: bool
 
     @staticmethod
     def fold(name: str) -> str:

@@ -10,17 +10,22 @@ import pytest
 from links.errors import OperationFailed
 from links.sql import RowLock, Table
 from links.sql.engine.codec import ClaimedRow
-from links.sql.engine.custom import _eligible, _set_content, check_custom, claimed_ids, custom_lock, to_pyformat
+from links.sql.engine.custom import _eligible, _set_content, check_custom, claimed_ids, custom_lock
 from links.sql.engine.schema import ForeignKey
 from links.sql.engine.session import Result
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.validate import review_foreign_keys
-from links.sql.postgres.statements import _CUSTOM
+from links.sql.postgres.statements import PostgresStatements
 from settlement import Policy
 
 pytestmark = pytest.mark.sqlite
 
 JOBS: Table[Any] = Table("jobs", id="id", payload="body", headers="head")
+
+
+def for_psycopg(text: str) -> str:
+    statements = MagicMock(_time=MagicMock(clock="clock_timestamp()", type="timestamptz"))
+    return PostgresStatements.custom(statements, text, {})[0]
 
 
 @pytest.mark.parametrize(
@@ -35,11 +40,11 @@ JOBS: Table[Any] = Table("jobs", id="id", payload="body", headers="head")
 )
 def test_colons_in_strings_identifiers_comments_and_casts_are_not_parameters(text: str, expected: str) -> None:
     assert check_custom({"ack": text}, RowLock(), Table("t", id="id")) == {"ack": text}
-    assert to_pyformat(text, _CUSTOM) == expected
+    assert for_psycopg(text) == expected
 
 
 def test_psycopg_parameters_get_casts_and_now_uses_the_server_clock() -> None:
-    assert to_pyformat("SELECT :now, :until, :key, :room", _CUSTOM) == (
+    assert for_psycopg("SELECT :now, :until, :key, :room") == (
         "SELECT clock_timestamp(), %(until)s::timestamptz, %(key)s::text, %(room)s"
     )
 
@@ -100,6 +105,11 @@ def test_fetch_results_are_validated_and_merged_into_the_row() -> None:
     row = fetched(JOBS, ["head", "body", "more"], [(None, b"a", 1)])
     assert (*row.token, row.payload, row.headers, row.key) == (1, "until", 2, b"a", None, None)
     row_mode: Table[Any] = Table("jobs", id="id", headers="head")
+
+
+def for_psycopg(text: str) -> str:
+    statements = MagicMock(_time=MagicMock(clock="clock_timestamp()", type="timestamptz"))
+    return PostgresStatements.custom(statements, text, {})[0]
     assert fetched(row_mode, ["head", "more"], [(None, 1)]).payload == {"head": None, "more": 1}
     assert (
         str(fetched(row_mode, ["head"], []).payload) == "the custom 'fetch' statement returned 0 rows for id 1, not 1"

@@ -30,7 +30,8 @@ def closed_port():
 def hang_on(monkeypatch, mock_clock):
     """A function that makes the statements containing a text hang, and returns a set that collects all sessions.
 
-    The clock stands still until a statement hangs, and then jumps to the next deadline.
+    If the test also requests `mock_clock`, the clock stands still until a statement hangs, and then jumps to the next
+    deadline.
     """
 
     def install(text):

@@ -222,8 +222,11 @@ async def test_an_unreachable_server_is_a_transient_failure(closed_port: int) ->
     assert "secret" not in str(caught.value)
 
 
-async def test_connecting_times_out_if_the_server_hangs_after_login(database: str, hang_on: Any) -> None:
+async def test_connecting_times_out_if_the_server_hangs_after_login(
+    database: str, hang_on: Any, monkeypatch: Any
+) -> None:
     """Without a timeout, every user of the broker would wait forever."""
+    monkeypatch.setattr(TIMING, "statement", 0.5)  # a broker refuses a mock clock
     sessions = hang_on("SELECT")
     with (
         trio.fail_after(60),
@@ -235,7 +238,9 @@ async def test_connecting_times_out_if_the_server_hangs_after_login(database: st
 
 
 @pytest.mark.parametrize("acquired", [False, True])
-async def test_the_outbox_mutex_times_out_if_the_server_hangs(database: str, hang_on: Any, *, acquired: bool) -> None:
+async def test_the_outbox_mutex_times_out_if_the_server_hangs(
+    database: str, hang_on: Any, mock_clock: Any, *, acquired: bool
+) -> None:
     """The timeout applies before and after the lock is acquired, so that `Outbox.run` can retry."""
     sessions = hang_on("SELECT true" if acquired else "pg_try_advisory_xact_lock")
     mutex = PostgresDialect(database).outbox_mutex("outbox")
