@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx  # noqa: ASYNC127 -- the client that the tests lock
 import hypercorn.trio
 import trio
 from fastapi import FastAPI, Request, Response

@@ -11,7 +11,7 @@ import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
-import httpx
+import httpx  # noqa: ASYNC127 -- the client that the tests lock
 from fastapi import FastAPI
 from pydantic import BaseModel
 

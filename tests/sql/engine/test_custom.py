@@ -105,11 +105,6 @@ def test_fetch_results_are_validated_and_merged_into_the_row() -> None:
     row = fetched(JOBS, ["head", "body", "more"], [(None, b"a", 1)])
     assert (*row.token, row.payload, row.headers, row.key) == (1, "until", 2, b"a", None, None)
     row_mode: Table[Any] = Table("jobs", id="id", headers="head")
-
-
-def for_psycopg(text: str) -> str:
-    statements = MagicMock(_time=MagicMock(clock="clock_timestamp()", type="timestamptz"))
-    return PostgresStatements.custom(statements, text, {})[0]
     assert fetched(row_mode, ["head", "more"], [(None, 1)]).payload == {"head": None, "more": 1}
     assert (
         str(fetched(row_mode, ["head"], []).payload) == "the custom 'fetch' statement returned 0 rows for id 1, not 1"
