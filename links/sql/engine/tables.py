@@ -184,6 +184,8 @@ class PreparedQueue(Generic[Q]):
         statements = self._build(spec, await validator.queue(spec))
         warnings = await validator.statements(statements)
         scheduled = statements.order[:2] == (spec.table.priority, spec.table.retry_after) and not spec.table.fifo
+        # No range of priorities includes NULL.
+        scheduled = scheduled and not statements.schema[statements.order[0]].nullable
         indexed = scheduled and "claim" not in spec.custom and not await self.catalog.claim_scan(session, statements)
         if spec.dead_letter is not None:
             validator = Validator(session, self.catalog, f"{spec}: dead-letter table {spec.dead_letter!r}")
