@@ -83,7 +83,7 @@ async def test_isolation_keeps_to_the_rate(
 @pytest.mark.parametrize("rate", [None, 2])
 @pytest.mark.parametrize("duration", [0.1, 30])
 async def test_isolation_continues_after_a_pause(
-    autojump_clock: Clock, ahead: int, concurrency: int, size: int, rate: float | None, duration: float
+    autojump_clock: Clock, *, ahead: int, concurrency: int, size: int, rate: float | None, duration: float
 ) -> None:
     for start in (0, 0.23, 0.63, 1.03, 2.23, 2.43, 2.73):
         scenario = Scenario()
