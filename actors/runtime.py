@@ -98,6 +98,7 @@ class Runtime:
         for relay in relay_subscriptions(subscriptions):
             self._add(relay)
         self._ran = self._started = False
+        self._opened_on_demand: list[Broker] = []
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
         self.block: trio.CancelScope | None = None
@@ -198,8 +199,9 @@ class Runtime:
 
     @property
     def brokers(self) -> tuple[Broker, ...]:
-        """The brokers of the subscriptions' sources, stored delays and dead letters."""
-        return tuple(dict.fromkeys(broker for running in self._subscriptions.values() for broker in running.brokers))
+        """The brokers of the sources, stored delays and dead letters, and any that `forward` opened."""
+        declared = [broker for running in self._subscriptions.values() for broker in running.brokers]
+        return tuple(dict.fromkeys(declared + self._opened_on_demand))
 
     @property
     def subscriptions(self) -> tuple[AnySubscription, ...]:
@@ -330,6 +332,7 @@ class Runtime:
     ) -> None:
         def open_broker(broker: Broker) -> None:
             opened.enter_context(broker.opened())
+            self._opened_on_demand.append(broker)
             OPENED_ON_DEMAND.add(id(broker))
             opened.callback(OPENED_ON_DEMAND.discard, id(broker))
             connections.append(Connection(broker, self._drain.step_timeout, self._drain, self._dispatch))
