@@ -36,7 +36,8 @@ def kill_during_replay(site, kind, rng):
 async def test_killed_replays_lose_nothing(site, kind, report_measurement):
     await site.fill(1000)
     rng = random.Random(kind)  # noqa: S311 -- reproducible
-    kills = sum([await trio.to_thread.run_sync(kill_during_replay, site, kind, rng) for _ in range(6)])
+    runs = 2 if kind == "emulator" else 6  # there, each run waits for redelivery
+    kills = sum([await trio.to_thread.run_sync(kill_during_replay, site, kind, rng) for _ in range(runs)])
     assert kills
     last = await trio.run_process(command(site, kind), cwd=ROOT, capture_stdout=True)
     ready = (await depth(site.queue)).ready
