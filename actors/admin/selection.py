@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 
 import attrs
-from settlement.failures import FailureRecord
 
 from settlement.delivery import NO_HEADERS
+from settlement.failures import FailureRecord
 
 
 @attrs.frozen

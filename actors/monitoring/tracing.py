@@ -58,6 +58,11 @@ class Tracing(Instrument):
 
     def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:
         """Return a handler that calls `handler` in a `process` span."""
+        if isinstance(subscription.policy.dead_letter, TracedPublisher):  # it hides the destination from source.check
+            raise TypeError(
+                f"{subscription.name}: dead_letter cannot be a traced publisher; pass broker.publisher(…) itself, "
+                "since a dead letter keeps its trace context anyway"
+            )
         source, batched = subscription.source, isinstance(subscription, BatchSubscription)
         name, common = f"process {source.name}", self._attributes("process", source.broker, source.name)
         common["trio_settlement.subscription"] = subscription.name

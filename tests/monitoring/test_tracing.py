@@ -7,7 +7,7 @@ import pytest
 import trio
 from opentelemetry import baggage, context
 
-from actors import BatchSubscription, Subscription, connected, open_runtime
+from actors import BatchSubscription, Runtime, Subscription, connected, open_runtime
 from links.errors import NotConnected
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker
@@ -89,3 +89,14 @@ async def test_the_outbox_republishes_with_the_recorded_context(tracing, spans, 
     first, second = (span.context.span_id for span in spans.of("PRODUCER"))
     assert [span.parent.span_id for span in spans.of("CONSUMER")] == [first, second]
     assert [span.links[0].context.span_id for span in spans.of("CLIENT")] == [first, second]
+
+
+def test_a_traced_dead_letter_destination_is_refused():
+    """It would bypass the check that the destination is not the queue itself."""
+
+    async def handle(delivery): ...
+
+    broker, tracing = MemoryBroker(), Tracing()
+    policy = Policy(max_attempts=1, dead_letter=tracing.publisher(broker.publisher("orders")))
+    with pytest.raises(TypeError, match="cannot be a traced publisher"):
+        Runtime(Subscription(broker.queue("orders"), handle, policy=policy), instruments=[tracing])
