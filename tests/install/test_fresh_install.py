@@ -90,6 +90,22 @@ def test_sqlite(environment, tmp_path):
     environment.check_example("orders")
 
 
+@pytest.mark.memory
+def test_command(environment, tmp_path):
+    (tmp_path / "shop.py").write_text(
+        "from actors import Subscription\n"
+        "from links.memory import MemoryBroker\n"
+        "async def ship(delivery): ...\n"
+        "app = Subscription(MemoryBroker().queue('orders'), ship)\n"
+    )
+    command = (environment.python.with_name("trio-settlement"), "stats", "shop:app")
+    environment.install()
+    with pytest.raises(AssertionError, match=r"\[cli\]"):
+        environment.run(*command)
+    environment.install("cli")
+    assert "orders" in environment.run(*command)
+
+
 @pytest.mark.postgres
 def test_postgres(environment, database):
     with psycopg.connect(database) as connection:

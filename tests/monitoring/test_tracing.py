@@ -91,12 +91,12 @@ async def test_the_outbox_republishes_with_the_recorded_context(tracing, spans, 
     assert [span.links[0].context.span_id for span in spans.of("CLIENT")] == [first, second]
 
 
-def test_a_traced_dead_letter_destination_is_refused():
+def test_a_traced_dead_letter_destination_is_refused(tracing):
     """It would bypass the check that the destination is not the queue itself."""
 
     async def handle(delivery): ...
 
-    broker, tracing = MemoryBroker(), Tracing()
+    broker = MemoryBroker()
     policy = Policy(max_attempts=1, dead_letter=tracing.publisher(broker.publisher("orders")))
     with pytest.raises(TypeError, match="cannot be a traced publisher"):
         Runtime(Subscription(broker.queue("orders"), handle, policy=policy), instruments=[tracing])
