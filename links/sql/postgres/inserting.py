@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from operator import length_hint
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -42,6 +43,8 @@ _ARRAYS: Final[Mapping[type, str]] = {
     type(None): "s::text[]",
 }
 """The placeholder's format and cast for an array of each type. For integers, psycopg chooses by their size."""
+_MAX_KEPT: Final = 65_536
+"""The size of the values that an idle session may keep in memory."""
 
 
 def _expression(schema: PostgresSchema, column: PostgresColumn, value: Any, placeholder: str) -> str:
@@ -123,7 +126,8 @@ class PostgresInserter(Inserter):
             source = f"SELECT {', '.join(expressions)} FROM {given} ORDER BY g.n"
         if once:
             source += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
-        return await session.execute(schema.insert(rows[0], source, returning=returning), parameters)
+        small = single and sum(map(length_hint, parameters.values())) < _MAX_KEPT
+        return await session.execute(schema.insert(rows[0], source, returning=returning), parameters, reuse=small)
 
     def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
         """Make a value of the wrong type a parse error.

@@ -172,6 +172,7 @@ class PostgresSession(Session):
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0
+        self._repeated: tuple[str, bytes, psycopg.AsyncCursor[Any]] | None = None
         self._settings = _APPLY_SETTINGS
 
     async def open(self) -> None:
@@ -269,9 +270,21 @@ class PostgresSession(Session):
     # --- statements
 
     async def execute(
-        self, sql: str, parameters: Parameters = NO_PARAMETERS, *, describe: bool = False, binary: bool = False
+        self,
+        sql: str,
+        parameters: Parameters = NO_PARAMETERS,
+        *,
+        describe: bool = False,
+        binary: bool = False,
+        reuse: bool = False,
     ) -> Result:
+        """With `reuse`, keep the cursor and its adapters for the next call. That also keeps the parameters."""
         try:
+            if reuse:
+                if self._repeated is None or self._repeated[0] != sql:
+                    self._repeated = sql, sql.encode(), self.connection.cursor()
+                _, query, cursor = self._repeated  # psycopg compares queries by identity
+                return await self._result(await cursor.execute(query, parameters, binary=binary), describe)
             prepare = False if sql.startswith("EXPLAIN") else None
             return await self._result(
                 await self.connection.execute(sql.encode(), parameters, prepare=prepare, binary=binary), describe
