@@ -100,7 +100,7 @@ def test_command(environment, tmp_path):
     )
     command = (environment.python.with_name("trio-settlement"), "stats", "shop:app")
     environment.install()
-    with pytest.raises(AssertionError, match=r"\[cli\]"):
+    with pytest.raises(AssertionError, match="needs the 'cli' extra"):
         environment.run(*command)
     environment.install("cli")
     assert "orders" in environment.run(*command)
