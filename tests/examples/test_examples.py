@@ -287,7 +287,7 @@ def test_an_unknown_name_lists_the_examples() -> None:
 
     assert result.returncode == 2
     assert result.stderr.startswith("unknown example 'sigtrem'; choose from: ")
-    names = ["amqp_orders", "hello", "orders", "outbox", "own_table", "pubsub_orders", "sigterm"]
+    names = ["amqp_orders", "hello", "orders", "outbox", "own_table", "pubsub_orders", "sigterm", "webhooks"]
     assert result.stderr.partition("choose from: ")[2].split() == names
 
 
