@@ -523,13 +523,17 @@ class Executor:
             for runner, since in [*self._idle.items()][:-1]:
                 if now > since + TIMING.spare_connection:
                     self._discard(runner)
-            for batch in self._running:
-                batch.ticks += 1
-                batch.stalled |= batch.ticks >= _STALL_TICKS
+            self._count_tick()
             if not self._checking and self._overdue():
                 self._checking = True
                 self._nursery.start_soon(self._check_overdue)
             self._continue()
+
+    def _count_tick(self) -> None:
+        """Age the running batches. In `_watch`, the loop variable would keep a finished batch's payloads in memory."""
+        for batch in self._running:
+            batch.ticks += 1
+            batch.stalled |= batch.ticks >= _STALL_TICKS
 
     def _overdue(self) -> list[Session]:
         overdue = (batch for batch in self._running if batch.ticks * TIMING.tick >= TIMING.silence)

@@ -8,6 +8,7 @@ link keeps until `receive` asks for them.
 from __future__ import annotations
 
 import math
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -233,7 +234,10 @@ class LeaseLink(Link[R]):
         return job
 
     async def until_broken(self) -> NoReturn:
-        await self._context.connections.until_broken(self._context.spec, self, self._jobs.copy)
+        def waiting() -> set[Any]:  # weak, so that a finished job's payloads are freed before the next check
+            return {weakref.ref(job) for job in self._jobs}
+
+        await self._context.connections.until_broken(self._context.spec, self, waiting)
 
     # --- claiming
 
