@@ -4,12 +4,12 @@ Each subscription is served by four supervised actors: the link actor, the lease
 dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
-from actors.connection import connected
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
-from actors.health import Health, Problem
+from actors.reporting.health import Health, Problem
 from actors.running_subscription import Statistics
 from actors.runtime import Instrument, Runtime, open_runtime
 from actors.subscription import BatchSubscription, Subscription
+from actors.supervision.connection import connected
 from actors.threads import in_thread
 from actors.typed_json import from_json, to_json
 

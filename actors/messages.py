@@ -18,6 +18,7 @@ by the link's in-flight limit and, for `Republish`, by `Source.copies`.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import attrs
@@ -28,8 +29,17 @@ from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.plans import Step
 
-__all__ = ["AwaitingConfirmation", "Leased", "PendingSettlement", "Republish", "SettlementBatch", "StepFinished"]
+__all__ = [
+    "AwaitingConfirmation",
+    "Leased",
+    "PendingSettlement",
+    "Republish",
+    "SettlementBatch",
+    "StepFinished",
+    "receive_all",
+]
 
+T = TypeVar("T")
 S_co = TypeVar("S_co", bound=Step, covariant=True)
 
 SettlementBatch: TypeAlias = list[Settlement]
@@ -95,3 +105,18 @@ class Republish:
 
     delivery: Delivery[Any]
     steps: tuple[Step, ...]
+
+
+async def receive_all(channel: trio.MemoryReceiveChannel[T]) -> list[T]:
+    """Wait for a message and return it with all that follow it, or return an empty list at the end of the channel.
+
+    `async for` yields to the scheduler after every message, so it would fall behind a sender of batches.
+
+    Cancellation: no message is taken.
+    """
+    messages: list[T] = []
+    with suppress(trio.WouldBlock, trio.EndOfChannel):
+        messages.append(await channel.receive())
+        while True:
+            messages.append(channel.receive_nowait())
+    return messages

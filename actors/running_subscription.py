@@ -11,16 +11,16 @@ from typing import Final
 import attrs
 import trio
 
-from actors.delay_timer import DelayTimer
-from actors.drain import Drain
 from actors.events import EventDispatcher
-from actors.link_actor import LinkActor
-from actors.publishing import Publishers
-from actors.recorder import LedgerRecorder
-from actors.startup import StartUp
+from actors.reporting.recorder import LedgerRecorder
+from actors.session.link_actor import LinkActor
 from actors.subscription import AnySubscription
-from actors.supervisor import Supervisor
-from actors.throttle import Throttle
+from actors.supervision.delay_timer import DelayTimer
+from actors.supervision.drain import Drain
+from actors.supervision.publishing import Publishers
+from actors.supervision.startup import StartUp
+from actors.supervision.supervisor import Supervisor
+from actors.supervision.throttle import Throttle
 from links.abc import Broker, ConnectionState, Publisher, log, log_fields
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import renamed_field

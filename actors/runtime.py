@@ -12,15 +12,15 @@ from functools import partial
 
 import trio
 
-from actors.connection import Connection
-from actors.drain import Drain
 from actors.events import DrainStarted, EventDispatcher, Observer
-from actors.health import Health, Problem
+from actors.reporting.health import Health, Problem
+from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription, Statistics
-from actors.startup import StartUp
-from actors.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription
-from actors.waiting import wait_for, wait_until
+from actors.supervision.connection import Connection
+from actors.supervision.drain import Drain
+from actors.supervision.startup import StartUp
+from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from links.abc import OPEN_BROKER, OPENED_ON_DEMAND, Broker, ConnectionState, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases

@@ -10,10 +10,10 @@ from typing import Literal, Protocol, runtime_checkable
 import attrs
 
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
-from actors.attach import attach
 from actors.running_subscription import warn_of_default_drop
-from actors.stored_delay_relay import relay_subscriptions
+from actors.session.attach import attach
 from actors.subscription import AnySubscription, BatchSubscription
+from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Publisher, log
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves

@@ -9,7 +9,7 @@ from typing import Any, Final
 import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
-from actors.attach import attach
+from actors.session.attach import attach
 from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
 from links.errors import LinkBroken, LinkError, OperationFailed
 from settlement.outcomes import Ack

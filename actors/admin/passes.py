@@ -15,7 +15,7 @@ import trio
 from actors.admin.link_browser import BATCH
 from actors.admin.queues import responding
 from actors.admin.selection import DeadMessage, Filter
-from actors.throttle import Throttle
+from actors.supervision.throttle import Throttle
 from links.abc import Browser, Publisher, QueueAdmin, Received
 from links.errors import LinkError, NotApplied, OperationFailed, PublishNotAccepted
 from settlement.attempts import REPLAY_HEADER

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from actors.health import Health
+from actors.reporting.health import Health
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
 from links.abc import ConnectionState

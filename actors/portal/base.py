@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import trio
 
-from actors.connection import connected
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
+from actors.supervision.connection import connected
 from links.abc import Broker, Publisher, log
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from actors.backlog import Backlog
+from actors.session.backlog import Backlog
 from links.abc import Received
 from settlement import Delivery
 

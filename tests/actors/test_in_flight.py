@@ -8,12 +8,12 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from actors.delay_timer import DelayTimer
-from actors.drain import Drain
 from actors.events import EventDispatcher
-from actors.in_flight import InFlight
-from actors.publishing import Publishers
-from actors.recorder import LedgerRecorder
+from actors.reporting.recorder import LedgerRecorder
+from actors.session.in_flight import InFlight
+from actors.supervision.delay_timer import DelayTimer
+from actors.supervision.drain import Drain
+from actors.supervision.publishing import Publishers
 from actors.testing import make_delivery
 from links.abc import Received, Settlement
 from settlement import Delivery, Plan, Policy, Wait

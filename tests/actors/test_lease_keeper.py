@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from actors.lease_keeper import margin
+from actors.session.lease_keeper import margin
 from links.abc import Received
 from links.errors import NotApplied
 from links.memory import MemoryBroker

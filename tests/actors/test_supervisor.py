@@ -8,7 +8,7 @@ import trio
 
 from actors import LinkGaveUp
 from actors.events import Attached, Disconnected, Event, EventDispatcher
-from actors.supervisor import Supervisor
+from actors.supervision.supervisor import Supervisor
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, NotConnected
 from tests.actors.doubles import Clock
 

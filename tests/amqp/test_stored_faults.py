@@ -9,7 +9,8 @@ import trio
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from actors import Runtime, Subscription, open_runtime, stored_delay_relay
+from actors import Runtime, Subscription, open_runtime
+from actors.supervision import stored_delay_relay
 from links.amqp import AmqpPublisher
 from links.amqp.engine.events import Condition
 from links.amqp.link import AmqpLink

@@ -37,9 +37,9 @@ import attrs
 import pytest
 import trio
 
-import actors.link_actor
+import actors.session.link_actor
 from actors.events import Event, Recorded
-from actors.in_flight import InFlight
+from actors.session.in_flight import InFlight
 from links.abc import Received
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus, Ledger, Took
@@ -362,5 +362,5 @@ class CheckedInFlight(InFlight):
 def checked_in_flight() -> Generator[None, None, None]:
     """Make every link session use `CheckedInFlight`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(actors.link_actor, "InFlight", CheckedInFlight)
+        patch.setattr(actors.session.link_actor, "InFlight", CheckedInFlight)
         yield

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import trio
 
-import actors.in_flight
-from actors.dead_letter_publisher import DeadLetterPublisher
-from actors.in_flight import InFlight
-from actors.settlement_retrier import SettlementRetrier
+import actors.session.in_flight
+from actors.session.dead_letter_publisher import DeadLetterPublisher
+from actors.session.in_flight import InFlight
+from actors.session.settlement_retrier import SettlementRetrier
 from settlement.ledger import FinalStatus
 from tests.faults.runner import run_scenario
 from tests.faults.scenario import draw
@@ -61,7 +61,7 @@ def copy_omitted_when_unknown(patch: pytest.MonkeyPatch) -> None:
 def unknown_recorded_as_unsettled(patch: pytest.MonkeyPatch) -> None:
     """Record an interrupted settlement as unsettled instead of unknown."""
     patch.setattr(
-        actors.in_flight,
+        actors.session.in_flight,
         "FinalStatus",
         SimpleNamespace(UNKNOWN=FinalStatus.UNSETTLED, SUPERSEDED=FinalStatus.SUPERSEDED),
     )

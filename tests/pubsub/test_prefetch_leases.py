@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from actors import Subscription, open_runtime
-from actors.lease_keeper import margin
+from actors.session.lease_keeper import margin
 from links.errors import OperationFailed
 from links.pubsub import EmbeddedPubSub, PubSubBroker, ordering, outstanding
 from links.pubsub.ack_results import Failure

@@ -11,10 +11,10 @@ from typing import Any, Final
 import pytest
 import trio
 
-import actors.supervisor
+import actors.supervision.supervisor
 from actors import Runtime
 from actors.events import Attached, Disconnected, Event, Recorded
-from actors.restart_policy import RestartPolicy
+from actors.supervision.restart_policy import RestartPolicy
 from links.amqp.broker import AmqpBroker
 from settlement import Delivery
 from settlement.ledger import Ended, FinalStatus, Took
@@ -119,4 +119,4 @@ def numbered(count: int) -> list[bytes]:
 
 def allow_frequent_restarts(patch: pytest.MonkeyPatch) -> None:
     """Raise the restart limit, so that the supervisor tolerates frequent disconnects."""
-    patch.setattr(actors.supervisor, "RestartPolicy", partial(RestartPolicy, intensity=1000, period=1.0))
+    patch.setattr(actors.supervision.supervisor, "RestartPolicy", partial(RestartPolicy, intensity=1000, period=1.0))

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from actors import Runtime, Subscription, open_runtime, stored_delay_relay
+from actors import Runtime, Subscription, open_runtime
+from actors.supervision import stored_delay_relay
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import SqlQueue
 from settlement import Delivery, Policy, RetryAfter, Stored

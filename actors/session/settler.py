@@ -15,11 +15,11 @@ from typing import Any
 
 import trio
 
-from actors.drain import Drain
-from actors.in_flight import InFlight
 from actors.messages import AwaitingConfirmation, SettlementBatch
-from actors.recorder import CONSEQUENCES, LedgerRecorder
-from actors.settlement_retrier import SettlementRetrier
+from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
+from actors.session.in_flight import InFlight
+from actors.session.settlement_retrier import SettlementRetrier
+from actors.supervision.drain import Drain
 from links.abc import Link, Settlement, log, log_fields
 from links.errors import AlreadySettled, LeaseLost, NotApplied, SettlementError, SettlementUnknown
 from settlement.ledger import FinalStatus

@@ -21,13 +21,12 @@ from functools import partial
 
 import trio
 
-from actors.drain import DRAIN_RETRY_DELAY, Drain
-from actors.lease_keeper import LeaseKeeper
-from actors.mailbox import receive_all
-from actors.messages import PendingSettlement, StepFinished
-from actors.publishing import PUBLISH_FAILED, Publishers
-from actors.recorder import LedgerRecorder
-from actors.restart_policy import backoff
+from actors.messages import PendingSettlement, StepFinished, receive_all
+from actors.reporting.recorder import LedgerRecorder
+from actors.session.lease_keeper import LeaseKeeper
+from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
+from actors.supervision.publishing import PUBLISH_FAILED, Publishers
+from actors.supervision.restart_policy import backoff
 from links.abc import log, log_fields
 from links.errors import PublishNotAccepted
 from settlement.delivery import name_of

@@ -22,12 +22,11 @@ from itertools import count
 import attrs
 import trio
 
-from actors.drain import DRAIN_RETRY_DELAY, Drain
-from actors.mailbox import receive_all
-from actors.messages import PendingSettlement, Republish, StepFinished
-from actors.publishing import PUBLISH_FAILED, Publishers
-from actors.recorder import LedgerRecorder
-from actors.restart_policy import MAX_BACKOFF, backoff
+from actors.messages import PendingSettlement, Republish, StepFinished, receive_all
+from actors.reporting.recorder import LedgerRecorder
+from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
+from actors.supervision.publishing import PUBLISH_FAILED, Publishers
+from actors.supervision.restart_policy import MAX_BACKOFF, backoff
 from links.abc import log, log_fields
 from settlement.delivery import name_of
 from settlement.plans import Publish, Step, Wait

@@ -1,4 +1,4 @@
-"""The worker of a `BatchSubscription`. See `actors.worker` for what all workers share."""
+"""The worker of a `BatchSubscription`. See `actors.session.worker` for what all workers share."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Any, cast
 
 import trio
 
-from actors.backlog import Backlog
+from actors.session.backlog import Backlog
+from actors.session.task_context import TaskContext
+from actors.session.worker import ACK, Handled, Worker
 from actors.subscription import BatchSubscription
-from actors.task_context import TaskContext
-from actors.worker import ACK, Handled, Worker
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
 from settlement.outcomes import Retry, is_outcome, no_outcome

@@ -10,7 +10,7 @@ import trio
 
 from actors.errors import LinkGaveUp
 from actors.events import Attached, Disconnected, EventDispatcher
-from actors.restart_policy import GiveUp, RestartPolicy
+from actors.supervision.restart_policy import GiveUp, RestartPolicy
 from links.abc import log, log_fields
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves, raise_bare

@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from actors.throttle import Throttle
+from actors.supervision.throttle import Throttle
 from links.abc import Received
 
 __all__ = ["Backlog", "RateLimitedBacklog"]

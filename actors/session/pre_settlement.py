@@ -14,12 +14,11 @@ from typing import Any
 
 import trio
 
-from actors.dead_letter_publisher import DeadLetterPublisher
-from actors.delay_timer import DelayTimer
-from actors.in_flight import InFlight
-from actors.mailbox import receive_all
-from actors.messages import PendingSettlement, StepFinished
-from actors.settler import Settler
+from actors.messages import PendingSettlement, StepFinished, receive_all
+from actors.session.dead_letter_publisher import DeadLetterPublisher
+from actors.session.in_flight import InFlight
+from actors.session.settler import Settler
+from actors.supervision.delay_timer import DelayTimer
 from links.abc import Link, Received, Settlement
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan, Step, Wait

@@ -11,9 +11,9 @@ from typing import Any, Protocol
 
 import trio
 
-from actors.delay_timer import DelayTimer
 from actors.messages import Republish
-from actors.recorder import LedgerRecorder
+from actors.reporting.recorder import LedgerRecorder
+from actors.supervision.delay_timer import DelayTimer
 from links.abc import Received, Settlement
 from settlement.ledger import FinalStatus
 

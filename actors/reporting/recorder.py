@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered
-from actors.rapid_retries import RapidRetries
+from actors.reporting.rapid_retries import RapidRetries
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
 from settlement.failures import describe_error

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import trio
 
-from actors.publishing import PUBLISH_FAILED, SLOW, Publishers
-from actors.recorder import LedgerRecorder
-from actors.restart_policy import backoff
+from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
+from actors.supervision.publishing import PUBLISH_FAILED, SLOW, Publishers
+from actors.supervision.restart_policy import backoff
 from links.abc import Source
 from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter

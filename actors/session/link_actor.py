@@ -1,15 +1,15 @@
 """The link actor: attaches a link, feeds its deliveries to the workers, and settles their outcomes.
 
-Mailbox: `SettlementBatch`, served by the actor's settler task (`actors.settler`).
+Mailbox: `SettlementBatch`, served by the actor's settler task (`actors.session.settler`).
 
 Restart rule: the tasks of a link session, including its lease keeper and dead-letter publisher, fail together. After a
-transient failure the supervisor starts a new session with backoff, within the limits of `actors.restart_policy`. Any
+transient failure the supervisor starts a new session with backoff, within the limits of its restart policy. Any
 other error stops the runtime.
 
 A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
 confirmer. A pause ends the session in the same way, but only once every started delivery is settled. A stopped link
 cannot receive again, so stopping it earlier would make a resume wait for the slowest handler. The change to and from an
-isolated session (`actors.isolation`) also ends the session, and is not a restart.
+isolated session (`actors.session.isolation`) also ends the session, and is not a restart.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -25,25 +25,25 @@ from typing import Any
 import attrs
 import trio
 
-from actors.attach import attach
-from actors.backlog import Backlog, RateLimitedBacklog
-from actors.batch_worker import BatchWorker
-from actors.confirmer import Confirmer
-from actors.dead_letter_publisher import DeadLetterPublisher
-from actors.delay_timer import DelayTimer
-from actors.drain import Drain
-from actors.in_flight import InFlight
-from actors.isolation import WIND_DOWN, Isolation
-from actors.lease_keeper import LeaseKeeper
 from actors.messages import AwaitingConfirmation
-from actors.pre_settlement import PreSettlement
-from actors.publishing import Publishers
-from actors.recorder import LedgerRecorder
-from actors.restart_policy import backoff
-from actors.settler import Settler
+from actors.reporting.recorder import LedgerRecorder
+from actors.session.attach import attach
+from actors.session.backlog import Backlog, RateLimitedBacklog
+from actors.session.batch_worker import BatchWorker
+from actors.session.confirmer import Confirmer
+from actors.session.dead_letter_publisher import DeadLetterPublisher
+from actors.session.in_flight import InFlight
+from actors.session.isolation import WIND_DOWN, Isolation
+from actors.session.lease_keeper import LeaseKeeper
+from actors.session.pre_settlement import PreSettlement
+from actors.session.settler import Settler
+from actors.session.worker import SingleWorker, Worker, WorkerContext
 from actors.subscription import AnySubscription, BatchSubscription
-from actors.throttle import Throttle
-from actors.worker import SingleWorker, Worker, WorkerContext
+from actors.supervision.delay_timer import DelayTimer
+from actors.supervision.drain import Drain
+from actors.supervision.publishing import Publishers
+from actors.supervision.restart_policy import backoff
+from actors.supervision.throttle import Throttle
 from links.abc import Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkBroken, OperationFailed
 from settlement.ledger import FinalStatus

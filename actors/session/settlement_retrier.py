@@ -15,9 +15,9 @@ from typing import Any
 import attrs
 import trio
 
-from actors.drain import DRAIN_RETRY_DELAY, Drain
-from actors.in_flight import InFlight
-from actors.recorder import LedgerRecorder
+from actors.reporting.recorder import LedgerRecorder
+from actors.session.in_flight import InFlight
+from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from links.abc import Received, Settlement
 
 __all__ = ["SettlementRetrier"]

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import trio
 
-from actors.drain import Drain
+from actors.supervision.drain import Drain
 from links.abc import Received, log, log_fields
 from settlement.policy import Policy
 

@@ -19,17 +19,17 @@ from typing import Any, NoReturn, cast
 import attrs
 import trio
 
-from actors.backlog import Backlog
-from actors.drain import Drain
 from actors.errors import HandlerFailed
-from actors.in_flight import InFlight
-from actors.isolation import HandlerCrashed
-from actors.lease_keeper import LeaseKeeper
-from actors.pre_settlement import PreSettlement
-from actors.recorder import CONSEQUENCES, LedgerRecorder
-from actors.settler import Settler
+from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
+from actors.session.backlog import Backlog
+from actors.session.in_flight import InFlight
+from actors.session.isolation import HandlerCrashed
+from actors.session.lease_keeper import LeaseKeeper
+from actors.session.pre_settlement import PreSettlement
+from actors.session.settler import Settler
+from actors.session.task_context import TaskContext
 from actors.subscription import AnySubscription, Subscription
-from actors.task_context import TaskContext
+from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log, log_fields
 from settlement.delivery import Delivery, decoded
 from settlement.failures import failure_of

@@ -11,9 +11,8 @@ from typing import Any, Final
 
 import trio
 
-from actors.in_flight import InFlight
-from actors.mailbox import receive_all
-from actors.messages import AwaitingConfirmation
+from actors.messages import AwaitingConfirmation, receive_all
+from actors.session.in_flight import InFlight
 from links.abc import Link
 
 __all__ = ["Confirmer"]

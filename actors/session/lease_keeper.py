@@ -22,8 +22,8 @@ from typing import Any
 
 import trio
 
-from actors.in_flight import InFlight
 from actors.messages import Leased
+from actors.session.in_flight import InFlight
 from links.abc import Link, Received, Settlement, log, log_fields
 from links.errors import OperationFailed
 from settlement.ledger import FinalStatus

@@ -12,10 +12,10 @@ from contextlib import asynccontextmanager
 import attrs
 import trio
 
-from actors.drain import DRAIN_RETRY_DELAY, Drain
 from actors.events import EventDispatcher
-from actors.startup import StartUp
-from actors.supervisor import Supervisor
+from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
+from actors.supervision.startup import StartUp
+from actors.supervision.supervisor import Supervisor
 from links.abc import OPENED_ON_DEMAND, Broker
 from links.errors import LinkError, LinkRefused
 from settlement.aliases import keyword_aliases

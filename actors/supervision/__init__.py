@@ -1,0 +1,1 @@
+"""What outlives link sessions: connections, restart limits, the delay timer, and the state of a subscription."""
