@@ -5,9 +5,9 @@ dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
-from actors.reporting.health import Health, Problem
-from actors.running_subscription import Statistics
+from actors.reporting.health import Health, Problem, Statistics
 from actors.runtime import Instrument, Runtime, open_runtime
+from actors.state import SubscriptionState
 from actors.subscription import BatchSubscription, Subscription
 from actors.supervision.connection import connected
 from actors.threads import in_thread
@@ -24,6 +24,7 @@ __all__ = [
     "Runtime",
     "Statistics",
     "Subscription",
+    "SubscriptionState",
     "connected",
     "from_json",
     "in_thread",

@@ -6,7 +6,7 @@ from typing import Any
 
 from settlement.delivery import Delivery
 
-__all__ = ["HandlerFailed", "LinkGaveUp", "ObserverFailed"]
+__all__ = ["HandlerCrashed", "HandlerFailed", "LinkGaveUp", "ObserverFailed"]
 
 
 class HandlerFailed(Exception):
@@ -27,6 +27,10 @@ class HandlerFailed(Exception):
         )
         self.subscription = subscription
         self.delivery = delivery
+
+
+class HandlerCrashed(Exception):
+    """The cause of a dead letter whose isolated delivery was never settled. It is reported, but never raised."""
 
 
 class LinkGaveUp(Exception):

@@ -14,6 +14,7 @@ import attrs
 import trio
 
 from actors.errors import ObserverFailed
+from actors.state import SubscriptionState
 from links.abc import log, log_fields
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
@@ -38,6 +39,7 @@ __all__ = [
     "Observer",
     "Recorded",
     "Recovered",
+    "StateChanged",
     "log",
 ]
 
@@ -134,7 +136,7 @@ class GivenUp:
 
 @attrs.frozen
 class Degraded:
-    """Something that a subscription needs is failing, such as its link or dead-letter queue. The runtime retries.
+    """Something that a subscription needs is failing or stuck, such as its link, dead-letter queue or handlers.
 
     Attributes:
         subscription: The subscription's name.
@@ -147,13 +149,30 @@ class Degraded:
 
 @attrs.frozen
 class Recovered:
-    """An operation reported by `Degraded` is no longer failing. `Runtime.statistics` lists any that still are.
+    """An operation reported by `Degraded` is no longer a problem. `Runtime.statistics` lists any that still are.
 
     Attributes:
         subscription: The subscription's name.
+        abandoned: False if the operation works again. True if it is no longer attempted, as after a pause or a drain.
     """
 
     subscription: str
+    abandoned: bool = attrs.field(default=False, eq=False)
+
+
+@attrs.frozen
+class StateChanged:
+    """A subscription's state, or the reason for it, has changed.
+
+    Attributes:
+        subscription: The subscription's name.
+        state: The new `Statistics.state`.
+        reason: The new `Statistics.reason`.
+    """
+
+    subscription: str
+    state: SubscriptionState
+    reason: str
 
 
 @attrs.frozen
@@ -162,7 +181,16 @@ class DrainStarted:
 
 
 Event: TypeAlias = (
-    Attached | Disconnected | Recorded | HandlerRaised | NoticeIssued | GivenUp | Degraded | Recovered | DrainStarted
+    Attached
+    | Disconnected
+    | Recorded
+    | HandlerRaised
+    | NoticeIssued
+    | GivenUp
+    | Degraded
+    | Recovered
+    | StateChanged
+    | DrainStarted
 )
 Observer: TypeAlias = Callable[[Event], None]
 

@@ -1,62 +1,41 @@
-"""The actors of one subscription: the supervised link actor, and the delay timer, which outlives link sessions.
+"""The loop of one subscription: it runs one link session after another, beside the delay timer, which outlives them.
 
 Cancellation ends the link session first. The delay timer then has one close timeout to publish its retry copies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from typing import Final
 
-import attrs
 import trio
 
-from actors.events import EventDispatcher
+from actors.events import EventDispatcher, StateChanged
+from actors.reporting.health import Statistics
 from actors.reporting.recorder import LedgerRecorder
-from actors.session.link_actor import LinkActor
+from actors.session.link_actor import Ending, LinkActor, Services
+from actors.state import Cause, StateMachine, is_attached, is_ready, state_after
 from actors.subscription import AnySubscription
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
+from actors.supervision.isolation import Isolation
 from actors.supervision.publishing import Publishers
+from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
-from actors.supervision.supervisor import Supervisor
+from actors.supervision.supervisor import Supervisor, unless_broken
 from actors.supervision.throttle import Throttle
-from links.abc import Broker, ConnectionState, Publisher, log, log_fields
+from links.abc import Broker, ConnectionState, Publisher, connection_of, log, log_fields
 from links.errors import ConnectionBroken, LinkError, LinkRefused
-from settlement.aliases import renamed_field
 from settlement.ledger import Ledger
 
-__all__ = ["RunningSubscription", "Statistics"]
+__all__ = ["RunningSubscription"]
+
+LINK: Final = "the link"
+"""The name under which failures of the link appear in `Statistics.degraded`."""
 
 RECONNECT_WAIT: Final = 60.0
 """Seconds after which a link tries the same connection again, if only the link found it broken."""
-
-
-@renamed_field("in_hand", "in_flight")
-@attrs.frozen
-class Statistics:
-    """A snapshot of one subscription's state.
-
-    Attributes:
-        attached: Whether the link is attached.
-        degraded: A description of each failing operation; empty if there is none.
-        in_flight: Deliveries that were received and have no final status yet.
-        waiting: Retry copies that this process has yet to publish.
-        restarts: How often the link has been restarted.
-        paused: Whether the subscription is paused.
-    """
-
-    attached: bool
-    degraded: tuple[str, ...]
-    in_hand: int = attrs.field(alias="in_flight")
-    waiting: int
-    restarts: int
-    paused: bool = False
-
-    @property
-    def in_flight(self) -> int:
-        """Deliveries that were received and have no final status yet."""
-        return self.in_hand
 
 
 def warn_of_default_drop(subscription: AnySubscription) -> None:
@@ -75,116 +54,162 @@ def warn_of_default_drop(subscription: AnySubscription) -> None:
 class RunningSubscription:
     """The runtime's side of a `Subscription`."""
 
-    def __init__(self, subscription: AnySubscription, drain: Drain, dispatch: EventDispatcher) -> None:
+    def __init__(
+        self, subscription: AnySubscription, drain: Drain, dispatch: EventDispatcher, limits: RestartLimits
+    ) -> None:
+        name = subscription.name
         self.subscription = subscription
         self.source = subscription.source
-        self.drain = drain
-        self.dispatch = dispatch
-        self.recorder = LedgerRecorder(subscription.name, dispatch)
-        self.publishers = Publishers(self.source.broker)
-        self.timer = DelayTimer(self.source.copies, self.publishers, self.recorder, drain)
-        self.throttle = Throttle(subscription.rate)
-        self.suspended = False
-        """Whether the link was detached for a pause, and has neither attached nor failed since."""
-        self._supervisor = Supervisor(subscription.name, dispatch, subscription=subscription.name)
-        self._link_actor: LinkActor | None = None
-        self._link_scope = trio.CancelScope()
-        self._stalled = False
-        """The last session attached but made no progress, so attaching again does not show recovery."""
+        self.recorder = LedgerRecorder(name, dispatch)
+        self._drain = drain
+        self._throttle = Throttle(subscription.rate)
+        self._state = StateMachine(lambda state, reason: dispatch(StateChanged(name, state, reason)))
+        publishers = Publishers(self.source.broker)
+        self._timer = DelayTimer(self.source.copies, publishers, self.recorder, drain)
+        isolation = Isolation(name, subscription.policy)
+        self._services = Services(
+            subscription, self.recorder, publishers, self._timer, drain, self._throttle, isolation, self._state
+        )
+        self._supervisor = Supervisor(name, dispatch, limits, subscription=name)
+        self._restarts = 0
+        self._session: LinkActor | None = None
+        self._gate: trio.Event | None = None
+        self._loop_scope = trio.CancelScope()
+        self._detached_scope = trio.CancelScope()
+        """The scope of the current pass through the loop. It is cancelled only while there is no link."""
+        self._connection_in_use = 0
+        """The `connection_count` with which the latest session began."""
 
     async def run(self, startup: StartUp) -> None:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
         warn_of_default_drop(self.subscription)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.timer.run)
-            try:
-                with self._link_scope:
-                    async with trio.open_nursery() as background:
-                        background.start_soon(self._stop_attaching)
-                        await self._supervise(startup)
-                        background.cancel_scope.cancel()
-                self.timer.close()
-                await self.timer.finished()
-            finally:
-                self.timer.close()
-                self.timer.finish(trio.current_time() + self.drain.close_timeout)
+        self._gate = startup.gate
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._timer.run)
+                try:
+                    with self._loop_scope:
+                        await self._loop(startup)
+                    self._state.enter(Cause.STOPPED)
+                    self._timer.close()
+                    await self._timer.finished()
+                finally:
+                    self._timer.close()
+                    self._timer.finish(trio.current_time() + self._drain.close_timeout)
+        finally:
+            self._state.enter(Cause.STOPPED)
 
-    async def _supervise(self, startup: StartUp) -> None:
-        name, broker = self.subscription.name, self.source.broker
-        current_connection = broken_connection = 0
+    async def _loop(self, startup: StartUp) -> None:
+        """Each pass waits out a pause, or runs one link session."""
+        self._supervisor.reset()
+        previous: Ending | LinkError | None = None
+        delay = 0.0
+        while not self._drain.requested.is_set():
+            self._detached_scope = trio.CancelScope()
+            self.update_state()
+            ended: Ending | LinkError | None = None
+            with self._detached_scope:
+                if self._state.cause is Cause.PAUSED:
+                    await trio.sleep_forever()
+                await self._wait_to_attach(previous, delay)
+                ended = await unless_broken(self._run_session(startup, isolated=previous is Ending.SUSPECT))
+            if isinstance(ended, LinkError):
+                delay = await self._failed(ended, startup)
+            elif ended is None:  # a pause began or ended
+                self._supervisor.reset()
+            elif not self._drain.requested.is_set():
+                self._state.enter(Cause.PAUSED if self._throttle.paused else Cause.DETACHED)
+            previous = ended
 
-        async def reconnected() -> None:
-            if broker.presence is not ConnectionState.UP and not startup.includes(broker):
-                startup.failed(name)  # the broker was opened outside this runtime and is reconnecting
+    async def _wait_to_attach(self, previous: Ending | LinkError | None, delay: float) -> None:
+        """Wait out the backoff after a failure, and then for a connection."""
+        broker = self.source.broker
+        if isinstance(previous, LinkError):
+            await trio.sleep(delay)
+            self._restarts += 1
+        began = trio.current_time()
+        if isinstance(previous, ConnectionBroken):
             with trio.move_on_after(RECONNECT_WAIT):
-                await broker.until_up(after=broken_connection)
-                return
-            await broker.until_up()
+                await broker.until_up(after=self._connection_in_use)
+        await broker.until_up()
+        self._connection_in_use = connection_of(broker).count
+        self._supervisor.history.exclude_time(trio.current_time() - began)
 
-        async def session(attached: Callable[[], None], progressed: Callable[[], None]) -> None:
-            nonlocal current_connection
-            current_connection = broker.lives
-            stalled, self._stalled = self._stalled, False
-
-            def on_attached() -> None:
-                nonlocal broken_connection
-                broken_connection = 0  # the connection works after all, or has been replaced
-                if not stalled:
-                    self.recorder.recover("the link")
-                self._stalled, self.suspended = True, False
-                attached()
-                startup.attached(name)
-
-            def on_progress() -> None:
-                if self._stalled:
-                    self._stalled = False
-                    progressed()
-                    self.recorder.recover("the link")
-
-            self._link_actor = LinkActor(
-                self.subscription, self.recorder, self.publishers, self.timer, self.drain, self.throttle
-            )
+    async def _run_session(self, startup: StartUp, *, isolated: bool) -> Ending:
+        async with self._services.isolation.turn() if isolated else nullcontext():
+            self._session = LinkActor(self._services, isolated=isolated)
             try:
-                await self._link_actor.run(on_attached, on_progress, startup.gate)
+                return await self._session.run(partial(self._attached, startup), self._progressed, startup.gate)
             finally:
-                self._link_actor = None
+                self._session = None
 
-        async def failed(error: LinkError) -> None:
-            nonlocal broken_connection
-            self.suspended = False
-            if isinstance(error, ConnectionBroken):
-                broken_connection = current_connection
-                self._stalled = False  # the link was not at fault
-            if not startup.gate.is_set():
-                if isinstance(error, LinkRefused):
-                    startup.refused(name, error)
-                    await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
-                startup.failed(name)
-            self.recorder.degrade("the link", error, self)
+    def _attached(self, startup: StartUp) -> None:
+        if not self._supervisor.history.stalled:
+            self.recorder.recover(LINK)
+        self._supervisor.attached()
+        startup.attached(self.subscription.name)
 
-        while True:
-            await self._supervisor.run(
-                session, failed=failed, pause=self.drain.unless_requested, reconnected=reconnected
-            )
-            if self.drain.requested.is_set():
-                return
-            self._stalled, self.suspended = False, True
-            self.recorder.recover("the link")
-            while self.throttle.paused:
-                await self.throttle.changed.wait()
+    def _progressed(self) -> None:
+        if self._supervisor.history.stalled:
+            self.recorder.recover(LINK)
+        self._supervisor.history.progressed()
+
+    async def _failed(self, error: LinkError, startup: StartUp) -> float:
+        """Report a session's failure, and return the seconds until the next. Raises `LinkGaveUp`."""
+        self._state.enter(Cause.FAILED)
+        if not startup.gate.is_set():
+            if isinstance(error, LinkRefused):
+                startup.refused(self.subscription.name, error)
+                await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
+            startup.failed(self.subscription.name)
+        self.recorder.degrade(LINK, error, self)
+        if self._throttle.paused and startup.gate.is_set():
+            self._supervisor.reset()  # a paused subscription does not give up
+        return self._supervisor.failed(error)
+
+    def connection_failed(self, error: LinkError) -> None:
+        """Show the connection's latest error as the link's, unless the subscription needs no link."""
+        if self._state.cause not in (Cause.PAUSED, Cause.STOPPED):
+            if self._state.cause in (Cause.RESUMED, Cause.DETACHED):
+                self._state.enter(Cause.FAILED)
+            self.recorder.degrade(LINK, error, self)
 
     def set_paused(self, paused: bool) -> None:
         """Pause or resume, and log a change."""
-        if paused != self.throttle.paused:
-            self.throttle.set_paused(paused)
+        if paused != self._throttle.paused:
+            self._throttle.set_paused(paused)
             name = self.subscription.name
             log.info("%s: %s", name, "paused" if paused else "resumed", extra=log_fields(name))
+            self.update_state()
+
+    def update_state(self) -> None:
+        """Act on a pause, a resume or a drain. A pause waits for start-up, which must attach every link once."""
+        cause = self._state.cause
+        if cause is Cause.STOPPED or self._gate is None:
+            return
+        if is_attached(cause):
+            if self._session is not None:  # otherwise the loop is about to look
+                self._session.update_state()
+        elif self._drain.requested.is_set():
+            self._detached_scope.cancel()
+        elif self._throttle.paused and self._gate.is_set() and cause is not Cause.PAUSED:
+            self._detached_scope.cancel()
+            self.recorder.withdraw(LINK, self)
+            self._state.enter(Cause.PAUSED)
+        elif cause is Cause.PAUSED and not self._throttle.paused:
+            self._detached_scope.cancel()
+            self._state.enter(Cause.RESUMED)
+
+    def stop(self) -> None:
+        """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""
+        now = trio.current_time()
+        self._timer.finish(now if self._session is None else now + self._drain.step_timeout)
+        self._loop_scope.cancel()
 
     @property
     def ready(self) -> bool:
-        """Whether the link is attached, paused, or being attached after a pause."""
-        resuming = self.suspended and self.source.broker.presence is ConnectionState.UP
-        return self._supervisor.attached or self.throttle.paused or resuming
+        """Whether the link is attached, paused, or being attached although nothing has failed."""
+        return is_ready(self._state.cause, connected=connection_of(self.source.broker).state is ConnectionState.UP)
 
     @property
     def brokers(self) -> list[Broker]:
@@ -196,41 +221,30 @@ class RunningSubscription:
             *([destination.broker] if isinstance(destination, Publisher) else []),
         ]
 
-    async def _stop_attaching(self) -> None:
-        """End the attempts to attach when a drain begins: a detached link has nothing to finish."""
-        await self.drain.requested.wait()
-        if not self._supervisor.attached:
-            self._link_scope.cancel()
-
     @property
     def publishing(self) -> bool:
         """Whether a retry copy or a dead letter has yet to be published."""
-        return self.timer.waiting > 0 or (self._link_actor is not None and self._link_actor.publishing)
-
-    def stop(self) -> None:
-        """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""
-        now = trio.current_time()
-        self.timer.finish(now if self._link_actor is None else now + self.drain.step_timeout)
-        self._link_scope.cancel()
+        return self._timer.waiting > 0 or (self._session is not None and self._session.publishing)
 
     @property
     def ledger(self) -> Ledger:
         """A snapshot of the ledger."""
-        return self.recorder.ledger.snapshot(in_flight=self._in_flight_count, waiting=self.timer.waiting)
+        session = self._session  # read once, because other threads take snapshots too
+        in_flight = 0 if session is None else len(session.in_flight.open)
+        return self.recorder.ledger.snapshot(in_flight=in_flight, waiting=self._timer.waiting)
 
     @property
     def statistics(self) -> Statistics:
         """A snapshot of the subscription's state."""
+        cause, session = self._state.cause, self._session
         return Statistics(
-            attached=self._supervisor.attached,
+            attached=is_attached(cause),
             degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),
-            in_flight=self._in_flight_count,
-            waiting=self.timer.waiting,
-            restarts=self._supervisor.restarts,
-            paused=self.throttle.paused,
+            in_flight=0 if session is None else len(session.in_flight.open),
+            waiting=self._timer.waiting,
+            restarts=self._restarts,
+            paused=self._throttle.paused,
+            state=state_after(cause),
+            reason=cause.value,
+            oldest_handler=None if session is None else session.oldest_handler,
         )
-
-    @property
-    def _in_flight_count(self) -> int:
-        actor = self._link_actor  # read once, because other threads take snapshots too
-        return 0 if actor is None else len(actor.in_flight.open)

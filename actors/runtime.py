@@ -13,15 +13,18 @@ from functools import partial
 import trio
 
 from actors.events import DrainStarted, EventDispatcher, Observer
-from actors.reporting.health import Health, Problem
+from actors.reporting.blocking import BlockingWatch
+from actors.reporting.health import Health, Problem, Statistics
 from actors.reporting.waiting import wait_for, wait_until
-from actors.running_subscription import RunningSubscription, Statistics
+from actors.running_subscription import RunningSubscription
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
+from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
-from links.abc import OPEN_BROKER, OPENED_ON_DEMAND, Broker, ConnectionState, log, require_trio
+from actors.supervision.supervisor import Supervisor
+from links.abc import OPEN_BROKER, Broker, ConnectionState, connection_of, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
@@ -34,7 +37,7 @@ __all__ = ["Instrument", "Runtime", "open_runtime"]
 class Instrument:
     """The base class of objects that watch a whole runtime, such as those in `actors.monitoring`.
 
-    A runtime calls both methods while it is being created. By default they have no effect.
+    A runtime calls `wrap` and `bind` while it is being created. By default no method has an effect.
     """
 
     def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:  # noqa: ARG002 -- for overrides
@@ -43,6 +46,13 @@ class Instrument:
 
     def bind(self, runtime: Runtime) -> None:
         """Receive the runtime, after `wrap` was called for each of its subscriptions."""
+
+    async def run_alongside(self, runtime: Runtime) -> None:
+        """Do background work, in a task that the runtime starts after start-up. An exception stops the runtime.
+
+        Cancellation:
+            The runtime cancels the task when its subscriptions have stopped, before it closes the brokers.
+        """
 
 
 class Runtime:
@@ -62,6 +72,10 @@ class Runtime:
         observers: Synchronous functions that are called with each event from `actors.events`. If one raises, the
             runtime stops with `ObserverFailed`.
         instruments: Metrics, tracing or other `Instrument` objects, outermost first.
+        max_restarts: How often a working link or connection may fail within a minute before the runtime stops with
+            `LinkGaveUp`, or None for no limit.
+        outage_timeout: How long a link or connection may be unusable before the runtime stops with `LinkGaveUp`, or
+            None for no limit.
 
     Attributes:
         block: The scope to cancel if the runtime fails; set by `open_runtime`.
@@ -79,10 +93,13 @@ class Runtime:
         close_timeout: Duration = 5.0,
         observers: Iterable[Observer] = (),
         instruments: Iterable[Instrument] = (),
+        max_restarts: int | None = 5,
+        outage_timeout: Duration | None = 600.0,
     ) -> None:
         if not subscriptions:
             raise ValueError("a runtime needs at least one subscription")
         self._drain = Drain(grace, close_timeout)
+        self._limits = RestartLimits.of(max_restarts, outage_timeout)
         self._dispatch = EventDispatcher(tuple(observers))
         self._instruments = tuple(instruments)
         for instrument in self._instruments:
@@ -98,7 +115,8 @@ class Runtime:
         for relay in relay_subscriptions(subscriptions):
             self._add(relay)
         self._ran = self._started = False
-        self._opened_on_demand: list[Broker] = []
+        self._connections: dict[Broker, Connection] = {}
+        self._tasks: dict[trio.lowlevel.Task, str] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
         self.block: trio.CancelScope | None = None
@@ -118,7 +136,7 @@ class Runtime:
         return subscription
 
     def _add(self, subscription: AnySubscription) -> None:
-        running = RunningSubscription(self._wrapped(subscription), self._drain, self._dispatch)
+        running = RunningSubscription(self._wrapped(subscription), self._drain, self._dispatch, self._limits)
         if isinstance(subscription.handler, StoredDelayRelay):
             subscription.handler.recorder = running.recorder
         self._subscriptions[subscription.name] = running
@@ -141,6 +159,11 @@ class Runtime:
         if not self._drain.requested.is_set():
             self._drain.requested.set()
             self._dispatch(DrainStarted())
+            self._update_states()
+
+    def _update_states(self) -> None:
+        for running in self._subscriptions.values():
+            running.update_state()
 
     @property
     def draining(self) -> bool:
@@ -187,7 +210,7 @@ class Runtime:
         problems = tuple(
             Problem(broker.name, "the connection", "not connected")
             for broker in self.brokers
-            if broker.presence is ConnectionState.DOWN
+            if connection_of(broker).state is ConnectionState.DOWN
         ) + tuple(
             Problem(name, operation, cause)
             for name, running in self._subscriptions.items()
@@ -201,7 +224,7 @@ class Runtime:
     def brokers(self) -> tuple[Broker, ...]:
         """The brokers of the sources, stored delays and dead letters, and any that `forward` opened."""
         declared = [broker for running in self._subscriptions.values() for broker in running.brokers]
-        return tuple(dict.fromkeys(declared + self._opened_on_demand))
+        return tuple(dict.fromkeys([*declared, *self._connections.copy()]))
 
     @property
     def subscriptions(self) -> tuple[AnySubscription, ...]:
@@ -307,62 +330,71 @@ class Runtime:
             raise RuntimeError("a Runtime can run only once; create a new one")
         self._ran = True
         self._trio_token = trio.lowlevel.current_trio_token()
-        startup: StartUp | None = None
+        startup = StartUp([*self._subscriptions, *self.brokers])
         failed = True
         try:
-            with contextlib.ExitStack() as opened:
-                connections = self._connections()
-                for connection in connections:
-                    opened.enter_context(connection.broker.opened())
-                startup = StartUp([*self._subscriptions, *(connection.broker for connection in connections)])
-                await self._run(connections, startup, task_status.started, opened)
+            await self._run(startup, task_status.started)
             if self._dispatch.failure is not None:  # an observer failed during the shutdown
                 raise ExceptionGroup("an observer failed", [self._dispatch.failure])
             failed = False
         except BaseExceptionGroup as group:
-            started = startup is not None and startup.gate.is_set()
-            raise_bare(_flatten(group, bare=not started))
+            raise_bare(_flatten(group, bare=not startup.gate.is_set()))
         finally:
             if failed and self.block is not None:
                 self.block.cancel()
             self._finished.set()
 
-    async def _run(
-        self, connections: list[Connection], startup: StartUp, started: Callable[[], None], opened: contextlib.ExitStack
-    ) -> None:
-        def open_broker(broker: Broker) -> None:
-            opened.enter_context(broker.opened())
-            self._opened_on_demand.append(broker)
-            OPENED_ON_DEMAND.add(id(broker))
-            opened.callback(OPENED_ON_DEMAND.discard, id(broker))
-            connections.append(Connection(broker, self._drain.step_timeout, self._drain, self._dispatch))
-            outer.start_soon(connections[-1].run, startup, lambda: True)
+    async def _run(self, startup: StartUp, started: Callable[[], None]) -> None:
+        dependents: dict[Broker, list[str]] = {broker: [] for broker in self.brokers}
+        for name, running in self._subscriptions.items():
+            dependents[running.source.broker].append(name)
+        async with trio.open_nursery() as nursery:
 
-        opened.callback(OPEN_BROKER.reset, OPEN_BROKER.set(open_broker))
-        async with trio.open_nursery() as outer:
-            for connection in connections:
-                outer.start_soon(connection.run, startup, self._publishing)
+            def connect(broker: Broker) -> None:
+                if broker not in self._connections:
+                    connection = self._new_connection(broker, dependents.get(broker))
+                    connection.start(nursery, startup)
+                    self._connections[broker] = connection
+
+            token = OPEN_BROKER.set(connect)
             try:
-                async with trio.open_nursery() as watchers:
-                    watchers.start_soon(self._dispatch.until_failed)
-                    async with trio.open_nursery() as nursery:
-                        starting = trio.CancelScope()
-                        watchers.start_soon(self._watch_drain, startup, starting)
-                        for running in self._subscriptions.values():
-                            nursery.start_soon(running.run, startup)
-                        with starting:
-                            await startup.complete()
-                        self._started = True
-                        started()
-                        if starting.cancel_called:  # drained before any delivery was received
-                            nursery.cancel_scope.cancel()
-                        else:
-                            log.info("consuming from: %s", ", ".join(self._subscriptions))
-                    watchers.cancel_scope.cancel()
+                for broker in dependents:
+                    connect(broker)
+                with self._watching_for_blocking():
+                    await self._run_subscriptions(startup, started)
             finally:
-                deadline = trio.current_time() + self._drain.step_timeout
-                for connection in connections:
-                    connection.finish(deadline)
+                OPEN_BROKER.reset(token)
+                for connection in self._connections.values():
+                    connection.finish()
+
+    async def _run_subscriptions(self, startup: StartUp, started: Callable[[], None]) -> None:
+        async def run(running: RunningSubscription) -> None:
+            self._tasks[trio.lowlevel.current_task()] = running.subscription.name
+            await running.run(startup)
+
+        async with trio.open_nursery() as watchers:
+            watchers.start_soon(self._dispatch.until_failed)
+            async with trio.open_nursery() as nursery:
+                starting = trio.CancelScope()
+                watchers.start_soon(self._watch_drain, startup, starting)
+                for running in self._subscriptions.values():
+                    nursery.start_soon(run, running)
+                with starting:
+                    await startup.complete()
+                self._started = True
+                self._update_states()
+                started()
+                if starting.cancel_called:  # drained before any delivery was received
+                    nursery.cancel_scope.cancel()
+                else:
+                    log.info("consuming from: %s", ", ".join(self._subscriptions))
+                    for instrument in self._instruments:
+                        watchers.start_soon(instrument.run_alongside, self)
+            watchers.cancel_scope.cancel()
+
+    def _watching_for_blocking(self) -> contextlib.AbstractContextManager[None]:
+        leases = [lease for running in self._subscriptions.values() if (lease := running.source.lease) is not None]
+        return BlockingWatch(min(leases), self._tasks).installed() if leases else contextlib.nullcontext()
 
     async def _watch_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
         drain = self._drain
@@ -377,35 +409,25 @@ class Runtime:
         for running in self._subscriptions.values():
             running.stop()
 
-    def _degrade(self, names: tuple[str, ...], error: LinkError) -> None:
-        """Mark these subscriptions as degraded by their connection's latest error."""
-        for name in names:
-            running = self._subscriptions[name]
-            if not running.suspended:  # without a link, nothing would report the recovery
-                running.recorder.degrade("the link", error, running)
+    def _new_connection(self, broker: Broker, dependents: list[str] | None) -> Connection:
+        """Create the connection for a declared broker or, without `dependents`, for one that a handler asked for."""
 
-    def _publishing(self) -> bool:
-        return any(running.publishing for running in self._subscriptions.values())
+        def on_failure(error: LinkError) -> None:
+            for name in dependents or ():
+                self._subscriptions[name].connection_failed(error)
 
-    def _connections(self) -> list[Connection]:
-        """Create a connection for each broker that the subscriptions need and that is not open yet."""
-        dependents: dict[Broker, list[str]] = {}
-        for name, running in self._subscriptions.items():
-            dependents.setdefault(running.source.broker, []).append(name)
-        for broker in self.brokers:
-            dependents.setdefault(broker, [])
-        return [
-            Connection(
-                broker,
-                self._drain.step_timeout,
-                self._drain,
-                self._dispatch,
-                tuple(names),
-                on_failure=partial(self._degrade, tuple(names)),
-            )
-            for broker, names in dependents.items()
-            if not broker.is_open
-        ]
+        def needed() -> bool:
+            return dependents is None or any(running.publishing for running in self._subscriptions.values())
+
+        return Connection(
+            broker,
+            self._drain.step_timeout,
+            self._drain,
+            Supervisor(broker.name, self._dispatch, self._limits),
+            dependents=tuple(dependents or ()),
+            on_failure=on_failure,
+            needed=needed,
+        )
 
 
 def _runs_in(token: trio.lowlevel.TrioToken) -> bool:
@@ -432,6 +454,8 @@ async def open_runtime(
     close_timeout: Duration = 5.0,
     observers: Iterable[Observer] = (),
     instruments: Iterable[Instrument] = (),
+    max_restarts: int | None = 5,
+    outage_timeout: Duration | None = 600.0,
 ) -> AsyncGenerator[Runtime, None]:
     """Run subscriptions in the background of an `async with` block.
 
@@ -446,6 +470,10 @@ async def open_runtime(
             closing links and connections; greater than 0.
         observers: Synchronous functions that are called with each event from `actors.events`.
         instruments: Metrics, tracing or other `Instrument` objects, outermost first.
+        max_restarts: How often a working link or connection may fail within a minute before the runtime stops with
+            `LinkGaveUp`, or None for no limit.
+        outage_timeout: How long a link or connection may be unusable before the runtime stops with `LinkGaveUp`, or
+            None for no limit.
 
     Yields:
         The running `Runtime`.
@@ -460,7 +488,13 @@ async def open_runtime(
     """
     require_trio("open_runtime()")
     runtime = Runtime(
-        *subscriptions, grace=grace, close_timeout=close_timeout, observers=observers, instruments=instruments
+        *subscriptions,
+        grace=grace,
+        close_timeout=close_timeout,
+        observers=observers,
+        instruments=instruments,
+        max_restarts=max_restarts,
+        outage_timeout=outage_timeout,
     )
     try:
         async with trio.open_nursery() as nursery:

@@ -56,6 +56,8 @@ class Subscription(Generic[T]):
         rate: The most deliveries to start per second in this runtime, evenly spaced, or None for no limit.
         middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. Each returns an
             outcome, usually that of `await call_next(delivery)`.
+        stuck_after: How long the subscription may be unable to start a handler, with no delivery ending, before
+            `Runtime.health` reports a problem. None turns this off. Nothing is cancelled; `within` does that.
     """
 
     source: Source[Any]
@@ -67,6 +69,7 @@ class Subscription(Generic[T]):
     within: float | None
     rate: float | None
     middleware: tuple[Middleware, ...]
+    stuck_after: float | None
 
     @overload
     def __init__(
@@ -81,6 +84,7 @@ class Subscription(Generic[T]):
         within: Duration | None = None,
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
+        stuck_after: Duration | None = 300.0,
     ) -> None: ...
 
     @overload
@@ -96,6 +100,7 @@ class Subscription(Generic[T]):
         within: Duration | None = None,
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
+        stuck_after: Duration | None = 300.0,
     ) -> None: ...
 
     def __init__(
@@ -110,6 +115,7 @@ class Subscription(Generic[T]):
         within: Duration | None = None,
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
+        stuck_after: Duration | None = 300.0,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -121,6 +127,7 @@ class Subscription(Generic[T]):
             None if within is None else seconds("within", within, zero=False),
             _check_rate(rate),
             _check_middleware(source.name, middleware),
+            None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
         )
         source.limit(concurrency)  # raises if the source cannot serve this concurrency
 
@@ -149,6 +156,7 @@ class BatchSubscription(Generic[T]):
         within: A time limit for each handler call, or None.
         rate: The most deliveries per second, or None. After a batch of n, the next waits for n / `rate` seconds.
         middleware: As for `Subscription`, but called with the list of deliveries.
+        stuck_after: As for `Subscription`.
     """
 
     source: Source[Any]
@@ -162,6 +170,7 @@ class BatchSubscription(Generic[T]):
     within: float | None
     rate: float | None
     middleware: tuple[Middleware, ...]
+    stuck_after: float | None
 
     @overload
     def __init__(
@@ -178,6 +187,7 @@ class BatchSubscription(Generic[T]):
         within: Duration | None = None,
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
+        stuck_after: Duration | None = 300.0,
     ) -> None: ...
 
     @overload
@@ -195,6 +205,7 @@ class BatchSubscription(Generic[T]):
         within: Duration | None = None,
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
+        stuck_after: Duration | None = 300.0,
     ) -> None: ...
 
     def __init__(
@@ -211,6 +222,7 @@ class BatchSubscription(Generic[T]):
         within: Duration | None = None,
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
+        stuck_after: Duration | None = 300.0,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -224,6 +236,7 @@ class BatchSubscription(Generic[T]):
             None if within is None else seconds("within", within, zero=False),
             _check_rate(rate),
             _check_middleware(source.name, middleware),
+            None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
         )
         source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
 

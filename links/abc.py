@@ -12,11 +12,16 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Hashable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from contextvars import ContextVar
 from datetime import datetime
 from enum import Enum
-from functools import partial
 from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 
 import attrs
@@ -25,7 +30,8 @@ import trio
 from links.background import in_background
 from links.errors import NotConnected, SettlementError
 from links.logs import log, log_fields
-from settlement.aliases import InheritsKeywordAliases, ShadowableAlias, keyword_aliases
+from links.sharing import ConnectionState, SharedConnection
+from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
@@ -100,10 +106,11 @@ class Received(Generic[R]):
         token: Private state of the link.
         expires: When the lease expires, on the `trio.current_time()` clock, or None without a lease. `Link.extend`
             updates it.
-        started: Whether the handler was called. If not, releasing the delivery should not count as an attempt.
+        started: Whether the handler was called.
         unreadable: The error, if the transport could not parse the message. `delivery.message` is then invalid.
         claim: An object shared by deliveries that one commit settles. A batch never mixes claims. None if the delivery
             is settled independently.
+        interrupted: Whether a drain cancelled the handler on the message's last attempt, or on a later one.
     """
 
     delivery: Delivery[R]
@@ -112,6 +119,12 @@ class Received(Generic[R]):
     started: bool = False
     unreadable: Exception | None = None
     claim: object = None
+    interrupted: bool = False
+
+    @property
+    def counts(self) -> bool:
+        """Whether releasing the delivery should count as an attempt: it was `started`, and not `interrupted`."""
+        return self.started and not self.interrupted
 
 
 @attrs.define(eq=False)
@@ -178,6 +191,10 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     detaches_on_pause: bool = True
     counts_crashes: bool = False
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        link_overrides(cls, settlement_deferred="undo")
 
     @abstractmethod
     @keyword_aliases(limit="room")
@@ -269,8 +286,10 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             received: A delivery that was superseded, abandoned or settled on arrival.
         """
 
-    def undo(self, received: Received[R]) -> None:
-        """Roll back what the handler wrote through this link. Does nothing by default.
+    def settlement_deferred(self, received: Received[R]) -> None:
+        """Note that a handler has finished, but its settlement must wait. Does nothing by default.
+
+        The SQL links roll back the handler's transaction here, and the Pub/Sub link restarts `max_lease`.
 
         Args:
             received: A delivery whose plan has steps to run before the settlement.
@@ -314,7 +333,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
         """Release deliveries for immediate redelivery, if the transport can. Does nothing by default.
 
-        A delivery that was not `started` should not count as an attempt. AMQP releases only those deliveries.
+        A release should count as an attempt only if `Received.counts` is true.
 
         Args:
             unsettled: The deliveries to release.
@@ -329,6 +348,9 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             The remaining deliveries are released when the link closes.
         """
 
+    # Released names; see docs/compatibility.md.
+    undo = settlement_deferred
+
 
 class Source(InheritsKeywordAliases, ABC, Generic[R]):
     """A queue, topic, table or subscription to consume from. Constructing a source does no I/O.
@@ -341,7 +363,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             finishes.
         lease: Seconds for which a delivery is reserved unless renewed, or None if it is reserved until the link closes.
         held: The maximum number of deliveries waiting in `Plan.before` steps, or None for no separate limit.
-        copies: The maximum number of waiting retry copies, or 0 if no plan of this source has `Plan.after` steps.
+        copies: The maximum number of deliveries whose `Plan.after` steps are unfinished. The default, 0, allows 1,000.
         store: The source in which `Stored` keeps delayed copies, if any. The runtime consumes it with an internal
             subscription, one per `place`, and publishes due copies as `forwarded` specifies.
         decodes: Whether the source can find a valid message undecodable. If so, the runtime warns about the default
@@ -706,22 +728,6 @@ class QueueAdmin:
         return OutgoingMessage(delivery.body, {**headers, **added}, delivery.key, durable=True)
 
 
-class ConnectionState(Enum):
-    """The state of a broker's connection.
-
-    Attributes:
-        NEW: The broker has never been opened.
-        DOWN: The broker is open, and is connecting or waiting to reconnect.
-        UP: The broker is connected.
-        CLOSED: The broker was closed. It can be opened again.
-    """
-
-    NEW = "not opened yet"
-    DOWN = "between two connections"
-    UP = "connected"
-    CLOSED = "closed"
-
-
 class Broker(InheritsKeywordAliases, ABC):
     """A client for one server, which creates sources and publishers and manages their connection.
 
@@ -736,17 +742,17 @@ class Broker(InheritsKeywordAliases, ABC):
 
     name: str
     url_count: int = 1
-    state = ShadowableAlias[ConnectionState]("presence")
-    connection_count = ShadowableAlias[int]("lives")
+    state = ShadowableAlias[ConnectionState]("_shared_connection.state")
+    connection_count = ShadowableAlias[int]("_shared_connection.count")
 
     def __init__(self, name: str) -> None:
         self.name = name
-        # Released names; see docs/compatibility.md.
-        self.presence = ConnectionState.NEW
-        self.lives = 0
-
-        self._changed = trio.Event()
+        self._shared_connection = SharedConnection(self)
         self._opened_in_run: trio.lowlevel.TrioToken | None = None
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        link_overrides(cls, check_same_run="check_home")
 
     @abstractmethod
     @keyword_aliases(close_timeout="goodbye")
@@ -802,8 +808,8 @@ class Broker(InheritsKeywordAliases, ABC):
         """Connect for the duration of an `async with` block, without reconnecting.
 
         To reconnect after transient failures, use `actors.connected(broker)` instead, or let a runtime open the broker.
-        A runtime inside the block shares this connection and does not close it. An exception from the block propagates
-        without being wrapped in an `ExceptionGroup`.
+        If the broker is open already, the block shares that connection, which stays open until its last user has
+        ended. An exception from the block propagates without being wrapped in an `ExceptionGroup`.
 
         Args:
             close_timeout: The maximum time that closing may take, in seconds or as a `timedelta`.
@@ -811,18 +817,13 @@ class Broker(InheritsKeywordAliases, ABC):
         Raises:
             LinkRefused: If the server refuses the connection.
             ConnectionBroken: If the connection cannot be established or is lost. The block is cancelled first.
-            RuntimeError: If the broker is already open, or if called outside trio.
+            RuntimeError: If the broker is open in another `trio.run`, or if called outside trio.
 
         Cancellation:
             The connection is closed within `close_timeout`.
         """
-        if id(self) in OPENED_ON_DEMAND:
-            await self.until_up()
+        async with using(self, as_seconds(close_timeout), nullcontext()):
             yield
-            return
-        with self.opened():
-            async with in_background(partial(self.run, as_seconds(close_timeout))):
-                yield
 
     @contextmanager
     def opened(self) -> Generator[None, None, None]:
@@ -844,7 +845,7 @@ class Broker(InheritsKeywordAliases, ABC):
     @contextmanager
     def up(self) -> Generator[None, None, None]:
         """Mark the broker as connected for the duration of a `with` block. Implementations of `run` call this."""
-        self.lives += 1
+        self._shared_connection.count += 1
         self._become(ConnectionState.UP)
         try:
             yield
@@ -854,7 +855,7 @@ class Broker(InheritsKeywordAliases, ABC):
     @property
     def is_open(self) -> bool:
         """Whether the broker is open. An open broker may be temporarily disconnected."""
-        return self.presence in (ConnectionState.DOWN, ConnectionState.UP)
+        return self._shared_connection.is_open
 
     async def until_up(self, after: int = 0) -> None:
         """Wait until the broker is connected. If it already is, return without a checkpoint.
@@ -872,13 +873,14 @@ class Broker(InheritsKeywordAliases, ABC):
         require_trio("using a broker")
         if self.is_open:
             self.check_same_run()
-        while self.presence is not ConnectionState.UP or self.lives <= after:
+        shared = self._shared_connection
+        while shared.state is not ConnectionState.UP or shared.count <= after:
             if not self.is_open:
                 raise NotConnected(
-                    f"{self.name} is {self.presence.value}: use it inside `async with open_runtime(...)` or `async "
+                    f"{self.name} is {shared.state.value}: use it inside `async with open_runtime(...)` or `async "
                     "with actors.connected(broker)`"
                 )
-            await self._changed.wait()
+            await shared.changed()
 
     def check_same_run(self) -> None:
         """Check that the caller is in the `trio.run` that opened this broker.
@@ -886,26 +888,56 @@ class Broker(InheritsKeywordAliases, ABC):
         Raises:
             RuntimeError: If the caller is in another `trio.run`, or outside trio.
         """
-        self.check_home()
-
-    def check_home(self) -> None:
-        """An alias of `check_same_run`. It holds the code, so that existing overrides are still called."""
         require_trio("using a broker")
         if self._opened_in_run is not trio.lowlevel.current_trio_token():
             raise RuntimeError(
                 f"{self.name} is open in another trio.run; call it from other threads with trio.from_thread.run"
             )
 
-    def _become(self, presence: ConnectionState) -> None:
-        self.presence = presence
-        changed, self._changed = self._changed, trio.Event()
-        changed.set()
+    def _become(self, state: ConnectionState) -> None:
+        self._shared_connection.become(state)
+
+    # Released names; see docs/compatibility.md.
+    check_home = check_same_run
+    lives = AttributeAlias("_shared_connection.count")
+    presence = AttributeAlias("_shared_connection.state")
+
+
+def connection_of(broker: Broker) -> SharedConnection:
+    """Internal. Code that accepts any broker reads its state here, because a subclass may have its own `state`."""
+    return broker._shared_connection  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+@asynccontextmanager
+async def using(
+    broker: Broker, close_timeout: float, waiting: AbstractContextManager[None]
+) -> AsyncGenerator[None, None]:
+    """Internal. Implement `Broker.connect`. `waiting` encloses the wait for an earlier user to connect the broker.
+
+    Cancellation: if the broker has no other user, its connection is closed within `close_timeout`.
+    """
+    shared, user = connection_of(broker), object()
+
+    async def hold(task_status: trio.TaskStatus[None]) -> None:
+        with waiting:
+            await shared.until_usable(user)
+        if shared.leads(user):
+            await shared.hold(close_timeout, task_status.started)
+        else:
+            task_status.started()
+            await shared.until_leading(user)
+            await shared.hold(close_timeout, lambda: None)
+
+    shared.join(user)
+    try:
+        async with in_background(hold):
+            yield
+    finally:
+        await shared.leave(user, close_timeout)  # noqa: ASYNC102 -- it has its own shield
 
 
 OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
-"""Internal. In a handler, makes its runtime open one more broker and keep it connected until it stops."""
-OPENED_ON_DEMAND: set[int] = set()
-"""Internal. The ids of those brokers. A program that goes on to open one itself shares the runtime's connection."""
+"""Internal. In a handler, makes its runtime keep one more broker connected until it stops."""
 
 # Released names; see docs/compatibility.md.
 Order = Settlement

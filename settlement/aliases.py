@@ -5,11 +5,19 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import wraps
+from operator import attrgetter
 from typing import Any, Generic, TypeVar, cast
 
 from settlement.callables import signature_of
 
-__all__ = ["AttributeAlias", "InheritsKeywordAliases", "ShadowableAlias", "keyword_aliases", "renamed_field"]
+__all__ = [
+    "AttributeAlias",
+    "InheritsKeywordAliases",
+    "ShadowableAlias",
+    "keyword_aliases",
+    "link_overrides",
+    "renamed_field",
+]
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -63,18 +71,31 @@ class InheritsKeywordAliases:
                         break
 
 
+def link_overrides(cls: type, **pairs: str) -> None:
+    """Make an override of either method of each `current="released"` pair override the other too.
+
+    Call this from `__init_subclass__` of the class that assigns `released = current`.
+    """
+    for pair in pairs.items():
+        members = next(vars(base) for base in cls.__mro__ if not vars(base).keys().isdisjoint(pair))
+        for name, other in (pair, pair[::-1]):
+            if name not in members:
+                setattr(cls, name, members[other])
+
+
 class AttributeAlias:
-    """A class attribute that reads and writes the instance attribute `target`."""
+    """A class attribute that reads and writes the instance attribute `target`, which may be a dotted path."""
 
     def __init__(self, target: str) -> None:
-        self.target = target
-        self.__doc__ = f"An alias of `{target}`."
+        self._read = attrgetter(target)
+        self._owner, _, self._name = target.rpartition(".")
+        self.__doc__ = f"An alias of `{self._name}`."
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        return self if instance is None else getattr(instance, self.target)
+        return self if instance is None else self._read(instance)
 
     def __set__(self, instance: object, value: Any) -> None:
-        setattr(instance, self.target, value)
+        setattr(attrgetter(self._owner)(instance) if self._owner else instance, self._name, value)
 
 
 class ShadowableAlias(Generic[T]):
@@ -85,10 +106,10 @@ class ShadowableAlias(Generic[T]):
     """
 
     def __init__(self, target: str) -> None:
-        self.target = target
+        self._read = attrgetter(target)
 
     def __get__(self, instance: object, owner: type | None = None) -> T:
-        return cast("T", self if instance is None else getattr(instance, self.target))
+        return cast("T", self if instance is None else self._read(instance))
 
 
 def renamed_field(released: str, current: str) -> Callable[[C], C]:

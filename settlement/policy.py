@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from settlement.aliases import link_overrides
 from settlement.backoff import Backoff
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery, Destination, name_of
@@ -185,15 +186,17 @@ class Policy:
         Returns:
             Whether to retry, dead-letter or discard the message.
         """
-        return self.turn(attempt)
-
-    def turn(self, attempt: int) -> RetryDecision:
-        """An alias of `retry_decision`. It holds the code, so that existing overrides are still called."""
         if self.max_attempts is None:
             return RetryDecision.BACK if self.dead_letter is None else RetryDecision.DEAD_LETTER
         if attempt < self.max_attempts:
             return RetryDecision.BACK
         return RetryDecision.DISCARD if self.dead_letter is None else RetryDecision.DEAD_LETTER
+
+    turn = retry_decision  # a released name; see docs/compatibility.md
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        link_overrides(cls, retry_decision="turn")
 
     def overrun(self, delivery: Delivery[Any]) -> int:
         """Count the redeliveries past the retry limit, for `isolate_crashes`.

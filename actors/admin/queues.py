@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from links.abc import Broker, Depth, Publisher, Source
+from links.abc import Broker, Depth, Publisher, Source, using
 from links.errors import ConnectionBroken, LinkBroken
 
 CLOSE_TIMEOUT: Final = 30.0
@@ -18,12 +18,14 @@ RESPONSE_TIMEOUT: Final = 120.0
 
 @asynccontextmanager
 async def reaching(*queues: object) -> AsyncGenerator[None, None]:
-    """Connect the closed brokers of any sources and publishers, without reconnecting. Cancellation: closes them."""
+    """Keep the brokers of any sources and publishers open, without reconnecting.
+
+    Cancellation: closes those that have no other user.
+    """
     await trio.lowlevel.checkpoint()
     async with AsyncExitStack() as stack:
-        for queue in queues:
-            if isinstance(queue, Source | Publisher) and not queue.broker.is_open:
-                await _connect(queue.broker, stack)
+        for broker in dict.fromkeys(queue.broker for queue in queues if isinstance(queue, Source | Publisher)):
+            await _connect(broker, stack)
         yield
 
 
@@ -32,7 +34,7 @@ async def _connect(broker: Broker, stack: AsyncExitStack) -> None:
     failures: list[ConnectionBroken] = []
     for _ in range(broker.url_count):
         try:
-            return await stack.enter_async_context(broker.connect(CLOSE_TIMEOUT))
+            return await stack.enter_async_context(using(broker, CLOSE_TIMEOUT, responding(broker)))
         except ConnectionBroken as error:
             failures.append(error)
     if len(failures) == 1:

@@ -1,4 +1,4 @@
-"""The result of `Runtime.health`."""
+"""The results of `Runtime.health` and `Runtime.statistics`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ from typing import Literal
 
 import attrs
 
-__all__ = ["Health", "Problem"]
+from actors.state import SubscriptionState
+from settlement.aliases import renamed_field
+
+__all__ = ["Health", "Problem", "Statistics"]
 
 
 @attrs.frozen
 class Problem:
-    """An operation that is failing and being retried. `str(problem)` describes it.
+    """An operation that is failing or stuck. `str(problem)` describes it.
 
     Attributes:
         name: The name of the subscription or broker.
@@ -50,3 +53,37 @@ class Health:
     def degraded(self) -> bool:
         """Whether there are any `problems`."""
         return bool(self.problems)
+
+
+@renamed_field("in_hand", "in_flight")
+@attrs.frozen
+class Statistics:
+    """A snapshot of one subscription's state.
+
+    Attributes:
+        attached: Whether the link is attached.
+        degraded: A description of each failing operation; empty if there is none.
+        in_flight: Deliveries that were received and have no final status yet.
+        waiting: Retry copies that this process has yet to publish.
+        restarts: How often the link has been restarted.
+        paused: Whether a pause has been requested. `state` says whether it has taken full effect.
+        state: What the subscription is doing.
+        reason: Why it is in that state. This is one of a few fixed texts, and never quotes an error.
+        oldest_handler: The seconds for which the longest-running handler has run, or None if none is running.
+    """
+
+    attached: bool
+    degraded: tuple[str, ...]
+    in_hand: int = attrs.field(alias="in_flight")
+    waiting: int
+    restarts: int
+    paused: bool = False
+    # Not compared, so that programs which compare with the earlier fields keep working.
+    state: SubscriptionState = attrs.field(default=SubscriptionState.ATTACHING, eq=False)
+    reason: str = attrs.field(default="", eq=False)
+    oldest_handler: float | None = attrs.field(default=None, eq=False)
+
+    @property
+    def in_flight(self) -> int:
+        """Deliveries that were received and have no final status yet."""
+        return self.in_hand

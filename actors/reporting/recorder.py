@@ -125,7 +125,7 @@ class LedgerRecorder:
             case _:
                 return logging.WARNING
 
-    def degrade(self, operation: str, reason: object, reporter: object) -> None:
+    def degrade(self, operation: str, reason: object, reporter: object, *, retrying: bool = True) -> None:
         """Mark `operation` as failing for `reporter`, and warn if it was not failing before or its cause changed."""
         is_new = operation not in self.degraded
         self.degraded[operation] = str(reason)
@@ -133,8 +133,8 @@ class LedgerRecorder:
         if is_new:
             self._logged_causes[operation] = {str(reason): trio.current_time()}
             log.warning(
-                "%s is degraded: %s: %s (retrying automatically)",
-                *(self.subscription, operation, reason),
+                "%s is degraded: %s: %s%s",
+                *(self.subscription, operation, reason, " (retrying automatically)" if retrying else ""),
                 extra=log_fields(self.subscription),
             )
             if self._dispatch:
@@ -155,22 +155,23 @@ class LedgerRecorder:
         )
 
     def withdraw(self, operation: str, reporter: object) -> None:
-        """Withdraw the report of `reporter`. The operation recovers when no report remains."""
-        if operation in self._reporters:
-            self._reporters[operation].discard(reporter)
-            if not self._reporters[operation]:
-                self.recover(operation)
+        """Note that `reporter` no longer attempts `operation`. It stops being a problem when no report remains."""
+        if reporter in (reporters := self._reporters.get(operation, set())):
+            reporters.remove(reporter)
+            if not reporters:
+                self._clear(operation, abandoned=True)
 
     def recover(self, operation: str) -> None:
         """Mark `operation` as working for all reporters."""
-        self._reporters.pop(operation, None)
-        self._logged_causes.pop(operation, None)
-        if self.degraded.pop(operation, None) is not None:
-            log.warning(
-                "%s: %s is no longer failing", self.subscription, operation, extra=log_fields(self.subscription)
-            )
-            if self._dispatch:
-                self._dispatch(Recovered(self.subscription))
+        if operation in self.degraded:
+            self._clear(operation, abandoned=False)
+
+    def _clear(self, operation: str, *, abandoned: bool) -> None:
+        del self._reporters[operation], self._logged_causes[operation], self.degraded[operation]
+        text = "%s: stopped waiting for %s, which had not succeeded" if abandoned else "%s: %s is no longer failing"
+        log.warning(text, self.subscription, operation, extra=log_fields(self.subscription))
+        if self._dispatch:
+            self._dispatch(Recovered(self.subscription, abandoned))
 
     def link_degraded(self, link: object, operation: str, reason: str | None) -> None:
         """Implement `Link.degraded`: a `reason` of None means that `operation` has recovered."""

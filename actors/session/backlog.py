@@ -28,17 +28,28 @@ MAX_WAKING = 2
 class Backlog:
     """A FIFO queue, bounded only by the link's in-flight limit."""
 
-    def __init__(self, *, spreads: bool, throttle: Throttle | None = None) -> None:
+    def __init__(self, *, spreads: bool, throttle: Throttle | None = None, batch_size: int = 1) -> None:
+        self._batch_size = batch_size
         self._throttle = throttle or Throttle()
         self._ready: deque[Received[Any]] = deque()
         self._lot = trio.lowlevel.ParkingLot()
         self._max_waking = math.inf if spreads else MAX_WAKING
         self._woken = 0
         """Workers that were unparked but have not run yet. Cancellation cannot intervene between the two."""
-        self._closed = False
+        self.closed = False
 
     def __len__(self) -> int:
         return len(self._ready)
+
+    @property
+    def first(self) -> Received[Any] | None:
+        """The delivery that is next, if any."""
+        return self._ready[0] if self._ready else None
+
+    @property
+    def idle_workers(self) -> int:
+        """The number of workers that wait for a delivery."""
+        return len(self._lot) + self._woken
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
         """Append deliveries without blocking."""
@@ -55,22 +66,26 @@ class Backlog:
             self.wake()
         return received
 
-    def take_for_batch(self) -> Received[Any] | None:
-        """Return the next delivery for a batch that already has its first."""
-        return self.take()
-
     def take_from_claim(self, claim: object) -> Received[Any] | None:
-        """Return the next delivery if it belongs to `claim`."""
-        return self.take_for_batch() if self._ready and self._ready[0].claim is claim else None
+        """Return the next delivery for a batch that already has its first, if its claim is that batch's."""
+        return self._take_now() if self._ready and self._ready[0].claim is claim else None
+
+    def _take_now(self) -> Received[Any] | None:
+        return Backlog.take(self)
 
     async def receive(self) -> Received[Any] | None:
         """Wait for the next delivery; return None once closed and empty. Cancellation: no delivery is taken."""
         while (received := self.take()) is None:
-            if self._closed:
+            if self.closed:
                 return None
             await self._lot.park()
             self._woken -= 1
         return received
+
+    async def park(self) -> None:
+        """Wait until it is worth looking again. Cancellation: no effect."""
+        await self._lot.park()
+        self._woken -= 1
 
     def take_all(self) -> list[Received[Any]]:
         """Remove and return all waiting deliveries."""
@@ -80,12 +95,12 @@ class Backlog:
 
     def close(self) -> None:
         """Signal that no more deliveries will arrive."""
-        self._closed = True
+        self.closed = True
         self._woken += len(self._lot.unpark_all())
 
     def wake(self) -> None:
         """Wake workers for the waiting deliveries."""
-        more = min(len(self._ready), self._max_waking) - self._woken
+        more = min(math.ceil(len(self._ready) / self._batch_size), self._max_waking) - self._woken
         if more > 0:
             self._woken += len(self._lot.unpark(count=more))
 
@@ -107,11 +122,10 @@ class RateLimitedBacklog(Backlog):
             return None
         if not self._ready:
             self._starved()
-        return self.take_for_batch()
+        return self._take_now()
 
-    def take_for_batch(self) -> Received[Any] | None:
-        """See `Backlog.take_for_batch`."""
-        if (received := super().take()) is not None:
+    def _take_now(self) -> Received[Any] | None:
+        if (received := super()._take_now()) is not None:
             self._throttle.count_delivery()
             self._taken.set()
         return received

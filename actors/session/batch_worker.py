@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-import trio
-
-from actors.session.backlog import Backlog
+from actors.session.collector import BatchCollector
 from actors.session.task_context import TaskContext
-from actors.session.worker import ACK, Handled, Worker
+from actors.session.worker import ACK, Handled, Worker, WorkerContext
 from actors.subscription import BatchSubscription
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
@@ -20,39 +18,22 @@ __all__ = ["BatchWorker"]
 
 
 class BatchWorker(Worker):
-    """Takes up to `size` deliveries, waiting at most `wait` after the first."""
+    """Takes batches from the session's collector."""
 
     _subscription: BatchSubscription[Any]
 
-    async def run(self, backlog: Backlog) -> None:
+    def __init__(self, context: WorkerContext, collector: BatchCollector) -> None:
+        super().__init__(context)
+        self._collector = collector
+
+    async def run(self) -> None:
         """See `Worker.run`."""
         self._context = TaskContext()
-        while batch := await self._gather(backlog):
+        while batch := await self._collector.next_batch():
             if self._drain.requested.is_set():
                 await self._release(batch)
             else:
                 await self._handle([received for received in batch if self._may_start(received)])
-
-    async def _gather(self, backlog: Backlog) -> list[Received[Any]]:
-        """Collect a batch, which is empty once the backlog has ended. Cancellation: the batch stays unsettled.
-
-        Deliveries of one claim arrive together, so a batch of them never waits for more.
-        """
-        first = await backlog.receive()
-        if first is None:
-            return []
-        batch = [first]
-        if (claim := first.claim) is not None:
-            while len(batch) < self._subscription.size and (received := backlog.take_from_claim(claim)) is not None:
-                batch.append(received)
-            return batch
-        with trio.move_on_after(self._subscription.wait):
-            while len(batch) < self._subscription.size:
-                received = backlog.take_for_batch() or await backlog.receive()
-                if received is None:
-                    break
-                batch.append(received)
-        return batch
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
         readable: list[tuple[Received[Any], Delivery[Any]]] = []

@@ -1,12 +1,19 @@
 """The deliveries of one link session that have no final status yet, and the capacity that they occupy.
 
 The actors of a session share this table and update it synchronously, so cancellation cannot come between an event and
-its ledger entry. `InFlight.close` records whatever remains when the session ends.
+its ledger entry. Only the methods of `InFlight` change a delivery's state:
+
+=====================  =====================================================================
+`take`                 It waits in the backlog.
+`start`, `hand_over`   A worker has it, then perhaps the pre-settlement or the retrier.
+`sending`              Its settlement is on the way to the broker.
+`ended` and the like   It has a final status. `close` ends whatever remains of the session.
+=====================  =====================================================================
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, KeysView, Sequence
 from typing import Any, Protocol
 
 import trio
@@ -14,7 +21,7 @@ import trio
 from actors.messages import Republish
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.delay_timer import DelayTimer
-from links.abc import Received, Settlement
+from links.abc import Link, Received, Settlement
 from settlement.ledger import FinalStatus
 
 __all__ = ["Holder", "InFlight"]
@@ -45,13 +52,17 @@ class InFlight:
     ) -> None:
         self.limit = limit
         self.taken = 0
-        self.open: dict[Received[Any], Holder | Settlement | None] = {}
+        self._states: dict[Received[Any], Holder | Settlement | None] = {}
         """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""
+        self.open: KeysView[Received[Any]] = self._states.keys()
+        """The deliveries that have no final status yet."""
         self.default_status = default_status
         self.needs_confirmation = False
         """The value of `Link.proves`."""
-        self.forget: Callable[[Received[Any]], None]
-        """The link's `forget` method."""
+        self._forget: Callable[[Received[Any]], None]
+        self.now = trio.lowlevel.current_clock().current_time
+        """Twice as fast as `trio.current_time`, which matters for each delivery. It also works in other threads."""
+        self.last_arrival = self.last_freed = self.now()
         self._recorder = recorder
         self._timer = timer
         self._reserved: set[Received[Any]] = set()
@@ -59,44 +70,64 @@ class InFlight:
         self._held: set[Received[Any]] = set()
         self.aside: set[Received[Any]] = set()
         """The deliveries that do not count towards the limit. Neither a pause nor a drain waits for them."""
-        self._parked: trio.Event | None = None
+        self._changed: trio.Event | None = None
         self._awaited: dict[Received[Any], trio.Event] = {}
+
+    def bind(self, link: Link[Any]) -> None:
+        """Note the session's link, once it is attached."""
+        self.needs_confirmation, self._forget = link.proves, link.forget
 
     # --- slots
 
     def take(self, batch: Sequence[Received[Any]]) -> None:
         """Add deliveries that the link has just received."""
         self.taken += len(batch)
-        self.open.update(dict.fromkeys(batch))
+        self._states.update(dict.fromkeys(batch))
         self._recorder.received(batch)
+        self.last_arrival = self.now()
+        self._wake()
+
+    @property
+    def free_slots(self) -> int:
+        """How many more deliveries the link may receive."""
+        return self.limit + len(self.aside) - self.taken
 
     async def wait_for_slots(self) -> int:
         """Wait for a free slot, and return the number of free slots. Cancellation: no effect."""
-        while self.taken >= self.limit + len(self.aside):
-            self._parked = trio.Event()
-            await self._parked.wait()
-        return self.limit + len(self.aside) - self.taken
+        while (free := self.free_slots) <= 0:
+            await self.changed()
+        return free
+
+    async def changed(self) -> None:
+        """Wait until a slot is taken, freed or added. Cancellation: no effect."""
+        if self._changed is None:
+            self._changed = trio.Event()
+        await self._changed.wait()
+
+    def _wake(self) -> None:
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
 
     def grow(self, slots: int, maximum: int) -> None:
         """If every slot is taken, add `slots` more, up to a limit of `maximum`."""
         if self.limit <= self.taken - len(self.aside) < maximum:
             self.limit = min(self.limit + slots, maximum)
-            self.free(())
+            self._wake()
 
     def set_aside(self, received: Received[Any]) -> None:
         """Stop counting a delivery towards the limit, unless `MAX_SET_ASIDE` others have been set aside."""
         if len(self.aside) < MAX_SET_ASIDE:
             self.aside.add(received)
-            self.free(())
+            self._wake()
 
     def free(self, batch: Sequence[Received[Any]]) -> None:
         """Free the slots of deliveries that are no longer being processed. Call this once per delivery."""
         self.taken -= len(batch)
         if self.aside:
             self.aside.difference_update(batch)
-        if self._parked is not None:
-            self._parked.set()
-            self._parked = None
+        self.last_freed = self.now()
+        self._wake()
         if self._awaited:
             for received in batch:
                 self.unblock_worker(received)
@@ -111,22 +142,50 @@ class InFlight:
         event = self._awaited[received] = trio.Event()
         return event
 
+    # --- who has a delivery
+
+    def start(self, received: Received[Any], worker: Holder) -> None:
+        """Note that a worker is about to call the handler."""
+        self._states[received] = worker
+        received.started = True
+
+    def hand_over(self, received: Received[Any], holder: Holder) -> bool:
+        """Give a delivery to another holder. Return False if it has been revoked."""
+        if received not in self._states:
+            return False
+        self._states[received] = holder
+        return True
+
+    def sending(self, settlement: Settlement) -> None:
+        """Note that a settlement is about to be passed to the link."""
+        self._states[settlement.received] = settlement
+
+    def unsent(self) -> list[Received[Any]]:
+        """Return the deliveries whose settlement has not been sent."""
+        return [received for received, state in self._states.items() if not isinstance(state, Settlement)]
+
     # --- final statuses
+
+    def end_unsettled(self, batch: Sequence[Received[Any]]) -> list[Received[Any]]:
+        """End the deliveries that the caller will give back, and return them without any that were revoked."""
+        still_open = [received for received in batch if received in self._states]
+        self.ended(self.default_status, still_open)
+        return still_open
 
     def ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
         """Record the final status of these deliveries."""
         for received in batch:
-            del self.open[received]
+            del self._states[received]
         self._recorder.ended(status, batch)
 
     def confirm(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
         """Record confirmed settlements, except for deliveries that the broker revoked before confirming."""
-        take = self.open.pop
+        take = self._states.pop
         self._recorder.ended(status, [received for received in batch if take(received, _GONE) is not _GONE])
 
     def abandon(self, received: Received[Any], status: FinalStatus | None = None) -> None:
         """End a delivery without settling it, and free all the capacity that it holds."""
-        if received in self.open:
+        if received in self._states:
             self._end_without_settlement(self.default_status if status is None else status, received)
         self.release(received)
         self.end_hold(received)
@@ -137,9 +196,9 @@ class InFlight:
 
         Return False if the delivery has already ended, or if the reply to its settlement will decide its status.
         """
-        if received not in self.open:
+        if received not in self._states:
             return False
-        holder = self.open[received]
+        holder = self._states[received]
         if isinstance(holder, Settlement):
             if self.needs_confirmation:  # sent, but revoked before it was confirmed
                 self.ended(status, [received])
@@ -154,7 +213,7 @@ class InFlight:
 
         Return False if its settlement was already submitted. The broker then decides whether the lease still holds.
         """
-        holder = self.open[received]
+        holder = self._states[received]
         if holder is not None and (isinstance(holder, Settlement) or not holder.cancel(received)):
             return False
         self._end_without_settlement(FinalStatus.SUPERSEDED, received)
@@ -162,7 +221,7 @@ class InFlight:
 
     def _end_without_settlement(self, status: FinalStatus, received: Received[Any]) -> None:
         self.ended(status, [received])
-        self.forget(received)
+        self._forget(received)
 
     # --- deliveries held unsettled during a delay
 
@@ -198,7 +257,7 @@ class InFlight:
 
     def close(self) -> None:
         """Record all remaining deliveries. Unanswered settlements are unknown, so their retry copies are published."""
-        sent = [settlement for settlement in self.open.values() if isinstance(settlement, Settlement)]
+        sent = [settlement for settlement in self._states.values() if isinstance(settlement, Settlement)]
         for settlement in sent:
             if settlement.plan.after and settlement.received in self._reserved:
                 # without a reservation, the copy is already with the delay timer
@@ -206,4 +265,4 @@ class InFlight:
         for received in list(self._reserved):
             self.release(received)
         self.ended(FinalStatus.UNKNOWN, [settlement.received for settlement in sent])
-        self.ended(self.default_status, list(self.open))
+        self.ended(self.default_status, list(self._states))

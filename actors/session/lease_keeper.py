@@ -24,7 +24,7 @@ import trio
 
 from actors.messages import Leased
 from actors.session.in_flight import InFlight
-from links.abc import Link, Received, Settlement, log, log_fields
+from links.abc import Link, Received, log, log_fields
 from links.errors import OperationFailed
 from settlement.ledger import FinalStatus
 
@@ -44,8 +44,7 @@ class LeaseKeeper:
         self._margin = margin(lease)
         self._renewal = renewal
         self._in_flight = in_flight
-        self._now = trio.lowlevel.current_clock().current_time
-        """Twice as fast as `trio.current_time`, which matters because `expired` runs for each delivery."""
+        self._now = in_flight.now
         self._mailbox, self._incoming = trio.open_memory_channel[Leased](math.inf)
         self._covered_from = math.inf
         """Leases that expire at this time or later need no message. Infinite while the keeper is idle."""
@@ -120,11 +119,7 @@ class LeaseKeeper:
 
     def _held(self) -> list[Received[Any]]:
         """Return the deliveries to renew: those with a lease whose settlement has not been sent."""
-        return [
-            received
-            for received, state in self._in_flight.open.items()
-            if received.expires is not None and not isinstance(state, Settlement)
-        ]
+        return [received for received in self._in_flight.unsent() if received.expires is not None]
 
     def _earliest(self) -> float:
         """Return the next expiry of a lease that is still valid."""

@@ -3,13 +3,13 @@
 Mailbox: `SettlementBatch`, served by the actor's settler task (`actors.session.settler`).
 
 Restart rule: the tasks of a link session, including its lease keeper and dead-letter publisher, fail together. After a
-transient failure the supervisor starts a new session with backoff, within the limits of its restart policy. Any
-other error stops the runtime.
+transient failure the subscription starts a new session with backoff, within the runtime's restart limits. Any other
+error stops the runtime.
 
 A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
 confirmer. A pause ends the session in the same way, but only once every started delivery is settled. A stopped link
-cannot receive again, so stopping it earlier would make a resume wait for the slowest handler. The change to and from an
-isolated session (`actors.session.isolation`) also ends the session, and is not a restart.
+cannot receive again, so stopping it earlier would make a resume wait for the slowest handler. Crash isolation
+(`actors.supervision.isolation`) also ends the session. None of these is a restart.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -19,8 +19,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import attrs
 import trio
@@ -30,17 +31,20 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.session.attach import attach
 from actors.session.backlog import Backlog, RateLimitedBacklog
 from actors.session.batch_worker import BatchWorker
+from actors.session.collector import BatchCollector
 from actors.session.confirmer import Confirmer
 from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.in_flight import InFlight
-from actors.session.isolation import WIND_DOWN, Isolation
 from actors.session.lease_keeper import LeaseKeeper
 from actors.session.pre_settlement import PreSettlement
+from actors.session.progress import Load, watch_progress
 from actors.session.settler import Settler
 from actors.session.worker import SingleWorker, Worker, WorkerContext
+from actors.state import Cause, StateMachine
 from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
+from actors.supervision.isolation import QUIET, WIND_DOWN, Isolation, split
 from actors.supervision.publishing import Publishers
 from actors.supervision.restart_policy import backoff
 from actors.supervision.throttle import Throttle
@@ -48,21 +52,37 @@ from links.abc import Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkBroken, OperationFailed
 from settlement.ledger import FinalStatus
 
-__all__ = ["LinkActor"]
+__all__ = ["Ending", "LinkActor", "Services"]
 
-MAX_RECEIVE_FAILURES = 5
+MAX_RECEIVE_FAILURES: Final = 5
 """Consecutive `receive` failures after which the link closes and its restart policy applies."""
 
-HEALTHY_AFTER = 60.0
+HEALTHY_AFTER: Final = 60.0
 """Seconds after which an idle link counts as healthy."""
 
-PAUSE_POLL = 0.05
-"""Seconds between checks of whether a paused link can detach. An event would add work to every settlement."""
+REPORT_WAIT_AFTER: Final = 10
+"""Seconds for which a suspect waits for running handlers before the subscription is degraded."""
 
 
-@attrs.define(eq=False)
-class LinkActor:
-    """One link session, from attach to detach.
+class Ending(Enum):
+    """Why a session ended, if it did not fail.
+
+    Attributes:
+        DRAINED: The runtime is draining.
+        PAUSED: The subscription was paused.
+        SUSPECT: It released a suspect, so the next session must have room for only one delivery.
+        ISOLATED: It has no more suspects to handle.
+    """
+
+    DRAINED = auto()
+    PAUSED = auto()
+    SUSPECT = auto()
+    ISOLATED = auto()
+
+
+@attrs.frozen
+class Services:
+    """What a subscription's link sessions share.
 
     Attributes:
         subscription: The user's declaration.
@@ -71,7 +91,8 @@ class LinkActor:
         timer: The subscription's delay timer.
         drain: The shutdown state.
         throttle: The pause switch and rate limit.
-        in_flight: The session's deliveries.
+        isolation: The turns that subscriptions take to handle a suspect.
+        state: The subscription's state, which an attached session keeps current.
     """
 
     subscription: AnySubscription
@@ -80,236 +101,371 @@ class LinkActor:
     timer: DelayTimer
     drain: Drain
     throttle: Throttle
-    in_flight: InFlight = attrs.field(init=False)
-    _size: int = attrs.field(default=1, init=False)
-    _keeper: LeaseKeeper | None = attrs.field(default=None, init=False)
-    _link: Link[Any] = attrs.field(init=False)
-    _intake: trio.CancelScope = attrs.field(init=False)
-    _workers: list[Worker] = attrs.field(factory=list[Worker], init=False)
-    _pre_settlement: PreSettlement | None = attrs.field(default=None, init=False)
-    _isolation: Isolation = attrs.field(init=False)
+    isolation: Isolation
+    state: StateMachine
 
-    def __attrs_post_init__(self) -> None:
-        self._isolation = Isolation(self.subscription.name, self.subscription.policy, self.drain)
-        self._prepare()
 
-    def _prepare(self) -> None:
-        source, subscription = self.subscription.source, self.subscription
-        self._size = subscription.size if isinstance(subscription, BatchSubscription) else 1
+class LinkActor:
+    """One link session, from attach to detach. With `isolated`, it has room for one delivery."""
+
+    _link: Link[Any]
+    """Set when attached."""
+
+    def __init__(self, services: Services, *, isolated: bool) -> None:
+        self._services = services
+        self._subscription = subscription = services.subscription
+        self._drain, self._throttle = services.drain, services.throttle
+        self._isolated = isolated
+        source = subscription.source
+        size = subscription.size if isinstance(subscription, BatchSubscription) and not isolated else 1
+        limit = 1 if isolated else source.limit(subscription.concurrency, size)
+        self._size = size
         default_status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
-        limit = source.limit(subscription.concurrency, self._size)
-        if self._isolation.active:
-            limit = self._size = 1
-        self.in_flight = InFlight(limit, self.recorder, self.timer, default_status, held)
-        self._intake = trio.CancelScope()
+        self.in_flight = InFlight(limit, services.recorder, services.timer, default_status, held)
+        self._keeper = None
         if source.lease is not None:
             self._keeper = LeaseKeeper(subscription.name, source.lease, source.renewal, self.in_flight)
+        self._activity = Cause.ALONE if isolated else Cause.RECEIVING
+        """What the session does, unless a pause or a drain overrides it."""
+        self._ending: Ending | None = None
+        """Set when the session decides to stop receiving."""
+        self._intake = trio.CancelScope()
+        """The scope of whatever fills the backlog."""
+        self._suspects: Sequence[Received[Any]] = ()
+        self._workers: list[Worker] = []
+        self._pre_settlement: PreSettlement | None = None
 
     @property
     def publishing(self) -> bool:
         """During a drain, whether a delivery still has to be published before it is settled."""
         return self._pre_settlement is not None and self._pre_settlement.busy
 
-    async def run(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> None:
-        """Attach, wait for `gate`, then process deliveries until drained or paused.
+    @property
+    def oldest_handler(self) -> float | None:
+        """The seconds for which the longest-running handler has run, if any is running. Any thread may read this."""
+        since = min((worker.since for worker in self._workers if worker.in_handler), default=None)
+        return None if since is None else max(self.in_flight.now() - since, 0.0)
+
+    # --- the state
+
+    def update_state(self) -> None:
+        """Make the subscription's state reflect this session and any pause or drain. The session must be attached."""
+        if self._drain.requested.is_set():
+            cause = Cause.DRAINING
+        elif self._should_detach or self._ending is Ending.PAUSED:
+            cause = Cause.PAUSING
+        else:
+            cause = Cause.PAUSED_ATTACHED if self._throttle.paused else self._activity
+        self._services.state.enter(cause)
+
+    def _end(self, ending: Ending) -> None:
+        """Stop filling the backlog."""
+        self._ending = ending
+        self._intake.cancel()
+        self.update_state()
+
+    @property
+    def _should_detach(self) -> bool:
+        return self._throttle.paused and self._link.detaches_on_pause and not self._subscription.source.at_most_once
+
+    def _unfinished(self, backlog: Backlog) -> int:
+        """Count the deliveries that a worker has taken and that still have their slots."""
+        return self.in_flight.taken - len(backlog) - len(self.in_flight.aside) - len(self._suspects)
+
+    def _load(self, backlog: Backlog) -> Load | None:
+        if self._throttle.paused:
+            return None
+        in_flight, now = self.in_flight, self.in_flight.now()
+        return Load(
+            idle_workers=backlog.idle_workers,
+            running=sum(worker.in_handler for worker in self._workers),
+            waiting=len(backlog),
+            may_receive=self._ending is None and in_flight.free_slots > 0,
+            since_work=now - max([in_flight.last_freed, *(worker.since for worker in self._workers)]),
+            since_arrival=now - in_flight.last_arrival,
+        )
+
+    # --- the session
+
+    async def run(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> Ending:
+        """Attach, wait for `gate`, process deliveries, detach, and return why.
 
         Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds. Raises
         the link's errors and `HandlerFailed`.
         """
-        await self._session(attached, progressed, gate)
-        while self._isolation.needed and self._should_reattach:
-            async with self._isolation.session():
-                await self._reattach(progressed, gate)
-            await self._reattach(progressed, gate)
-
-    @property
-    def _should_reattach(self) -> bool:
-        return not (self.drain.requested.is_set() or self._should_detach)
-
-    async def _reattach(self, progressed: Callable[[], None], gate: trio.Event) -> None:
-        if self._should_reattach:
-            self._prepare()
-            await self._session(lambda: None, progressed, gate)
-
-    async def _session(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> None:
-        name, source = self.subscription.name, self.subscription.source
+        subscription, recorder = self._subscription, self._services.recorder
         async with attach(
-            source,
-            name,
+            subscription.source,
+            subscription.name,
             self._lost,
-            self.drain.step_timeout,
-            self.subscription.policy,
+            self._drain.step_timeout,
+            subscription.policy,
             limit=self.in_flight.limit,
             size=self._size,
         ) as self._link:
-            self.in_flight.needs_confirmation, self.in_flight.forget = self._link.proves, self._link.forget
-            self._link.degraded = partial(self.recorder.link_degraded, self._link)
+            await trio.lowlevel.checkpoint_if_cancelled()  # a pause or a drain may have overtaken the attach
+            self.in_flight.bind(self._link)
+            self._link.degraded = partial(recorder.link_degraded, self._link)
+            self.update_state()
             attached()
             await gate.wait()
             try:
-                async with trio.open_nursery() as background:
-                    background.start_soon(self._watch_drain)
-                    background.start_soon(self._link.until_broken)
-                    background.start_soon(_report_idle_progress, progressed)
-                    if self._keeper is not None:
-                        background.start_soon(self._keeper.run, self._link)
-                    dead_letters = DeadLetterPublisher(
-                        self.publishers,
-                        self._keeper,
-                        self.recorder,
-                        self.drain,
-                        return_refused=self._link.broker_dead_letters is True,  # an older link may use the name
-                    )
-                    background.start_soon(dead_letters.run)
-                    backlog = self._new_backlog(background)
-                    background.start_soon(self._watch_pause, backlog)
-                    if not self._should_detach:
-                        await self._work(backlog, dead_letters, progressed)
-                    background.cancel_scope.cancel()
+                if self._should_detach:
+                    self._end(Ending.PAUSED)
+                else:
+                    await self._consume(progressed)
             finally:
                 self.in_flight.close()
-                self.recorder.link_closed(self._link)
+                recorder.link_closed(self._link)
+        return self._ending or Ending.ISOLATED
 
-    def _new_backlog(self, background: trio.Nursery) -> Backlog:
-        rate, source, maximum = self.subscription.rate, self.subscription.source, self.in_flight.limit
+    async def _consume(self, progressed: Callable[[], None]) -> None:
+        services, stuck_after = self._services, self._subscription.stuck_after
+        async with trio.open_nursery() as background:
+            background.start_soon(self._watch_drain)
+            background.start_soon(self._link.until_broken)
+            background.start_soon(_report_idle_progress, progressed)
+            if self._keeper is not None:
+                background.start_soon(self._keeper.run, self._link)
+            dead_letters = DeadLetterPublisher(
+                services.publishers,
+                self._keeper,
+                services.recorder,
+                self._drain,
+                return_refused=self._link.broker_dead_letters is True,  # an older link may use the name
+            )
+            background.start_soon(dead_letters.run)
+            batch_size = min(self._size, self.in_flight.limit)  # a larger batch could never fill
+            backlog = self._new_backlog(background, batch_size)
+            background.start_soon(self._watch_pause, backlog)
+            if stuck_after is not None:
+                load = partial(self._load, backlog)
+                background.start_soon(watch_progress, stuck_after, load, self.in_flight, services.recorder)
+            await self._work(backlog, batch_size, dead_letters, progressed)
+            background.cancel_scope.cancel()
+
+    def _new_backlog(self, background: trio.Nursery, batch_size: int) -> Backlog:
+        rate, source, maximum = self._subscription.rate, self._subscription.source, self.in_flight.limit
         if rate is None:
-            return Backlog(spreads=self._link.spreads, throttle=self.throttle)
+            return Backlog(spreads=self._link.spreads, throttle=self._throttle, batch_size=batch_size)
         if source.lease is None and source.settles is SettlementMode.TOGETHER:
             # Nothing renews these deliveries, and the broker may time them out. Start with one second's worth.
             self.in_flight.limit = min(maximum, self._size * math.ceil(rate / self._size))
-        backlog = RateLimitedBacklog(self.throttle, partial(self.in_flight.grow, self._size, maximum))
+        backlog = RateLimitedBacklog(self._throttle, partial(self.in_flight.grow, self._size, maximum))
         background.start_soon(backlog.run)
         return backlog
 
-    @property
-    def _should_detach(self) -> bool:
-        return self.throttle.paused and self._link.detaches_on_pause and not self.subscription.source.at_most_once
-
-    async def _watch_pause(self, backlog: Backlog) -> None:
-        while not self._should_detach or self.in_flight.taken > len(backlog) + len(self.in_flight.aside):
-            backlog.wake()
-            with trio.move_on_after(PAUSE_POLL if self._should_detach else math.inf):
-                await self.throttle.changed.wait()
-        self._intake.cancel()
-
-    async def _work(self, backlog: Backlog, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]) -> None:
-        subscription, concurrency = self.subscription, self.subscription.concurrency
-        worker_class = BatchWorker if isinstance(subscription, BatchSubscription) else SingleWorker
+    async def _work(
+        self, backlog: Backlog, batch_size: int, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]
+    ) -> None:
+        subscription, link, recorder = self._subscription, self._link, self._services.recorder
+        serial = subscription.concurrency == 1
         to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
         settler = Settler(
-            self._link,
-            self.in_flight,
-            self.recorder,
-            self.drain,
-            to_confirmer,
-            inline=(concurrency == 1 and self._link.pipelines is not True)  # an older link may use the name
-            or subscription.source.settles is SettlementMode.ALONE,
-            serial=concurrency == 1,
+            link, self.in_flight, recorder, self._drain, to_confirmer, mode=subscription.source.settles, serial=serial
         )
         self._pre_settlement = pre_settlement = PreSettlement(
-            self._link, self.in_flight, settler, self.timer, dead_letters
+            link, self.in_flight, settler, self._services.timer, dead_letters
         )
         context = WorkerContext(
             subscription,
-            self.recorder,
+            recorder,
             self.in_flight,
+            backlog,
             self._keeper,
             settler,
-            self.drain,
+            self._drain,
             pre_settlement,
             self._release,
+            # An older link may use these names for something else.
+            awaits_settlement=serial and link.pipelines is not True,
+            counts_crashes=lambda: link.counts_crashes is True,
         )
-        self._workers = [worker_class(context) for _ in range(concurrency)]
+        if isinstance(subscription, BatchSubscription):
+            collector = BatchCollector(backlog, batch_size, subscription.wait)
+            self._workers = [BatchWorker(context, collector) for _ in range(subscription.concurrency)]
+        else:
+            self._workers = [SingleWorker(context) for _ in range(subscription.concurrency)]
 
-        async def run_worker(worker: Worker) -> None:
-            await worker.run(backlog)
-            self._workers.remove(worker)
-            if not self._workers:
-                pre_settlement.close()
-                if backlog:  # kept at the start of isolation, but held back by a pause or the rate limit
-                    await self._release(backlog.take_all())
-                if not self.drain.requested.is_set():
-                    nursery.cancel_scope.relative_deadline = WIND_DOWN
+        async def run_workers() -> None:
+            async with trio.open_nursery() as workers:
+                for worker in self._workers:
+                    workers.start_soon(worker.run)
+            pre_settlement.close()
+            if backlog:  # meant to be handled before crash isolation, but held back by a pause or the rate limit
+                await self._release(backlog.take_all())
+            if not self._drain.requested.is_set():
+                nursery.cancel_scope.relative_deadline = WIND_DOWN
 
         try:
             async with trio.open_nursery() as nursery:
-                for worker in self._workers:
-                    nursery.start_soon(run_worker, worker)
+                nursery.start_soon(run_workers)
                 nursery.start_soon(pre_settlement.run)
                 nursery.start_soon(settler.run)
-                if self._link.proves:
-                    nursery.start_soon(Confirmer(self._link, self.in_flight).run, unconfirmed)
-                await self._receive(backlog, progressed)
+                if link.proves:
+                    nursery.start_soon(Confirmer(link, self.in_flight).run, unconfirmed)
+                await self._feed(backlog, progressed)
         finally:
             pre_settlement.cancel_all()
 
-    async def _receive(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
-        """Fill the backlog until the session must end. Cancellation: the link releases a partly received batch."""
-        link, in_flight = self._link, self.in_flight
-        failures = 0
+    async def _watch_pause(self, backlog: Backlog) -> None:
+        async with trio.open_nursery() as nursery:
+            while True:
+                backlog.wake()
+                detaching, changed = trio.CancelScope(), self._throttle.changed
+                if self._should_detach:
+                    nursery.start_soon(self._detach_when_finished, backlog, detaching)
+                await changed.wait()
+                detaching.cancel()
+
+    async def _detach_when_finished(self, backlog: Backlog, scope: trio.CancelScope) -> None:
+        with scope:
+            while self._unfinished(backlog):
+                await self.in_flight.changed()
+            if self._should_detach and self._ending is not Ending.DRAINED:
+                self._end(Ending.PAUSED)
+
+    async def _watch_drain(self) -> None:
+        await self._drain.requested.wait()
+        self._end(Ending.DRAINED)
+        await self._drain.grace_over.wait()
+        for worker in self._workers:
+            worker.stop()
+
+    # --- filling the backlog
+
+    async def _feed(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
+        """Fill the backlog until the session must end, then release what is not to be handled, and close it."""
         try:
             with self._intake:
-                while True:
-                    free_slots = await in_flight.wait_for_slots()
-                    if self.drain.requested.is_set():  # the drain itself freed this slot
-                        break
-                    self._isolation.before_receive(self._intake)
-                    try:
-                        batch = await link.receive(free_slots)
-                    except OperationFailed as error:
-                        failures += 1
-                        if failures >= MAX_RECEIVE_FAILURES:
-                            raise LinkBroken(f"receiving failed {failures} times in a row: {error}") from error
-                        name = self.subscription.name
-                        log.warning("%s: receiving failed and will be retried: %s", name, error, extra=log_fields(name))
-                        await trio.sleep(backoff(failures, 0.5))
-                        continue
-                    failures = 0
-                    in_flight.take(batch)  # no await between `receive` and here, or cancellation could lose the batch
-                    if self._keeper is not None:
-                        self._keeper.watch(batch)
-                    backlog.put(batch)
-                    progressed()
-                    if link.counts_crashes is True and self._isolation.screen(batch, self._intake):
-                        break
-                    del batch  # or its bodies would stay in memory until the next one arrives
-            link.stop()
-            waiting = backlog.take_all()
-            kept = self._isolation.count_before_suspect(waiting)
-            await self._release(waiting[kept:])
-            backlog.put(waiting[:kept])
+                await self._receive(backlog, progressed)
+            self._link.stop()
+            if self._ending is Ending.SUSPECT:
+                await self._prepare_isolation(backlog)
+            else:
+                self._ending = self._ending or Ending.ISOLATED  # no suspect arrived in time
+                await self._release(backlog.take_all())
         finally:
             backlog.close()
 
+    async def _receive(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
+        """Receive until a delivery ends the session. Cancellation: the link releases a partly received batch."""
+        link, in_flight, failures = self._link, self.in_flight, 0
+        while True:
+            free_slots = await in_flight.wait_for_slots()
+            if self._drain.requested.is_set():  # the drain itself freed this slot
+                self._end(Ending.DRAINED)
+                return
+            if self._isolated:
+                self._intake.deadline = min(self._intake.deadline, in_flight.now() + self._services.isolation.quiet)
+            try:
+                batch = await link.receive(free_slots)
+            except OperationFailed as error:
+                failures += 1
+                if failures >= MAX_RECEIVE_FAILURES:
+                    raise LinkBroken(f"receiving failed {failures} times in a row: {error}") from error
+                name = self._subscription.name
+                log.warning("%s: receiving failed and will be retried: %s", name, error, extra=log_fields(name))
+                await trio.sleep(backoff(failures, 0.5))
+                continue
+            failures = 0
+            in_flight.take(batch)  # no await between `receive` and here, or cancellation could lose the batch
+            if self._keeper is not None:
+                self._keeper.watch(batch)
+            backlog.put(batch)
+            progressed()
+            if link.counts_crashes is True:
+                self._screen(batch)
+            if self._ending is not None:
+                return
+            del batch  # or its bodies would stay in memory until the next one arrives
+
+    def _screen(self, batch: Sequence[Received[Any]]) -> None:
+        """End a normal session at a suspect, and an isolated one at a message that need not wait its turn."""
+        policy, isolation = self._subscription.policy, self._services.isolation
+        if self._ending is not None or (limit := policy.max_attempts) is None:
+            return
+        if not self._isolated:
+            if any(each.delivery.attempt > limit and policy.overrun(each.delivery) == 1 for each in batch):
+                self._activity = Cause.SUSPECT
+                self._end(Ending.SUSPECT)
+        elif overrun := policy.overrun(batch[0].delivery):
+            isolation.found(batch[0])
+            self._intake.deadline = math.inf if overrun == 1 else self.in_flight.now() + isolation.quiet
+        elif self._subscription.concurrency > 1:  # a long job would keep the other workers idle
+            self._end(Ending.ISOLATED)
+
+    async def _prepare_isolation(self, backlog: Backlog) -> None:
+        subscription = self._subscription
+        busy = any(worker.in_handler for worker in self._workers)
+        parts = split(backlog.take_all(), subscription.policy, concurrency=subscription.concurrency, busy=busy)
+        self._suspects, self._intake = parts.keep, trio.CancelScope()
+        await self._release(parts.release)
+        backlog.put(parts.handle)
+        if self._suspects:
+            with self._intake:
+                await self._isolate_here(backlog)
+            unstarted, self._suspects = [*backlog.take_all(), *self._suspects], ()
+            await self._release(unstarted)
+
+    async def _isolate_here(self, backlog: Backlog) -> None:
+        """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
+        await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
+        await self._wait_for_handlers()
+        with trio.move_on_after(WIND_DOWN):
+            while self._unfinished(backlog):
+                await self.in_flight.changed()
+        await trio.sleep_until(self._throttle.next_start)
+        async with self._services.isolation.turn():
+            await trio.lowlevel.checkpoint_if_cancelled()
+            suspect, *others = self._suspects
+            self._suspects, self._activity = [suspect], Cause.ALONE
+            self._ending = Ending.SUSPECT if others else Ending.ISOLATED
+            self.update_state()
+            await self._release(others)
+            await self._link.flush()
+            self._services.isolation.found(suspect)
+            self._suspects = ()
+            backlog.put([suspect])
+            await self.in_flight.unblocked(suspect).wait()
+
+    async def _wait_for_handlers(self) -> None:
+        recorder, operation, since = self._services.recorder, "crash isolation", self.in_flight.now()
+        problem = (
+            f"delivery {self._suspects[0].delivery.id} is past its retry limit and must be handled alone, so this "
+            "subscription receives nothing until its running handlers finish. Other workers keep consuming"
+        )
+        try:
+            while any(worker.in_handler for worker in self._workers):
+                if self.in_flight.now() - since >= REPORT_WAIT_AFTER:
+                    recorder.degrade(operation, problem, self, retrying=False)
+                with trio.move_on_after(QUIET):  # a handler whose delivery is then held frees no slot
+                    await self.in_flight.changed()
+            recorder.recover(operation)
+        finally:
+            recorder.withdraw(operation, self)
+
     async def _release(self, unsettled: Sequence[Received[Any]]) -> None:
         """Return deliveries to the broker unsettled. Cancellation: they return when the link closes."""
-        still_open = [received for received in unsettled if received in self.in_flight.open]
-        self.in_flight.ended(self.in_flight.default_status, still_open)
-        if still_open:
-            with trio.move_on_after(self.drain.close_timeout):
-                try:
+        try:
+            if still_open := self.in_flight.end_unsettled(unsettled):
+                with trio.move_on_after(self._drain.close_timeout):
                     await self._link.give_back(still_open)
-                except OperationFailed as error:
-                    name = self.subscription.name
-                    log.warning(
-                        "%s: could not release %d unsettled message(s); they will be redelivered when the link closes "
-                        "or their lease ends: %s",
-                        *(name, len(still_open), error),
-                        extra=log_fields(name),
-                    )
-        self.in_flight.free(unsettled)
+        except OperationFailed as error:
+            name = self._subscription.name
+            log.warning(
+                "%s: could not release %d unsettled message(s); they will be redelivered when the link closes or "
+                "their lease ends: %s",
+                *(name, len(unsettled), error),
+                extra=log_fields(name),
+            )
+        finally:
+            self.in_flight.free(unsettled)
 
     def _lost(self, received: Received[Any], status: FinalStatus = FinalStatus.UNSETTLED) -> None:
         """See `links.abc.Lost`."""
         self.in_flight.lose(status, received)
-
-    async def _watch_drain(self) -> None:
-        await self.drain.requested.wait()
-        self._intake.cancel()
-        await self.drain.grace_over.wait()
-        for worker in self._workers:
-            worker.stop()
 
 
 async def _report_idle_progress(progressed: Callable[[], None]) -> None:

@@ -60,11 +60,9 @@ class PreSettlement:
         received = settlement.received
         if conclude is not None:
             self._conclusions[received] = conclude
-        self._link.undo(received)
+        self._link.settlement_deferred(received)
         self._route(settlement, settlement.plan.before)
-        if received in self._in_flight.open:
-            self._in_flight.open[received] = self
-        else:  # revoked since its handler returned
+        if not self._in_flight.hand_over(received, self):  # revoked since its handler returned
             self.cancel(received)
 
     def cancel(self, received: Received[Any]) -> bool:
@@ -87,7 +85,7 @@ class PreSettlement:
             self._reply_to.close()
 
     async def run(self) -> None:
-        """Serve the replies until closed and idle, then close the settler. Raises the link's errors."""
+        """Serve the replies until closed and idle, then close the settler."""
         async with trio.open_nursery() as nursery:
             while replies := await receive_all(self._replies):
                 for reply in replies:
@@ -126,11 +124,8 @@ class PreSettlement:
         if scope.cancel_called:
             self._abandon(received)
             return
+        self._settler.submit(settlement)
         self._remove(received)
-        if self._settler.inline:
-            await self._settler.settle([settlement])
-        else:
-            self._settler.submit(settlement)
 
     def _abandon(self, received: Received[Any]) -> None:
         self._remove(received)

@@ -61,7 +61,7 @@ class SettlementRetrier:
         if self._drain.requested.is_set():
             wait = min(wait, DRAIN_RETRY_DELAY)
         self._retries[received] = _Retry(settlement, trio.current_time() + wait, wait)
-        self._in_flight.open[received] = self
+        self._in_flight.hand_over(received, self)
         self._in_flight.unblock_worker(received)
         self._recorder.degrade(OPERATION, error, self)
         self._wake()
@@ -103,7 +103,8 @@ class SettlementRetrier:
         for received, previous in tried:
             if self._retries.get(received) is previous:  # it was not added again
                 del self._retries[received]
-        self._recover()
+        if not self._retries:
+            self._recorder.recover(OPERATION)
 
     def _abandon_stale(self) -> None:
         """Abandon revoked deliveries, those that were set aside once closed, and all once the grace period is over."""
@@ -112,9 +113,6 @@ class SettlementRetrier:
         for received in [each for each in self._retries if over or each not in in_flight.open or each in unwanted]:
             del self._retries[received]
             self._in_flight.abandon(received)
-        self._recover()
-
-    def _recover(self) -> None:
         if not self._retries:
             self._recorder.withdraw(OPERATION, self)
 

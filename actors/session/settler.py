@@ -20,7 +20,7 @@ from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
 from actors.supervision.drain import Drain
-from links.abc import Link, Settlement, log, log_fields
+from links.abc import Link, Settlement, SettlementMode, log, log_fields
 from links.errors import AlreadySettled, LeaseLost, NotApplied, SettlementError, SettlementUnknown
 from settlement.ledger import FinalStatus
 
@@ -35,10 +35,8 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
 class Settler:
     """The settling task of one link session.
 
-    With `inline`, senders await `settle` themselves instead of using the mailbox. That is the case at concurrency 1 and
-    for `SettlementMode.ALONE`, where there is nothing to batch and the sender has to wait for the verdict anyway.
-    A link that `pipelines` uses the mailbox at concurrency 1 too.
-    With `serial`, `settle` also waits until the settlement has been written to the connection.
+    With `SettlementMode.ALONE`, what each sender submits is settled in a task of its own. With `serial`, a slot is
+    freed only when its settlement has been written to the connection.
     """
 
     def __init__(
@@ -49,10 +47,10 @@ class Settler:
         drain: Drain,
         confirmer: trio.MemorySendChannel[AwaitingConfirmation],
         *,
-        inline: bool,
+        mode: SettlementMode,
         serial: bool,
     ) -> None:
-        self.inline = inline
+        self._alone = mode is SettlementMode.ALONE
         self._link = link
         self._in_flight = in_flight
         self._recorder = recorder
@@ -61,13 +59,16 @@ class Settler:
         self._mailbox, self._incoming = trio.open_memory_channel[SettlementBatch](math.inf)
         self._batch: SettlementBatch = []
         """The batch that is in the mailbox; empty if there is none."""
-        self._retrier = SettlementRetrier(self.settle, in_flight, recorder, drain)
+        self._retrier = SettlementRetrier(self._settle, in_flight, recorder, drain)
 
-    def submit(self, settlement: Settlement) -> None:
-        """Put a settlement into the mailbox. It joins the batch that is already there, which saves a channel send."""
+    def submit(self, *settlements: Settlement) -> None:
+        """Put settlements into the mailbox. They join the batch that is already there, which saves a channel send."""
+        if self._alone:
+            self._mailbox.send_nowait([*settlements])
+            return
         if not self._batch:
             self._mailbox.send_nowait(self._batch)
-        self._batch.append(settlement)
+        self._batch += settlements
 
     def close(self) -> None:
         """Close the mailbox."""
@@ -77,14 +78,18 @@ class Settler:
         """Serve the mailbox until it is closed and no retry is waiting. Raises the link's errors."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._retrier.run)
-            async for batch in self._incoming:
-                self._batch = []
-                await self.settle(batch)
-                del batch  # or its bodies would stay in memory until the next one arrives
+            async with trio.open_nursery() as claims:
+                async for batch in self._incoming:
+                    self._batch = []
+                    if self._alone:
+                        claims.start_soon(self._settle, batch)
+                    else:
+                        await self._settle(batch)
+                    del batch  # or its bodies would stay in memory until the next one arrives
             self._retrier.close()
         self._confirmer.close()
 
-    async def settle(self, settlements: Sequence[Settlement]) -> None:
+    async def _settle(self, settlements: Sequence[Settlement]) -> None:
         """Send settlements, record the verdicts and free the slots. Raises the link's errors."""
         # a cancelled session sends nothing, even if its handlers have returned outcomes
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -99,7 +104,7 @@ class Settler:
                 self._link.let_go(received)
                 self._done(settlement, ended)
             else:
-                opened[received] = settlement
+                in_flight.sending(settlement)
                 outgoing.append(settlement)
         sent: AwaitingConfirmation = {} if in_flight.needs_confirmation else ended
         if outgoing:

@@ -9,6 +9,7 @@ Cancellation: the handler has no outcome, so its delivery stays unsettled.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from datetime import UTC, datetime
@@ -19,11 +20,10 @@ from typing import Any, NoReturn, cast
 import attrs
 import trio
 
-from actors.errors import HandlerFailed
+from actors.errors import HandlerCrashed, HandlerFailed
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
-from actors.session.isolation import HandlerCrashed
 from actors.session.lease_keeper import LeaseKeeper
 from actors.session.pre_settlement import PreSettlement
 from actors.session.settler import Settler
@@ -60,21 +60,27 @@ class WorkerContext:
         subscription: The user's declaration.
         recorder: Reports failures and decisions.
         in_flight: The session's deliveries.
+        backlog: The deliveries that wait for a worker.
         keeper: The lease keeper, if the source has leases.
         settler: Sends settlements.
         drain: The shutdown state.
         pre_settlement: Runs the steps that precede a settlement.
         release: Returns deliveries to the broker unsettled.
+        awaits_settlement: Whether the next handler call waits for the previous settlement.
+        counts_crashes: Returns `Link.counts_crashes`, which can change while the link is attached.
     """
 
     subscription: AnySubscription
     recorder: LedgerRecorder
     in_flight: InFlight
+    backlog: Backlog
     keeper: LeaseKeeper | None
     settler: Settler
     drain: Drain
     pre_settlement: PreSettlement
     release: Callable[[Sequence[Received[Any]]], Awaitable[None]]
+    awaits_settlement: bool
+    counts_crashes: Callable[[], bool]
 
 
 @attrs.define(eq=False)
@@ -111,15 +117,22 @@ class Worker:
         self._drain = context.drain
         self._pre_settlement = context.pre_settlement
         self._release = context.release
+        self._backlog = context.backlog
         self._serial = context.subscription.concurrency == 1
+        self._awaits_settlement = context.awaits_settlement
+        self._last_attempt = self._policy.max_attempts or math.inf
+        self._counts_crashes = context.counts_crashes
+        self.in_handler = False
+        self.since = -math.inf
+        """When the latest handler call began."""
         self._scope: trio.CancelScope | None = None
         self._current: Sequence[Received[Any]] = ()
         """The deliveries being processed in that scope."""
         self._cancelled = False
         """Whether that scope was cancelled."""
 
-    async def run(self, backlog: Backlog) -> None:
-        """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors if it settles inline."""
+    async def run(self) -> None:
+        """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
         raise NotImplementedError
 
     def cancel(self, received: Received[Any]) -> bool:
@@ -139,6 +152,8 @@ class Worker:
                 CONSEQUENCES[self._in_flight.default_status],
                 extra=self._log_fields(self._current),
             )
+            for received in self._current:
+                received.interrupted = received.delivery.attempt >= self._last_attempt
         self._cancel_scope()
 
     def _cancel_scope(self) -> None:
@@ -163,6 +178,12 @@ class Worker:
     def _decode(self, received: Received[Any]) -> Delivery[Any] | Handled:
         """Return the decoded delivery, or the policy's outcome if decoding fails. Raises `HandlerFailed`."""
         delivery, decode = received.delivery, self._subscription.decode
+        if delivery.attempt > self._last_attempt and self._policy.overrun(delivery) > 1 and self._counts_crashes():
+            crash = HandlerCrashed(
+                f"attempt {delivery.attempt} exceeds max_attempts={self._last_attempt} and the one extra attempt in "
+                "isolation, so the message probably kills its process; the handler was not called again"
+            )
+            return Handled(received, DeadLetter(), crash)
         error = received.unreadable
         if error is None:
             if decode is None:
@@ -177,8 +198,6 @@ class Worker:
                 message.close()  # the message is not at fault, so the policy gets no chance to drop it
                 error = TypeError("decode returned a coroutine instead of a message")
                 raise HandlerFailed(self._subscription.name, delivery, advice=_ASYNC_DECODER) from error
-        elif isinstance(error, HandlerCrashed):
-            return Handled(received, DeadLetter(), error)
         return self._apply_policy(self._policy.undecodable, [received], error, "decoding", _UNDECODABLE)[0]
 
     def _apply_policy(
@@ -224,37 +243,41 @@ class Worker:
         At concurrency 1, wait until each delivery is settled or held, to preserve order. Cancellation: deliveries whose
         settlement was not sent stay unsettled.
         """
-        inline: list[Settlement] = []
+        ready: list[Settlement] = []
         unblocked: list[trio.Event] = []
         for handled in map(self._checked, batch):
             received = handled.received
             plan = self._decide(handled)
             if plan.before:
                 waits = isinstance(plan.before[0], Wait)
-                if waits and not await self._reserve(received, self._in_flight.hold):
-                    continue
+                if waits:
+                    unblocked += self._submit(ready)
+                    if not await self._reserve(received, self._in_flight.hold):
+                        continue
                 conclude = partial(self._conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
                 self._pre_settlement.start(Settlement(received, plan), conclude)
                 if self._serial and not waits:
                     unblocked.append(self._in_flight.unblocked(received))
                 continue
             if plan.after:
-                if inline:  # their reservations may use up the capacity that this one needs
-                    await self._settler.settle(inline)
-                    inline = []
+                unblocked += self._submit(ready)  # their reservations may use up the capacity that this one needs
                 if not await self._reserve(received, self._in_flight.reserve):
                     continue
-            settlement = Settlement(received, plan)
-            if self._settler.inline:
-                inline.append(settlement)
-            else:
-                self._settler.submit(settlement)
-        if inline:
-            await self._settler.settle(inline)
+            ready.append(Settlement(received, plan))
+        unblocked += self._submit(ready)
         for event in unblocked:
             await event.wait()
-        if self._context.changed():  # by user code that settling has called, such as a log filter
+        if self._context.changed():  # by user code that reporting has called, such as a log filter
             await self._context.restore()
+
+    def _submit(self, ready: list[Settlement]) -> list[trio.Event]:
+        """Move these settlements to the mailbox, and return the events that this worker must wait for."""
+        if not ready:
+            return []
+        self._settler.submit(*ready)
+        events = [self._in_flight.unblocked(each.received) for each in ready] if self._awaits_settlement else []
+        ready.clear()
+        return events
 
     def _checked(self, handled: Handled) -> Handled:
         """Treat a dead letter without a destination as an exception from the handler. Raises `HandlerFailed`."""
@@ -316,12 +339,13 @@ class Worker:
     ) -> tuple[object, Exception | None]:
         """Return the handler's result and exception. Cancellation: an exception raised along with it is logged."""
         for received in batch:
-            self._in_flight.open[received] = self
-            received.started = True
+            self._in_flight.start(received, self)
+        self.since, self.in_handler = self._in_flight.now(), True
         try:
             try:
                 return await self._with_time_limit(handler)(argument), None
             finally:
+                self.in_handler = False
                 if self._context.changed():
                     await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
@@ -383,9 +407,9 @@ class SingleWorker(Worker):
         super().__init__(context)
         self._handler = self._with_time_limit(self._subscription.handler)
 
-    async def run(self, backlog: Backlog) -> None:
+    async def run(self) -> None:
         """See `Worker.run`."""
-        self._context = TaskContext()
+        self._context, backlog = TaskContext(), self._backlog
         received = await backlog.receive()
         while received is not None:
             following: Received[Any] | None = None
@@ -402,9 +426,9 @@ class SingleWorker(Worker):
 
         Return the delivery, if any, that was taken from the backlog but not started.
         """
-        handler, batched, drain = self._handler, not self._settler.inline, self._drain.requested
+        handler, batched, drain = self._handler, not self._awaits_settlement, self._drain.requested
+        start, now, undecoded = self._in_flight.start, self._in_flight.now, self._subscription.decode is None
         opened, decide, policy, keeper = self._in_flight.open, self._source.decide, self._policy, self._keeper
-        undecoded = self._subscription.decode is None
         delivery = self._decode(received)
         called: tuple[object, Exception | None] | None = None
         plan: Plan[Any] | None = None
@@ -412,12 +436,13 @@ class SingleWorker(Worker):
             while isinstance(delivery, Delivery):
                 called = plan = None
                 self._current = (received,)
-                opened[received] = self
-                received.started = True
+                start(received, self)
+                self.since, self.in_handler = now(), True
                 try:
                     try:
                         result = await handler(delivery)
                     finally:
+                        self.in_handler = False
                         if self._context.changed():
                             await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
                 except Exception as error:  # noqa: BLE001 -- the policy handles any exception
@@ -443,20 +468,24 @@ class SingleWorker(Worker):
                 if following not in opened or (keeper is not None and keeper.expired(following)):
                     return following  # `_may_start` abandons it
                 received = following
-                ready = undecoded and received.unreadable is None
-                delivery = received.delivery if ready else self._decode(received)
+                delivery = received.delivery
+                if not undecoded or received.unreadable is not None or delivery.attempt > self._last_attempt:
+                    delivery = self._decode(received)
         if isinstance(delivery, Handled):
             await self._apply_outcomes([delivery])
         elif self._current:  # otherwise the grace period ended while the worker was idle
-            self._current = ()
-            await self._finish(received, await self._unless_cancelled(called, [received]), plan)
+            await self._finish(received, called, plan)
         return None
 
     async def _finish(
         self, received: Received[Any], called: tuple[object, Exception | None] | None, plan: Plan[Any] | None
     ) -> None:
-        if called is None:
-            self._in_flight.abandon(received)
+        self._current = ()
+        if (called := await self._unless_cancelled(called, [received])) is None:
+            if received.interrupted:
+                await self._release([received])
+            else:
+                self._in_flight.abandon(received)
             return
         result, failure = called
         if failure is None and result is not None and not is_outcome(result):

@@ -1,4 +1,4 @@
-"""The supervised connection of one broker.
+"""The supervised connection of one broker. `links.sharing` describes how several users share it.
 
 The connection runs shielded, so that cancelled links can still use it to release their deliveries. Its owner bounds the
 shield by calling `Connection.finish` in a `finally` block.
@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 
-import attrs
 import trio
 
 from actors.events import EventDispatcher
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
+from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
-from actors.supervision.supervisor import Supervisor
-from links.abc import OPENED_ON_DEMAND, Broker
+from actors.supervision.supervisor import Supervisor, unless_broken
+from links.abc import Broker, ConnectionState, connection_of, require_trio
 from links.errors import LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
@@ -26,10 +26,10 @@ __all__ = ["Connection", "connected"]
 
 
 class Connection:
-    """Keeps one broker connected.
+    """Keeps one broker connected, whenever no earlier user of the broker does.
 
     `dependents` names the subscriptions that consume from the broker. `on_failure` is called with each connection
-    failure after start-up.
+    failure after start-up. During a drain, the broker is reconnected only while `needed()` is true or others use it.
     """
 
     def __init__(
@@ -37,56 +37,86 @@ class Connection:
         broker: Broker,
         close_timeout: float,
         drain: Drain,
-        dispatch: EventDispatcher,
-        dependents: tuple[str, ...] = (),
+        supervisor: Supervisor,
         *,
-        on_failure: Callable[[LinkError], None] | None = None,
+        dependents: tuple[str, ...] = (),
+        on_failure: Callable[[LinkError], None] = lambda _: None,
+        needed: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.broker = broker
+        self._broker = broker
+        self._shared = connection_of(broker)
         self._close_timeout = close_timeout
         self._drain = drain
+        self._supervisor = supervisor
         self._dependents = dependents
         self._on_failure = on_failure
-        self._supervisor = Supervisor(broker.name, dispatch)
-        self._shield = trio.CancelScope(shield=True)
-        self._scope = trio.CancelScope()
+        self._needed = needed
+        self._scope = trio.CancelScope(shield=True)
+        self._finished = trio.Event()
 
-    async def run(self, startup: StartUp, needed: Callable[[], bool]) -> None:
-        """Run until `finish`. During a drain, reconnect only while `needed()` is true. Raises `LinkGaveUp`.
+    def start(self, nursery: trio.Nursery, startup: StartUp) -> None:
+        """Open the broker now, and keep it connected until `finish`. The nursery receives any `LinkGaveUp`."""
+        self._shared.join(self)
+        nursery.start_soon(self._supervise, startup)
+        nursery.start_soon(self._leave)
 
-        Cancellation: deferred until `finish`.
-        """
-        broker = self.broker
+    def finish(self) -> None:
+        """Stop using the broker, and close it if nobody else does. Call this after everything that needs it."""
+        self._scope.cancel()
+        self._finished.set()
 
-        async def session(attached: Callable[[], None], progressed: Callable[[], None]) -> None:
-            def started() -> None:
-                attached()
-                progressed()  # connecting is all the progress that a connection has to make
-                startup.attached(broker)
+    async def _leave(self) -> None:
+        """Cancellation: deferred until `finish`."""
+        with trio.CancelScope(shield=True):
+            await self._finished.wait()
+        await self._shared.leave(self, self._close_timeout)
 
-            await broker.run(self._close_timeout, task_status=_Started(started))
+    async def _supervise(self, startup: StartUp) -> None:
+        """Cancellation: deferred until `finish`."""
 
-        async def failed(error: LinkError) -> None:
-            if not startup.gate.is_set():
-                for dependent in self._dependents:
-                    startup.failed(dependent)
-                if isinstance(error, LinkRefused):
-                    startup.refused(broker, self._with_dependents(error))
-                    await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
-                startup.failed(broker)
-            elif self._on_failure is not None:
-                self._on_failure(error)
+        def connected() -> None:
+            self._supervisor.attached()
+            self._supervisor.history.progressed()  # connecting is all the progress that a connection has to make
+            startup.attached(self._broker)
 
-        async def pause(delay: float) -> bool:
-            if await self._drain.unless_requested(delay):
-                return True
-            await trio.sleep(min(delay, DRAIN_RETRY_DELAY))  # there is little time left
-            while not needed():  # noqa: ASYNC110 -- polls whether any subscription still has to publish
-                await trio.sleep(DRAIN_RETRY_DELAY)
-            return True
+        with self._scope:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            await self._follow(startup)
+            self._supervisor.reset()
+            while (error := await unless_broken(self._shared.hold(self._close_timeout, connected))) is not None:
+                if startup.gate.is_set():
+                    self._on_failure(error)
+                else:
+                    await self._fail_start_up(startup, error)
+                await self._back_off(self._supervisor.failed(error))
 
-        with self._shield, self._scope:
-            await self._supervisor.run(session, failed=failed, pause=pause)
+    async def _follow(self, startup: StartUp) -> None:
+        """Wait for as long as an earlier user keeps the broker connected."""
+        if not self._shared.leads(self) and self._shared.state is not ConnectionState.UP:
+            self._fail_dependents(startup)
+            startup.failed(self._broker)
+            await self._shared.until_usable(self)
+        if not self._shared.leads(self):
+            startup.attached(self._broker)
+            await self._shared.until_leading(self)
+
+    def _fail_dependents(self, startup: StartUp) -> None:
+        for dependent in self._dependents:
+            startup.failed(dependent)
+
+    async def _fail_start_up(self, startup: StartUp, error: LinkError) -> None:
+        self._fail_dependents(startup)
+        if isinstance(error, LinkRefused):
+            startup.refused(self._broker, self._with_dependents(error))
+            await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
+        startup.failed(self._broker)
+
+    async def _back_off(self, delay: float) -> None:
+        if await self._drain.unless_requested(delay):
+            return
+        await trio.sleep(min(delay, DRAIN_RETRY_DELAY))  # there is little time left
+        while not (self._needed() or self._shared.has_other_users):  # noqa: ASYNC110 -- only during a drain
+            await trio.sleep(DRAIN_RETRY_DELAY)
 
     def _with_dependents(self, error: LinkRefused) -> LinkRefused:
         """Add the names of the dependent subscriptions to a refusal."""
@@ -96,58 +126,48 @@ class Connection:
         named.__cause__ = error
         return named
 
-    def finish(self, deadline: float) -> None:
-        """Close the connection by `deadline`. Call this after all its users have ended."""
-        self._scope.cancel()
-        self._shield.deadline = min(self._shield.deadline, deadline)
-
-
-@attrs.frozen
-class _Started:
-    """A task status that calls back."""
-
-    call: Callable[[], None]
-
-    def started(self, value: None = None) -> None:  # noqa: ARG002 -- trio.TaskStatus has it
-        self.call()
-
 
 @keyword_aliases(close_timeout="goodbye")
 @asynccontextmanager
-async def connected(broker: Broker, *, close_timeout: Duration = 5.0) -> AsyncGenerator[None, None]:
+async def connected(
+    broker: Broker,
+    *,
+    close_timeout: Duration = 5.0,
+    max_restarts: int | None = 5,
+    outage_timeout: Duration | None = 600.0,
+) -> AsyncGenerator[None, None]:
     """Keep a broker connected during the block, reconnecting after transient failures.
 
-    Use this to publish on a broker that no subscription uses. The block is entered once the broker is connected. A
-    runtime opened inside it shares the connection and leaves it open. An exception from the block is not wrapped in a
-    group.
+    Use this to publish on a broker that no subscription uses. The block is entered once the broker is connected.
+    Runtimes, other blocks and operator calls share the connection, which is closed when the last of them ends. An
+    exception from the block is not wrapped in a group.
 
     Args:
         broker: A broker of any transport.
         close_timeout: The time allowed for closing the connection; greater than 0.
+        max_restarts: How often the connection may be lost within a minute, or None for no limit.
+        outage_timeout: How long the broker may be unreachable, or None for no limit.
 
     Raises:
         LinkRefused: The broker refused the first connection, for example because of a wrong password.
         LinkGaveUp: The connection failed too often or for too long. The block is cancelled.
-        RuntimeError: The broker is already open, or the caller is not running under trio.
+        RuntimeError: The broker is open in another `trio.run`, or the caller is not running under trio.
 
     Cancellation:
         The connection stays open while the block cleans up, and is then closed within `close_timeout`.
     """
-    if id(broker) in OPENED_ON_DEMAND:
-        await broker.until_up()
-        yield
-        return
+    require_trio("connected()")
     drain = Drain(0.0, close_timeout)
-    connection = Connection(broker, drain.close_timeout, drain, EventDispatcher(()))
+    supervisor = Supervisor(broker.name, EventDispatcher(()), RestartLimits.of(max_restarts, outage_timeout))
+    connection = Connection(broker, drain.close_timeout, drain, supervisor)
     startup = StartUp([broker])
-    with broker.opened():
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(connection.run, startup, lambda: True)
-                try:
-                    await startup.complete()
-                    yield
-                finally:
-                    connection.finish(trio.current_time() + drain.close_timeout)
-        except BaseExceptionGroup as group:
-            raise_bare(alone(group))
+    try:
+        async with trio.open_nursery() as nursery:
+            connection.start(nursery, startup)
+            try:
+                await startup.complete()
+                yield
+            finally:
+                connection.finish()
+    except BaseExceptionGroup as group:
+        raise_bare(alone(group))

@@ -34,6 +34,8 @@ from settlement.plans import Publish, Step, Wait
 __all__ = ["DelayTimer"]
 
 MAX_CONCURRENT_PUBLISHES = 16
+DEFAULT_CAPACITY = 1000
+"""The number of waiting copies for a source that does not set `Source.copies`."""
 
 
 @attrs.define(eq=False)
@@ -48,7 +50,7 @@ class DelayTimer:
 
     def __init__(self, capacity: int, publishers: Publishers, recorder: LedgerRecorder, drain: Drain) -> None:
         self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Wait] | Republish](math.inf)
-        self._capacity = trio.Semaphore(capacity)
+        self._capacity = trio.Semaphore(capacity or DEFAULT_CAPACITY)
         self._publishers = publishers
         self._recorder = recorder
         self._drain = drain

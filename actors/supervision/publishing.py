@@ -8,7 +8,7 @@ from typing import Final
 import attrs
 import trio
 
-from links.abc import Broker, ConnectionState, Publisher, log
+from links.abc import Broker, ConnectionState, Publisher, connection_of, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
 from settlement.delivery import name_of
 from settlement.failures import PLACE_HEADER
@@ -80,10 +80,10 @@ async def _report_delay(publisher: Publisher, on_slow: Callable[[str], None]) ->
         await trio.sleep(SLOW)
         waited += SLOW
         broker = publisher.broker
-        if broker.presence is ConnectionState.UP:
+        if connection_of(broker).state is ConnectionState.UP:
             on_slow(
                 f"{broker.name} has not confirmed the message after {waited:g} s; check whether it is blocking "
                 "publishers, for example because of a memory or disk alarm"
             )
         else:
-            on_slow(f"{broker.name} is {broker.presence.value}")
+            on_slow(f"{broker.name} is {connection_of(broker).state.value}")

@@ -7,12 +7,15 @@ not respond.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TypeAlias
 
 import attrs
 
-__all__ = ["MAX_BACKOFF", "Decision", "GiveUp", "Restart", "RestartPolicy", "backoff"]
+from settlement.outcomes import Duration, seconds
+
+__all__ = ["MAX_BACKOFF", "Decision", "GiveUp", "Restart", "RestartLimits", "RestartPolicy", "backoff"]
 
 MAX_BACKOFF = 30.0
 """The longest wait between retries, in seconds."""
@@ -51,6 +54,30 @@ def backoff(failures: int, jitter: float, *, first: float = 0.1, maximum: float 
     return min(maximum, first * 2.0 ** min(failures - 1, 30)) * (0.5 + jitter / 2)
 
 
+@attrs.frozen
+class RestartLimits:
+    """The limits that the user chose. Each is infinite if there is none.
+
+    Attributes:
+        max_restarts: The number of failures tolerated within a minute.
+        outage_timeout: The longest time without progress, in seconds.
+    """
+
+    max_restarts: float
+    outage_timeout: float
+
+    @classmethod
+    def of(cls, max_restarts: int | None, outage_timeout: Duration | None) -> RestartLimits:
+        """Check the options of a runtime. Raises `ValueError`."""
+        given: object = max_restarts
+        if given is not None and (type(given) is not int or given < 0):
+            raise ValueError(f"max_restarts must be a whole number, 0 or more, or None for no limit, not {given!r}")
+        return cls(
+            math.inf if max_restarts is None else max_restarts,
+            math.inf if outage_timeout is None else seconds("outage_timeout", outage_timeout),
+        )
+
+
 @attrs.define
 class RestartPolicy:
     """The failure history of one link or connection. Times are seconds on a monotonic clock.
@@ -63,7 +90,7 @@ class RestartPolicy:
     """
 
     started: float
-    intensity: int = 5
+    intensity: float = 5
     period: float = 60.0
     outage_timeout: float = 600.0
     _failure_times: deque[float] = attrs.field(factory=deque[float], init=False)
@@ -71,9 +98,15 @@ class RestartPolicy:
     _last_healthy: float = attrs.field(init=False)
     _attached: bool = attrs.field(default=False, init=False)
     _progressed: bool = attrs.field(default=False, init=False)
+    _stalled: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._last_healthy = self.started
+
+    @property
+    def stalled(self) -> bool:
+        """Whether the previous session attached and failed without progress, so that attaching shows no recovery."""
+        return self._stalled
 
     def attached(self) -> None:
         """Note that the current session has attached."""
@@ -81,22 +114,23 @@ class RestartPolicy:
 
     def progressed(self) -> None:
         """Note that the current session has received a delivery, or has been idle without failing."""
-        self._progressed = True
+        self._progressed, self._stalled = True, False
 
     def connection_lost(self, now: float) -> None:
         """Note that the current session ended with its connection, which does not count against the link."""
         if self._attached:
             self._last_healthy = now
-        self._attached = self._progressed = False
+        self._attached = self._progressed = self._stalled = False
 
-    def exclude_time(self, seconds: float) -> None:
+    def exclude_time(self, waited: float) -> None:
         """Leave time spent waiting for a connection out of the outage."""
-        self._last_healthy += seconds
+        self._last_healthy += waited
 
     def failed(self, now: float, *, jitter: float) -> Decision:
         """Note that the current session failed, and decide what follows."""
         attached, progressed = self._attached, self._progressed
         self._attached = self._progressed = False
+        self._stalled = attached and not progressed
         if progressed:
             self._last_healthy = now
             self._failures = 0

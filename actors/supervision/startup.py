@@ -22,15 +22,10 @@ class StartUp:
     def __init__(self, participants: Iterable[Hashable]) -> None:
         self.gate = trio.Event()
         """Set when all participants are attached. From then on a refusal counts as a transient failure."""
-        self._participants = frozenset(participants)
-        self._unreported = set(self._participants)
-        self._unattached = set(self._participants)
+        self._unreported = set(participants)
+        self._unattached = set(self._unreported)
         self._refusals: dict[Hashable, LinkRefused] = {}
         self._changed = trio.Event()
-
-    def includes(self, participant: Hashable) -> bool:
-        """Return whether start-up waits for `participant`. It does not for a broker that was already open."""
-        return participant in self._participants
 
     def attached(self, participant: Hashable) -> None:
         """Report that a link was attached or a broker connected."""

@@ -17,7 +17,7 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
 from actors.supervision.publishing import PUBLISH_FAILED, SLOW, Publishers
 from actors.supervision.restart_policy import backoff
-from links.abc import Source
+from links.abc import Source, connection_of
 from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy
@@ -68,7 +68,7 @@ class StoredDelayRelay:
             with trio.move_on_after(SLOW) as waiting:
                 await broker.until_up()
             if waiting.cancelled_caught:
-                degraded(f"{broker.name} is {broker.presence.value}")
+                degraded(f"{broker.name} is {connection_of(broker).state.value}")
                 return _retry_later(delivery)
             await self._publishers.publish(step, degraded)
         except PUBLISH_FAILED as error:

@@ -1,108 +1,94 @@
-"""Restarts a link or connection after transient failures, gives up after too many, and lets bugs propagate."""
+"""Decides what follows the failure of a link or connection: a restart after a delay, or giving up.
+
+Only transient failures lead to a restart. Any other error is a bug, and propagates.
+"""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
-from typing import cast
+from collections.abc import Awaitable
+from typing import Final, TypeVar, cast
 
 import trio
 
 from actors.errors import LinkGaveUp
 from actors.events import Attached, Disconnected, EventDispatcher
-from actors.supervision.restart_policy import GiveUp, RestartPolicy
+from actors.supervision.restart_policy import GiveUp, RestartLimits, RestartPolicy
 from links.abc import log, log_fields
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves, raise_bare
 
-__all__ = ["TRANSIENT", "Supervisor"]
+__all__ = ["Supervisor", "unless_broken"]
 
-TRANSIENT = (LinkBroken, ConnectionBroken, LinkRefused)
-"""The errors that lead to a restart. Before start-up is complete, the `failed` callback intercepts refusals."""
+T = TypeVar("T")
+
+TRANSIENT: Final = (LinkBroken, ConnectionBroken, LinkRefused)
+"""The errors that lead to a restart. Before start-up is complete, a refusal ends the runtime instead."""
+
+AFTER_CONNECTION_LOSS: Final = 0.01
+"""Seconds that a link waits after losing its connection, so that it cannot spin while the broker is leaving."""
 
 
 class Supervisor:
-    """Runs the sessions of one link or connection, one after the other."""
+    """The failure history of one connection or, given `subscription`, of one subscription's links."""
 
-    def __init__(self, name: str, dispatch: EventDispatcher, *, subscription: str | None = None) -> None:
-        self._log_fields = log_fields(subscription)
-        self.name = name
-        self.restarts = 0
-        self.attached = False
-        self._dispatch = dispatch
+    history: RestartPolicy
+    """Set by `reset`."""
 
-    async def run(
-        self,
-        session: Callable[[Callable[[], None], Callable[[], None]], Awaitable[None]],
-        *,
-        failed: Callable[[LinkError], Awaitable[None]],
-        pause: Callable[[float], Awaitable[bool]],
-        reconnected: Callable[[], Awaitable[None]] | None = None,
+    def __init__(
+        self, name: str, dispatch: EventDispatcher, limits: RestartLimits, *, subscription: str | None = None
     ) -> None:
-        """Run sessions until one returns or `pause` returns False.
+        self._name = name
+        self._dispatch = dispatch
+        self._limits = limits
+        self._subscription = subscription
 
-        Args:
-            session: Runs one session. It calls its first argument when attached, and its second on progress.
-            failed: Called with each transient failure before the restart policy applies. It may raise or block.
-            pause: Waits for the given delay, and returns whether to restart.
-            reconnected: For a link, waits for its connection. Neither that time nor a `ConnectionBroken` then counts
-                against the restart limits.
+    def reset(self) -> None:
+        """Start a new history. Call this before the first session, and after a pause."""
+        limits = self._limits
+        self.history = RestartPolicy(
+            trio.current_time(), intensity=limits.max_restarts, outage_timeout=limits.outage_timeout
+        )
 
-        Raises:
-            LinkGaveUp: A restart limit was exceeded. Errors that are not transient propagate unchanged.
+    def attached(self) -> None:
+        """Note and report that the current session has attached."""
+        self.history.attached()
+        self._dispatch(Attached(self._name))
 
-        Cancellation:
-            The current session is cancelled and cleans up after itself.
+    def failed(self, error: LinkError) -> float:
+        """Note and report the failure of a session, and return the seconds until the next. Raises `LinkGaveUp`.
+
+        The loss of a connection counts against that connection, and not against its links.
         """
-        history = RestartPolicy(trio.current_time())
-
-        def attached() -> None:
-            self.attached = True
-            history.attached()
-            self._dispatch(Attached(self.name))
-
-        while True:
-            if reconnected is not None:
-                before = trio.current_time()
-                await reconnected()
-                history.exclude_time(trio.current_time() - before)
-            try:
-                await session(attached, history.progressed)
-                return
-            except TRANSIENT as error:
-                broken: LinkError = error
-            except BaseExceptionGroup as group:
-                broken = _transient_failure(group)
-            finally:
-                self.attached = False
-            await failed(broken)
-            if reconnected is not None and isinstance(broken, ConnectionBroken):
-                delay = None
-                history.connection_lost(trio.current_time())
-            else:
-                decision = history.failed(trio.current_time(), jitter=random.random())  # noqa: S311
-                if isinstance(decision, GiveUp):
-                    raise LinkGaveUp(self.name, f"{decision.why}; last error: {broken}") from broken
-                delay = decision.delay
-            level = log.error if isinstance(broken, LinkRefused) else log.warning
-            when = "reattaching when the connection is back" if delay is None else f"trying again in {delay:.2f} s"
-            text = str(broken).removeprefix(f"{self.name}: ")
-            level("%s: %s; %s", self.name, text, when, extra=self._log_fields)
-            self._dispatch(Disconnected(self.name, broken, delay))
-            # a link whose connection is gone still pauses a little, so that it cannot spin while the broker is leaving
-            if not await pause(0.01 if delay is None else delay):
-                return
-            self.restarts += 1
+        if self._subscription is not None and isinstance(error, ConnectionBroken):
+            delay = None
+            self.history.connection_lost(trio.current_time())
+        else:
+            decision = self.history.failed(trio.current_time(), jitter=random.random())  # noqa: S311
+            if isinstance(decision, GiveUp):
+                raise LinkGaveUp(self._name, f"{decision.why}; last error: {error}") from error
+            delay = decision.delay
+        level = log.error if isinstance(error, LinkRefused) else log.warning
+        when = "reattaching when the connection is back" if delay is None else f"trying again in {delay:.2f} s"
+        text = str(error).removeprefix(f"{self._name}: ")
+        level("%s: %s; %s", self._name, text, when, extra=log_fields(self._subscription))
+        self._dispatch(Disconnected(self._name, error, delay))
+        return AFTER_CONNECTION_LOSS if delay is None else delay
 
 
-def _transient_failure(group: BaseExceptionGroup[BaseException]) -> LinkError:
-    """Return the transient failure in a group. If the group holds anything else, even `Cancelled`, raise that
-    instead.
+async def unless_broken(session: Awaitable[T]) -> T | LinkError:
+    """Return the result of a session, or its transient failure.
+
+    Cancellation: propagates, as does a bug, even if it is grouped with a transient failure.
     """
-    transient, rest = group.split(TRANSIENT)
-    if rest is not None:
-        raise_bare(rest)
-    assert transient is not None  # noqa: S101 -- split gives both halves or one
-    found = leaves(transient)
-    # prefer the connection's failure, which explains the link's
-    return next((leaf for leaf in found if isinstance(leaf, ConnectionBroken)), cast("LinkError", found[0]))
+    try:
+        return await session
+    except TRANSIENT as error:
+        return error
+    except BaseExceptionGroup as group:
+        transient, rest = group.split(TRANSIENT)
+        if rest is not None:
+            raise_bare(rest)
+        found = leaves(cast("LinkError", transient))
+        # Prefer the connection's failure, which explains the link's.
+        return next((leaf for leaf in found if isinstance(leaf, ConnectionBroken)), found[0])

@@ -94,7 +94,7 @@ class BaseBroker(Broker):
         self._next_index = 0
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name}: {self.presence.value}>"
+        return f"<{type(self).__name__} {self.name}: {self.state.value}>"
 
     def shares_queues_with(self, other: BaseBroker) -> bool:
         """Check, without I/O, whether two broker objects connect to the same virtual host.
@@ -164,7 +164,9 @@ class BaseBroker(Broker):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(partial(_run_io, client, io_scope))
                 try:
-                    self.connection = AmqpConnection(client, await self._identify_peer(client), self.lives + 1)
+                    self.connection = AmqpConnection(
+                        client, await self._identify_peer(client), self.connection_count + 1
+                    )
                     with self.up():
                         task_status.started()
                         await trio.sleep_forever()

@@ -61,6 +61,8 @@ class AmqpLink(Link[bytes]):
         """Called when a delivery is settled although its retry copy has not been published yet."""
         self.on_drop: Callable[[], None] | None = None
         """Called when a delivery is rejected in order to remove it."""
+        self.max_attempts = math.inf
+        """The subscription's retry limit."""
         self._may_lock = may_lock
         self._confirm_by = math.inf
         """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
@@ -215,18 +217,22 @@ class AmqpLink(Link[bytes]):
             self._receiver.grant(1)
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        """Release deliveries that no handler started. The broker requeues the rest when the link detaches.
+        """Release deliveries that should not count as an attempt. The broker requeues the rest when the link detaches.
 
         Cancellation:
             This method has no checkpoint, so the dispositions precede any later operation.
         """
         self._check()
-        unstarted = [each for each in unsettled if not each.started]
-        for each in unstarted:
+        released = [each for each in unsettled if self._is_released(each)]
+        for each in released:
             self._release(each.token)
         if not self._stopped:
-            self._receiver.grant(len(unstarted))
+            self._receiver.grant(len(released))
         self._receiver.driver.write_now()
+
+    def _is_released(self, held: Received[bytes]) -> bool:
+        """Nothing is sent for a cancelled handler, unless one more attempt would make its message look like a crash."""
+        return not held.started or (held.interrupted and held.delivery.attempt > self.max_attempts)
 
     def _release(self, arrival: Arrival) -> None:
         self._in_flight.pop(arrival, None)
@@ -287,7 +293,7 @@ class AmqpLink(Link[bytes]):
         """
         receiver = self._receiver
         with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
-            for arrival in [arrival for arrival, held in self._in_flight.items() if not held.started]:
+            for arrival in [arrival for arrival, held in self._in_flight.items() if self._is_released(held)]:
                 self._release(arrival)
             receiver.revoke_credit()
             with trio.move_on_after(min(close_timeout / 2, DRAIN_TIMEOUT)):

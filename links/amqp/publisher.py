@@ -218,7 +218,7 @@ class AmqpPublisher(Publisher):
             The size and the limit if the message is too large. None if it fits, no limit is known or it cannot be
             encoded.
         """
-        max_message = self._broker.connection.max_message(self.address) if self._broker.lives else None
+        max_message = self._broker.connection.max_message(self.address) if self._broker.connection_count else None
         raw = raw_of(message.original)
         if max_message is None or (
             raw is not None and len(raw) + len(self._broker.retry_header) + _COPY_OVERHEAD <= max_message
@@ -285,7 +285,11 @@ class AmqpPublisher(Publisher):
         if not self._annotation.endswith("time"):
             return with_annotation(raw, self._annotation, int(due_at(0.0, message.deliver_after)))
         due: int = due_at(time.time(), message.deliver_after)
-        if self._annotation == DELIVERY_TIME and self._broker.lives and self._broker.connection.peer.is_activemq:
+        if (
+            self._annotation == DELIVERY_TIME
+            and self._broker.connection_count
+            and self._broker.connection.peer.is_activemq
+        ):
             due = int(due)  # these brokers read a number, and ignore a timestamp
         return with_annotation(raw, self._annotation, due)
 

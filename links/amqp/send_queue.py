@@ -50,7 +50,7 @@ class SendQueue:
         Cancellation:
             A message that is still queued is removed and not sent.
         """
-        if not self._waiting and self._broker.presence is ConnectionState.UP:
+        if not self._waiting and self._broker.state is ConnectionState.UP:
             self._broker.check_same_run()
             await trio.lowlevel.checkpoint_if_cancelled()
             sender = self._connection().sender_now(self._address)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -269,6 +270,7 @@ class AmqpSource(Source[bytes]):
         except LinkRefused as error:
             raise add_context(error) from error
         is_queue = isinstance(self._address, Queue) and probe is None
+        link.max_attempts = policy.max_attempts or math.inf
         link.detaches_on_pause = is_queue if info is None else not info.auto_delete
         link.counts_crashes = self._counts_crashes(connection, info)
         if self._delays is DEFAULT_DELAYS:

@@ -63,7 +63,7 @@ class MemoryBroker(StoringBroker):
         self._broken_connects = 0
 
     def __repr__(self) -> str:
-        return f"<MemoryBroker {self.name}: {self.presence.value}, {len(self._stores)} queues>"
+        return f"<MemoryBroker {self.name}: {self.state.value}, {len(self._stores)} queues>"
 
     # --- sources, publishers and the connection
 
@@ -333,7 +333,7 @@ class MemoryBroker(StoringBroker):
         if self.severed.is_set():
             return
         self.severed.set()
-        if self.presence is ConnectionState.UP:  # don't wait for `run` to wake, or a publish could slip through
+        if self.state is ConnectionState.UP:  # don't wait for `run` to wake, or a publish could slip through
             self._become(ConnectionState.DOWN)
         for store in [*self._stores.values()]:
             for link in [*store.links]:

@@ -163,14 +163,14 @@ class MemoryLink(Link[bytes]):
         return received in self.unsettled and expires is not None and expires <= trio.current_time()
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        """Requeue deliveries now. Only those whose handler was started count as an attempt.
+        """Requeue deliveries now. Each counts as an attempt if `Received.counts` says so.
 
         Cancellation:
             The deliveries are requeued anyway.
         """
         for received in unsettled:
             if received in self.unsettled:
-                self.store.return_unsettled(self.release(received), "given back", counted=received.started)
+                self.store.return_unsettled(self.release(received), "given back", counted=received.counts)
         self.store.wake()
         await trio.lowlevel.checkpoint()
 
@@ -182,14 +182,14 @@ class MemoryLink(Link[bytes]):
         Args:
             kind: The class of the error that later calls raise.
             why: The reason, for that error and for the broker's log.
-            orderly: True for a clean detach, in which only started deliveries count as an attempt. Otherwise all count.
+            orderly: True for a clean detach, in which `Received.counts` decides what is an attempt. Otherwise all are.
         """
         if self._end_reason is not None:
             return
         self._end_reason = (kind, why)
         self._ended.set()
         for received, message in self.unsettled.items():
-            self.store.return_unsettled(message, why, counted=received.started or not orderly)
+            self.store.return_unsettled(message, why, counted=received.counts or not orderly)
         self.unsettled.clear()
         self.forgotten.clear()
         self.store.links.remove(self)

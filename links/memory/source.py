@@ -94,7 +94,7 @@ class MemoryQueue(Source[bytes]):
         await trio.lowlevel.checkpoint()
         broker, store = self._broker, self._broker.store(self.name)
         if broker.severed.is_set():
-            raise ConnectionBroken(f"{subscription}: cannot attach because {broker.name} is {broker.presence.value}")
+            raise ConnectionBroken(f"{subscription}: cannot attach because {broker.name} is {broker.state.value}")
         if store.faults.refusing:
             raise LinkRefused(
                 f"{subscription}: {broker.name} refuses {self.name!r} until admit({self.name!r}) is called"

@@ -68,7 +68,7 @@ class BaseBroker(Broker):
         super().__init__(f"pubsub://{self._target}/{project}")
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name}: {self.presence.value}>"
+        return f"<{type(self).__name__} {self.name}: {self.state.value}>"
 
     @trio.lowlevel.enable_ki_protection
     async def run(

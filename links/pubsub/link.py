@@ -257,7 +257,7 @@ class PubSubLink(Link[bytes]):
                 received.token.lease_limit = now + self._max_lease + self._lease / 10
 
     @trio.lowlevel.enable_ki_protection
-    def undo(self, received: Received[bytes]) -> None:
+    def settlement_deferred(self, received: Received[bytes]) -> None:
         """Restart `max_lease` for a delivery that stays held after its handler has finished."""
         token: MessageState = received.token
         token.lease_limit = trio.current_time() + self._max_lease + self._lease

@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from links.abc import OPEN_BROKER, Publisher
+from links.abc import OPEN_BROKER, Broker, Publisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.engine.database import Database
 from links.sql.engine.executor import Job
@@ -222,7 +222,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
     causes a duplicate. With `concurrency=1`, messages keep their order unless they are retried.
 
     Args:
-        publisher: The destination. If its broker is not open when a message arrives, the runtime opens it.
+        publisher: The destination. From the first message on, the runtime keeps its broker connected.
 
     Returns:
         A handler for a `Subscription`.
@@ -238,7 +238,7 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
         # Not at start-up, because a program may open the broker itself inside `open_runtime`.
-        if (broker := getattr(publisher, "broker", None)) and not broker.is_open and (open_broker := OPEN_BROKER.get()):
+        if isinstance(broker := getattr(publisher, "broker", None), Broker) and (open_broker := OPEN_BROKER.get()):
             open_broker(broker)
         await publisher.send(OutgoingMessage(delivery.body, delivery.headers, delivery.key, durable=True))
         return Ack()

@@ -55,8 +55,10 @@ async def test_a_closed_dead_letter_queue_stalls_and_degrades_the_subscription(a
         await trio.sleep(300.0)
         assert calls == [b"0"]
         assert broker.unsettled("q") == 2
-        (why,) = runtime.statistics()["q"].degraded
+        await trio.sleep(31.0)
+        why, stuck = runtime.statistics()["q"].degraded
         assert "dead" in why
+        assert stuck.startswith("progress")
         broker.reopen("dead")
         await broker.until_empty("q")
         assert runtime.statistics()["q"].degraded == ()

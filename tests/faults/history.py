@@ -46,7 +46,7 @@ from settlement.ledger import Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import Outcome
 from settlement.plans import Plan, Publish, Wait
 from settlement.policy import DeadLetter, Policy
-from tests.faults.oracle import Action, Call, Ending, Expectation, Rules, is_interrupted
+from tests.faults.oracle import INTERRUPTED, Action, Call, Ending, Expectation, Rules, is_interrupted
 
 __all__ = ["SETTLED", "Consumer", "DeliveryRecord", "History", "checked_in_flight"]
 
@@ -196,7 +196,11 @@ class History(ABC):
     def on_returned(self, message: Hashable, why: str, *, spent: bool = True) -> None:
         record = self.present[message]
         self.check(record.action is None and not record.returned, f"returned twice, or after it was settled: {record}")
-        self.check(spent or not record.calls or record.taken_back, f"handled, but not counted as an attempt: {record}")
+        spared = record.ending is INTERRUPTED and record.attempt >= (record.rules.max_attempts or math.inf)
+        self.check(
+            spent or spared or not record.calls or record.taken_back,
+            f"handled, but not counted as an attempt: {record}",
+        )
         record.returned, record.spent = why, spent
 
     def on_refused(self, message: Hashable) -> None:

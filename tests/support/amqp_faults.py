@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -119,4 +118,6 @@ def numbered(count: int) -> list[bytes]:
 
 def allow_frequent_restarts(patch: pytest.MonkeyPatch) -> None:
     """Raise the restart limit, so that the supervisor tolerates frequent disconnects."""
-    patch.setattr(actors.supervision.supervisor, "RestartPolicy", partial(RestartPolicy, intensity=1000, period=1.0))
+    patch.setattr(
+        actors.supervision.supervisor, "RestartPolicy", lambda started, **_: RestartPolicy(started, 1000, 1.0)
+    )

@@ -60,7 +60,9 @@ class Connections:
         try:
             for executor in self._executors:
                 await executor.open()
-            if self.notifier is not None and broker.lives == 0:  # after a restart, consumers need not wait for it
+            if (
+                self.notifier is not None and broker.connection_count == 0
+            ):  # after a restart, consumers need not wait for it
                 await self.notifier.open()
             async with trio.open_nursery() as nursery:
                 for executor in self._executors:

@@ -516,14 +516,14 @@ class Extend(_RowOperation):
 
 
 class Release(_RowOperation):
-    """End leases without a settlement. The attempt stays counted only if a handler was called.
+    """End leases without a settlement. The attempt stays counted only if `Received.counts` says so.
 
     That of a `refused` dead letter is restored too, or restarts would make it look like a message that crashes.
     """
 
     def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, refused: Collection[Received[Any]]) -> None:
         super().__init__(store, deliveries)
-        self._counted = {each for each in deliveries if each.started and each not in refused}
+        self._counted = {each for each in deliveries if each.counts and each not in refused}
 
     def _batch_key(self, received: Received[Any]) -> Hashable:
         return received in self._counted

@@ -521,7 +521,7 @@ class LeaseLink(Link[R]):
             if fresh and received not in self._rows.extending:  # otherwise `_on_extended` does it, with the new token
                 self._release([received])
 
-    def undo(self, received: Received[R]) -> None:
+    def settlement_deferred(self, received: Received[R]) -> None:
         self._transactions.undo(received)
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:

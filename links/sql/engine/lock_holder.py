@@ -254,7 +254,7 @@ class SharedHolder:
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         await self.undo()
-        await self._refund([row for row, started in rows.items() if not started])
+        await self._refund([row for row, counts in rows.items() if not counts])
         self._unlock(rows)
 
     async def _refund(self, rows: Sequence[ClaimedRow]) -> None:

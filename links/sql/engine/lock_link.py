@@ -216,7 +216,7 @@ class Slot:
                     await self._watch()
         finally:
             self._drop_requests()
-            rows = {row: received.started for received, row in self._rows.items()}
+            rows = {row: received.counts for received, row in self._rows.items()}
             for received in [*self._rows]:
                 self._end(received)
             if not (self._inline or self._in_block or all(rows.values())):
@@ -248,7 +248,7 @@ class Slot:
             if not request.actions:
                 await self.holder.undo()
             if released:
-                await self.holder.release({row: each.started for row, each in released.items()}, last=not self._rows)
+                await self.holder.release({row: each.counts for row, each in released.items()}, last=not self._rows)
             if actions:
                 rest = [row for row in self._rows.values() if row not in actions]
                 settled = await self.holder.settle(actions, rest, keep=request.keep, then=then)
@@ -424,7 +424,7 @@ class LockLink(Link[R]):
     def forget(self, received: Received[R]) -> None:
         self._release([received])
 
-    def undo(self, received: Received[R]) -> None:
+    def settlement_deferred(self, received: Received[R]) -> None:
         if (slot := self._slot_of.get(received)) is not None:
             slot.undo()
 

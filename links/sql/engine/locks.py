@@ -513,7 +513,7 @@ class AdvisoryClaim(LockClaim):
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         await self._session.rollback()
-        await self._refund([row for row, started in rows.items() if not started])
+        await self._refund([row for row, counts in rows.items() if not counts])
         await self._unlock([row.id for row in rows], everything=last)
 
     async def _refund(self, rows: Sequence[ClaimedRow]) -> None:

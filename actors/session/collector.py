@@ -1,0 +1,59 @@
+"""Fills the batches of a `BatchSubscription`, one at a time, for all its workers.
+
+Deliveries stay in the backlog until their batch starts. So idle workers do not compete for them, and a pause or a drain
+finds every unstarted delivery in one place.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import trio
+
+from actors.session.backlog import Backlog
+from links.abc import Received
+
+__all__ = ["BatchCollector"]
+
+
+class BatchCollector:
+    """Hands out batches of `size` deliveries, or of fewer once a worker has been free for them for `wait` seconds."""
+
+    def __init__(self, backlog: Backlog, size: int, wait: float) -> None:
+        self._backlog = backlog
+        self._size = size
+        self._wait = wait
+        self._due = math.inf
+        """When the batch that is being filled starts even if it is not full."""
+
+    async def next_batch(self) -> list[Received[Any]]:
+        """Wait for a batch, which is empty once the backlog has ended. Cancellation: no delivery is taken."""
+        backlog = self._backlog
+        while True:
+            filling = self._is_filling()
+            if not filling and (first := backlog.take()) is not None:
+                self._due = math.inf
+                return self._complete([first])
+            if backlog.closed:
+                return []
+            with trio.move_on_at(self._due if filling else math.inf):
+                await backlog.park()
+
+    def _is_filling(self) -> bool:
+        """Return whether to wait for more. The deliveries of one claim arrive together, so theirs cannot grow."""
+        backlog = self._backlog
+        if backlog.first is None:
+            self._due = math.inf
+            return False
+        if len(backlog) >= self._size or backlog.first.claim is not None or backlog.closed:
+            return False
+        now = trio.current_time()
+        self._due = min(self._due, now + self._wait)
+        return now < self._due
+
+    def _complete(self, batch: list[Received[Any]]) -> list[Received[Any]]:
+        claim = batch[0].claim
+        while len(batch) < self._size and (received := self._backlog.take_from_claim(claim)) is not None:
+            batch.append(received)
+        return batch

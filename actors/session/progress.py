@@ -1,0 +1,76 @@
+"""Reports a link session that cannot start another handler, and has not finished a delivery for a long time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+import trio
+
+from actors.reporting.recorder import LedgerRecorder
+from actors.session.in_flight import InFlight
+
+__all__ = ["Load", "obstacle", "watch_progress"]
+
+OPERATION: Final = "progress"
+CHECKS: Final = 10
+"""How many times within `stuck_after` a session with deliveries in flight is checked."""
+
+
+@attrs.frozen
+class Load:
+    """A snapshot of the work of a session that is not paused.
+
+    Attributes:
+        idle_workers: The workers that wait for a delivery.
+        running: The handler calls in progress.
+        waiting: The deliveries that wait for a worker.
+        may_receive: Whether the link has room, and has not been stopped.
+        since_work: Seconds since a handler last started or a delivery last ended.
+        since_arrival: Seconds since a delivery last arrived.
+    """
+
+    idle_workers: int
+    running: int
+    waiting: int
+    may_receive: bool
+    since_work: float
+    since_arrival: float
+
+
+def obstacle(load: Load, stuck_after: float) -> str | None:
+    """Describe what has stopped the session for `stuck_after` seconds, if anything has."""
+    if load.since_work < stuck_after:
+        return None
+    if load.idle_workers and (load.may_receive or load.waiting or load.since_arrival < stuck_after):
+        return None  # a delivery that waits beside an idle worker is held back by the rate, or by a batch's `wait`
+    stopped = f"no delivery has ended for {stuck_after:g} s, and no other can start"
+    if load.running:
+        return (
+            f"{stopped} until a running handler returns. Set within= to cancel handlers that hang, or raise "
+            "stuck_after= if they take this long"
+        )
+    return f"{stopped}, because those in flight are waiting for a delay, a publish or their settlement"
+
+
+async def watch_progress(
+    stuck_after: float, load: Callable[[], Load | None], in_flight: InFlight, recorder: LedgerRecorder
+) -> None:
+    """Keep the subscription degraded while it is stuck. `load` returns None during a pause.
+
+    Cancellation: the report is withdrawn.
+    """
+    try:
+        while True:
+            now = load() if in_flight.taken else None
+            problem = None if now is None else obstacle(now, stuck_after)
+            if problem is None:
+                recorder.recover(OPERATION)
+            else:
+                recorder.degrade(OPERATION, problem, in_flight, retrying=False)
+            with trio.move_on_after(stuck_after / CHECKS if in_flight.taken else math.inf):
+                await (trio.sleep_forever() if in_flight.taken and problem is None else in_flight.changed())
+    finally:
+        recorder.withdraw(OPERATION, in_flight)

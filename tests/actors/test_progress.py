@@ -1,0 +1,265 @@
+"""A subscription makes progress, or says why it does not."""
+
+import re
+
+import pytest
+import trio
+
+from actors import BatchSubscription, Subscription, connected, open_runtime
+from links.memory import MemoryBroker
+from settlement import Policy
+from tests.actors.doubles import answers, numbered
+
+POLICY = Policy(max_attempts=1, dead_letter="dead")
+HOUR = 3600
+
+
+def operations(runtime):
+    return [problem.operation for problem in runtime.health().problems]
+
+
+async def add_suspects(broker, *bodies):
+    """Add messages whose only attempt ended in a crash."""
+    broker.fill("crashed", bodies)
+    async with broker.connect(), broker.queue("crashed").attach("crashed", lambda *_: None, 1) as link:
+        await link.receive(len(bodies))
+        broker.sever("crashed")
+    queue = broker.store("q")
+    queue.fresh += [message for _, message in sorted(broker.store("crashed").returned, key=lambda each: each[0])]
+    broker.store("crashed").returned.clear()
+    broker.log.clear()  # the move is not in it
+    queue.wake()
+
+
+@pytest.fixture
+def broker():
+    broker = MemoryBroker()
+    yield broker
+    broker.log.clear()
+
+
+# --- stuck subscriptions
+
+
+@pytest.mark.parametrize("size", [None, 2])
+@pytest.mark.parametrize("trickle", [False, True])
+async def test_handlers_that_all_hang_are_reported_until_one_returns(broker, size, trickle, caplog, autojump_clock):
+    release = trio.Event()
+
+    async def hang(_):
+        await release.wait()
+
+    source, options = broker.queue("q", limit=100), {"concurrency": 2, "stuck_after": 100}
+    subscription = (
+        Subscription(source, hang, **options) if size is None else BatchSubscription(source, hang, size=2, **options)
+    )
+    async with open_runtime(subscription) as runtime:
+        await trio.sleep(HOUR)
+        assert runtime.statistics()["q"].oldest_handler is None
+        broker.fill("q", numbered(4))
+        for seconds in range(0, 120, 15):
+            assert operations(runtime) == ([] if seconds < 100 else ["progress"])
+            await trio.sleep(15)
+            broker.fill("q", [b"more"] * trickle)
+        assert runtime.statistics()["q"].oldest_handler == 120
+        assert runtime.health().ready
+        release.set()
+        with trio.fail_after(1):
+            await runtime.wait_until(lambda: not runtime.health().degraded)
+    assert len(re.findall("q is degraded: progress: .*within=", caplog.text)) == 1
+
+
+async def test_a_settlement_that_hangs_is_reported(broker, autojump_clock):
+    broker.slow_settlements("q", HOUR)
+    broker.fill("q", numbered(9))
+    async with open_runtime(Subscription(broker.queue("q"), answers(), concurrency=2)) as runtime:
+        await trio.sleep(331)
+        assert "their settlement" in str(*runtime.health().problems)
+
+
+@pytest.mark.parametrize(
+    ("options", "taking", "count"),
+    [
+        pytest.param({"concurrency": 2}, HOUR, 1, id="a handler is free"),
+        pytest.param({}, 299, 9, id="slow but steady"),
+        pytest.param({"rate": 0.001}, 0, 9, id="a low rate"),
+        pytest.param({"stuck_after": None}, HOUR, 9, id="turned off"),
+        pytest.param({"name": "paused"}, HOUR, 9, id="paused"),
+    ],
+)
+async def test_a_subscription_that_works_as_told_is_not_stuck(
+    broker, *, options, taking, count, caplog, autojump_clock
+):
+    broker.fill("q", numbered(count))
+    async with open_runtime(Subscription(broker.queue("q"), answers(taking=taking), **options)) as runtime:
+        await trio.sleep(1)
+        if "name" in options:
+            runtime.pause()
+        await trio.sleep(HOUR - 10)
+    assert "degraded" not in caplog.text
+
+
+@pytest.mark.parametrize("value", [0, -1, "60"])
+def test_an_invalid_threshold_is_refused(broker, value):
+    with pytest.raises((TypeError, ValueError), match="stuck_after"):
+        Subscription(broker.queue("q"), answers(), stuck_after=value)
+
+
+# --- a blocked event loop
+
+
+@pytest.mark.parametrize(("seconds", "calls", "warns"), [(11, 1, True), (3, 4, True), (9, 1, False)])
+@pytest.mark.parametrize("in_child_task", [False, True])
+async def test_the_subscription_that_blocks_the_loop_is_named(
+    broker, *, seconds, calls, warns, in_child_task, caplog, autojump_clock
+):
+    async def block():
+        autojump_clock.jump(seconds)
+
+    async def handler(delivery):
+        if not in_child_task:
+            await block()
+            return
+        async with trio.open_nursery() as nursery:
+            for _ in range(calls if delivery.body == b"0" else 0):
+                nursery.start_soon(block)
+
+    async with open_runtime(
+        Subscription(broker.queue("leased", lease=30), answers(taking=60)),
+        Subscription(broker.queue("blocking"), handler, concurrency=4),
+    ):
+        for _ in range(2):
+            broker.fill("leased", [b"x"])
+            broker.fill("blocking", numbered(calls))
+            await trio.sleep(100)
+    named = [record.subscription for record in caplog.records if "blocked the event loop" in record.getMessage()]
+    assert named == ["blocking"] * warns
+
+
+# --- crash isolation beside other work
+
+
+@pytest.mark.parametrize("lease", [None, 30])
+@pytest.mark.parametrize("suspects", [1, 3])
+async def test_a_suspect_stops_only_the_worker_that_has_it(broker, lease, suspects, autojump_clock):
+    running, calls, beside_suspect = {name: [] for name in "abc"}, set(), []
+
+    def subscription(name):
+        async def handler(delivery):
+            if delivery.attempt > 1:
+                beside_suspect.append((running[name].copy(), runtimes[name].ledger("q").in_flight))
+            running[name].append(delivery.body)
+            first = name not in calls
+            calls.add(name)
+            await trio.sleep(HOUR if first else 1)
+            running[name].remove(delivery.body)
+
+        return Subscription(broker.queue("q", lease=lease), handler, policy=POLICY, concurrency=4)
+
+    async with (
+        open_runtime(subscription("a")) as a,
+        open_runtime(subscription("b")) as b,
+        open_runtime(subscription("c")) as c,
+    ):
+        runtimes = {"a": a, "b": b, "c": c}
+        broker.fill("q", numbered(24))  # each fills its 8 slots, and the first job of each is long
+        await trio.sleep(60)
+        await add_suspects(broker, *[b"suspect"] * suspects)
+        await trio.sleep(60)
+        broker.fill("q", numbered(20))
+        await trio.sleep(60)
+        assert sum(each.ledger("q").acked for each in runtimes.values()) == 21 + 20
+        assert sorted(map(operations, runtimes.values())) == [[], [], ["crash isolation"]]
+        with trio.fail_after(HOUR):
+            await broker.until_empty("q")
+        assert not any(map(operations, runtimes.values()))
+    assert beside_suspect == [([], 1)] * suspects
+    assert broker.ready("dead") == []
+
+
+@pytest.mark.parametrize("end", ["pause", "drain"])
+@pytest.mark.parametrize("when", [0.5, 5, 19.5])
+async def test_a_suspect_that_waits_is_released_uncounted(broker, end, when, autojump_clock):
+    broker.fill("q", [b"long"])
+    async with open_runtime(Subscription(broker.queue("q"), answers(taking=20), policy=POLICY, concurrency=2)) as first:
+        await trio.sleep(0.1)
+        await add_suspects(broker, b"suspect")
+        await trio.sleep(when)
+        getattr(first, end)()
+        await trio.sleep(60)
+        assert broker.unsettled("q") == 0
+    async with open_runtime(Subscription(broker.queue("q"), answers(), policy=POLICY)):
+        await broker.until_empty("q")
+    assert broker.ready("dead") == []
+
+
+async def test_isolation_does_not_start_an_ordinary_long_job_with_room_for_one(broker, autojump_clock):
+    await add_suspects(broker, b"suspect")
+    broker.fill("q", [b"long", *numbered(20)])
+
+    async def handler(delivery):
+        await trio.sleep(HOUR if delivery.body == b"long" else 1)
+
+    async with open_runtime(Subscription(broker.queue("q"), handler, policy=POLICY, concurrency=4)) as runtime:
+        await runtime.wait_for("q", acked=21, within=60)
+
+
+@pytest.mark.parametrize("size", [None, 3])
+@pytest.mark.parametrize("lease", [None, 30])
+async def test_drains_alone_never_dead_letter_a_message(broker, size, lease, autojump_clock):
+    attempts, policy = [], Policy(max_attempts=2, dead_letter="dead")
+
+    async def handler(argument):
+        attempts.append((argument if size is None else argument[0]).attempt)
+        await trio.sleep(60)
+
+    source = broker.queue("q", lease=lease)
+    broker.fill("q", [b"x"])
+    for _ in range(5):
+        async with open_runtime(
+            Subscription(source, handler, policy=policy)
+            if size is None
+            else BatchSubscription(source, handler, size=size, policy=policy)
+        ):
+            await trio.sleep(1)
+    assert (attempts, broker.ready("dead")) == ([1, 2, 2, 2, 2], [])
+
+
+# --- batches
+
+
+@pytest.mark.parametrize("concurrency", [1, 16])
+async def test_idle_handlers_do_not_shrink_batches(broker, concurrency, autojump_clock):
+    sizes = []
+
+    async def store(batch):
+        sizes.append(len(batch))
+
+    async with open_runtime(BatchSubscription(broker.queue("q"), store, size=50, wait=1, concurrency=concurrency)):
+        for body in numbered(160):
+            await broker.publisher("q").publish(body)
+            await trio.sleep(0.01)
+        await broker.until_empty("q")
+    assert sizes == [50, 50, 50, 10]
+
+
+@pytest.mark.parametrize("why", ["isolation", "limit"])
+async def test_a_batch_that_cannot_grow_does_not_wait(broker, why, autojump_clock):
+    if why == "isolation":
+        await add_suspects(broker, *numbered(20))
+    else:
+        broker.fill("q", numbered(20))
+    source = broker.queue("q", limit=5 if why == "limit" else None)
+    async with connected(broker), open_runtime(BatchSubscription(source, answers(), size=20, wait=60, policy=POLICY)):
+        with trio.fail_after(59):
+            await broker.until_empty("q")
+    assert broker.ready("dead") == []
+
+
+async def test_a_batch_that_is_filling_does_not_start_during_a_pause(broker, autojump_clock):
+    broker.fill("q", numbered(2))
+    async with open_runtime(BatchSubscription(broker.queue("q"), answers(), size=5, wait=10)) as runtime:
+        await trio.sleep(1)
+        runtime.pause()
+        await trio.sleep(60)
+        assert (runtime.ledger("q").acked, len(broker.ready("q"))) == (0, 2)
