@@ -12,6 +12,7 @@ from typing import Final
 import trio
 
 from actors.events import EventDispatcher, StateChanged
+from actors.reporting.blocking import BlockingWatch
 from actors.reporting.health import Statistics
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.link_actor import Ending, LinkActor, Services
@@ -55,7 +56,12 @@ class RunningSubscription:
     """The runtime's side of a `Subscription`."""
 
     def __init__(
-        self, subscription: AnySubscription, drain: Drain, dispatch: EventDispatcher, limits: RestartLimits
+        self,
+        subscription: AnySubscription,
+        drain: Drain,
+        dispatch: EventDispatcher,
+        limits: RestartLimits,
+        blocking: BlockingWatch,
     ) -> None:
         name = subscription.name
         self.subscription = subscription
@@ -68,7 +74,15 @@ class RunningSubscription:
         self._timer = DelayTimer(self.source.copies, publishers, self.recorder, drain)
         isolation = Isolation(name, subscription.policy)
         self._services = Services(
-            subscription, self.recorder, publishers, self._timer, drain, self._throttle, isolation, self._state
+            subscription,
+            self.recorder,
+            publishers,
+            self._timer,
+            drain,
+            self._throttle,
+            isolation,
+            self._state,
+            blocking,
         )
         self._supervisor = Supervisor(name, dispatch, limits, subscription=name)
         self._restarts = 0
@@ -205,6 +219,11 @@ class RunningSubscription:
         now = trio.current_time()
         self._timer.finish(now if self._session is None else now + self._drain.step_timeout)
         self._loop_scope.cancel()
+
+    def was_busy_since(self, time: float) -> bool:
+        """Return whether a delivery has been in flight since then."""
+        session = self._session
+        return session is not None and (session.in_flight.taken > 0 or session.in_flight.last_freed >= time)
 
     @property
     def ready(self) -> bool:

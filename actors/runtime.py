@@ -106,6 +106,9 @@ class Runtime:
             if not isinstance(instrument, Instrument):
                 raise TypeError(f"instruments must be Instrument objects, such as Metrics(), not {instrument!r}")
         self._subscriptions: dict[str, RunningSubscription] = {}
+        self._tasks: dict[trio.lowlevel.Task, str] = {}
+        """The name for each subscription's own task."""
+        self._blocking = BlockingWatch(self._tasks, self._busy_since)
         for subscription in subscriptions:
             if not isinstance(subscription, Subscription | BatchSubscription):
                 raise TypeError(f"pass each Subscription as a separate argument (*subscriptions), not {subscription!r}")
@@ -116,7 +119,6 @@ class Runtime:
             self._add(relay)
         self._ran = self._started = False
         self._connections: dict[Broker, Connection] = {}
-        self._tasks: dict[trio.lowlevel.Task, str] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
         self.block: trio.CancelScope | None = None
@@ -136,7 +138,9 @@ class Runtime:
         return subscription
 
     def _add(self, subscription: AnySubscription) -> None:
-        running = RunningSubscription(self._wrapped(subscription), self._drain, self._dispatch, self._limits)
+        running = RunningSubscription(
+            self._wrapped(subscription), self._drain, self._dispatch, self._limits, self._blocking
+        )
         if isinstance(subscription.handler, StoredDelayRelay):
             subscription.handler.recorder = running.recorder
         self._subscriptions[subscription.name] = running
@@ -360,10 +364,10 @@ class Runtime:
             try:
                 for broker in dependents:
                     connect(broker)
-                with self._watching_for_blocking():
-                    await self._run_subscriptions(startup, started)
+                await self._run_subscriptions(startup, started)
             finally:
                 OPEN_BROKER.reset(token)
+                self._blocking.close()
                 for connection in self._connections.values():
                     connection.finish()
 
@@ -392,9 +396,8 @@ class Runtime:
                         watchers.start_soon(instrument.run_alongside, self)
             watchers.cancel_scope.cancel()
 
-    def _watching_for_blocking(self) -> contextlib.AbstractContextManager[None]:
-        leases = [lease for running in self._subscriptions.values() if (lease := running.source.lease) is not None]
-        return BlockingWatch(min(leases), self._tasks).installed() if leases else contextlib.nullcontext()
+    def _busy_since(self, time: float) -> list[str]:
+        return [name for name, running in self._subscriptions.items() if running.was_busy_since(time)]
 
     async def _watch_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
         drain = self._drain

@@ -177,8 +177,8 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         detaches_on_pause: Whether a paused subscription releases its prefetched deliveries and detaches. Set it to
             False if that would use up attempts or lose messages. The deliveries are kept, and their leases renewed.
         counts_crashes: True if the link supports `Policy.isolate_crashes`: a crash raises `Delivery.redelivery_count`,
-            releasing an unstarted delivery does not, detaching loses no message, and a link attached with `limit=1`
-            holds only one.
+            releasing an unstarted delivery does not, detaching loses no message, a link attached with `limit=1` holds
+            only one, and a stopped link releases whatever `receive` has not returned.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
             is resolved.

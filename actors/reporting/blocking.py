@@ -1,75 +1,101 @@
-"""Warns when tasks keep the event loop busy for so long that a lease renewal is missed, and names the one to blame."""
+"""Warns when the event loop is blocked for so long that a lease renewal is late, and finds the task to blame.
+
+Timing every step of every task would slow the whole program. So the first warning, which a lease keeper's late timer
+causes, names the subscriptions that were busy. Steps are timed only for a while after it, and a repeat names the task.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from typing import Final
 
+import attrs
 import trio
 
 from links.abc import log, log_fields
 
 __all__ = ["BlockingWatch"]
 
+WATCH_FOR: Final = 3600.0
+"""Seconds for which steps are timed after a late renewal."""
 REPEAT_AFTER: Final = 300.0
-"""Seconds before the same subscription is named again."""
+"""Seconds before the same warning is repeated."""
+_NAMED: Final = 5
+
+
+@attrs.define
+class _Pass:
+    """The task steps between two of the event loop's looks at its timers."""
+
+    total: float = 0.0
+    longest: float = 0.0
+    slowest: trio.lowlevel.Task | None = None
 
 
 class BlockingWatch(trio.abc.Instrument):
-    """Times the steps of all tasks. `subscriptions` has the name for each subscription's own task."""
+    """The watch of one runtime. `busy_since(time)` names the subscriptions that have had deliveries since then."""
 
-    def __init__(self, shortest_lease: float, subscriptions: Mapping[trio.lowlevel.Task, str]) -> None:
-        self._lease = shortest_lease
-        self._threshold = shortest_lease / 3  # the usual time between renewals
+    def __init__(
+        self, subscriptions: Mapping[trio.lowlevel.Task, str], busy_since: Callable[[float], list[str]]
+    ) -> None:
         self._subscriptions = subscriptions
-        self._now = trio.lowlevel.current_clock().current_time
-        self._step_began = self._now()
-        self._busy = self._longest = 0.0
-        """The total and the longest duration of the steps since the loop last looked at its timers."""
-        self._slowest: trio.lowlevel.Task | None = None
-        self._warned: dict[str | None, float] = {}
+        self._busy_since = busy_since
+        self._until: float | None = None
+        """When to stop timing steps, or None if they are not timed."""
+        self._step_began = 0.0
+        self._pass, self._previous_pass = _Pass(), _Pass()
+        """A timer that fires late runs in the pass after the one that delayed it."""
+        self._warned: dict[str, float] = {}
 
-    @contextmanager
-    def installed(self) -> Generator[None, None, None]:
-        """Watch the event loop during the block."""
-        trio.lowlevel.add_instrument(self)
-        try:
-            yield
-        finally:
+    def renewal_is_late(self, subscription: str, seconds: float) -> None:
+        """Warn that a subscription's lease keeper woke this much too late."""
+        now = trio.current_time()
+        task = self._previous_pass.slowest if self._previous_pass.total >= seconds / 2 else None
+        blamed = None if task is None else self._subscription_of(task)
+        if task is not None:
+            cause = f"by the task {task.name!r}" if blamed is None else f"by a handler or decoder of {blamed}"
+        else:
+            busy = self._busy_since(now - seconds)
+            more = f" and {len(busy) - _NAMED} more" if len(busy) > _NAMED else ""
+            cause = f"while these subscriptions were busy: {', '.join(busy[:_NAMED]) or 'none'}{more}"
+        if now - self._warned.get(cause, -math.inf) >= REPEAT_AFTER:
+            self._warned = {each: when for each, when in self._warned.items() if now - when < REPEAT_AFTER}
+            self._warned[cause] = now
+            log.warning(
+                "the event loop was blocked for at least %.1f s %s. The leases of %s were renewed late, so another "
+                "consumer may handle the same messages. Move blocking code to actors.in_thread or to "
+                "trio.to_thread.run_sync",
+                *(seconds, cause, subscription),
+                extra=log_fields(blamed or subscription),
+            )
+        if self._until is None:
+            self._step_began = now
+            trio.lowlevel.add_instrument(self)
+        self._until = now + WATCH_FOR
+
+    def close(self) -> None:
+        """Stop timing steps."""
+        if self._until is not None:
+            self._until, self._pass, self._previous_pass = None, _Pass(), _Pass()
             trio.lowlevel.remove_instrument(self)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 -- trio passes it
-        """Start timing."""
-        self._step_began = self._now()
+        """Start timing a step."""
+        self._step_began = trio.current_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Stop timing."""
-        duration = self._now() - self._step_began
-        self._busy += duration
-        if duration > self._longest:
-            self._longest, self._slowest = duration, task
+        """Add the step to the current pass."""
+        duration, current = trio.current_time() - self._step_began, self._pass
+        current.total += duration
+        if duration > current.longest:
+            current.longest, current.slowest = duration, task
 
-    def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002, ASYNC109 -- trio passes it
-        """Warn if the steps since the last call took too long."""
-        if self._busy > self._threshold and self._slowest is not None:
-            self._warn(self._slowest)
-        self._busy = self._longest = 0.0
-        self._slowest = None
-
-    def _warn(self, task: trio.lowlevel.Task) -> None:
-        name = self._subscription_of(task)
-        if self._now() - self._warned.get(name, -math.inf) < REPEAT_AFTER:
-            return
-        self._warned[name] = self._now()
-        log.warning(
-            "%s blocked the event loop for %.1f s. Leases of %g s are not renewed meanwhile, so another consumer may "
-            "handle the same messages. Move blocking code to actors.in_thread or trio.to_thread.run_sync",
-            f"the task {task.name!r}" if name is None else f"{name}: a handler or decoder",
-            *(self._busy, self._lease),
-            extra=log_fields(name),
-        )
+    def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002 -- trio passes it
+        """Begin a new pass."""
+        self._previous_pass, self._pass = self._pass, _Pass()
+        if self._until is not None and trio.current_time() > self._until:
+            self.close()
 
     def _subscription_of(self, task: trio.lowlevel.Task) -> str | None:
         while task not in self._subscriptions:

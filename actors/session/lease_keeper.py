@@ -23,6 +23,7 @@ from typing import Any
 import trio
 
 from actors.messages import Leased
+from actors.reporting.blocking import BlockingWatch
 from actors.session.in_flight import InFlight
 from links.abc import Link, Received, log, log_fields
 from links.errors import OperationFailed
@@ -39,7 +40,15 @@ def margin(lease: float) -> float:
 class LeaseKeeper:
     """The lease keeper of one link session. `renewal()` returns the seconds between renewals."""
 
-    def __init__(self, subscription: str, lease: float, renewal: Callable[[], float], in_flight: InFlight) -> None:
+    def __init__(
+        self,
+        subscription: str,
+        lease: float,
+        renewal: Callable[[], float],
+        in_flight: InFlight,
+        blocking: BlockingWatch,
+    ) -> None:
+        self._blocking = blocking
         self._subscription = subscription
         self._margin = margin(lease)
         self._renewal = renewal
@@ -84,7 +93,8 @@ class LeaseKeeper:
             with trio.move_on_at(wake):
                 due = self._rescheduled(due, await self._incoming.receive())
                 continue
-            if self._now() - wake > self._margin / 2:
+            if (late := self._now() - wake) > self._margin / 2:
+                self._blocking.renewal_is_late(self._subscription, late)
                 return True
             self._sweep()
             if self._now() >= due:

@@ -27,6 +27,7 @@ import attrs
 import trio
 
 from actors.messages import AwaitingConfirmation
+from actors.reporting.blocking import BlockingWatch
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.attach import attach
 from actors.session.backlog import Backlog, RateLimitedBacklog
@@ -93,6 +94,7 @@ class Services:
         throttle: The pause switch and rate limit.
         isolation: The turns that subscriptions take to handle a suspect.
         state: The subscription's state, which an attached session keeps current.
+        blocking: Warns of a blocked event loop.
     """
 
     subscription: AnySubscription
@@ -103,6 +105,7 @@ class Services:
     throttle: Throttle
     isolation: Isolation
     state: StateMachine
+    blocking: BlockingWatch
 
 
 class LinkActor:
@@ -125,7 +128,9 @@ class LinkActor:
         self.in_flight = InFlight(limit, services.recorder, services.timer, default_status, held)
         self._keeper = None
         if source.lease is not None:
-            self._keeper = LeaseKeeper(subscription.name, source.lease, source.renewal, self.in_flight)
+            self._keeper = LeaseKeeper(
+                subscription.name, source.lease, source.renewal, self.in_flight, services.blocking
+            )
         self._activity = Cause.ALONE if isolated else Cause.RECEIVING
         """What the session does, unless a pause or a drain overrides it."""
         self._ending: Ending | None = None

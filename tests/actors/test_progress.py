@@ -108,7 +108,7 @@ def test_an_invalid_threshold_is_refused(broker, value):
 # --- a blocked event loop
 
 
-@pytest.mark.parametrize(("seconds", "calls", "warns"), [(11, 1, True), (3, 4, True), (9, 1, False)])
+@pytest.mark.parametrize(("seconds", "calls", "warns"), [(12, 1, True), (3, 4, True), (9, 1, False)])
 @pytest.mark.parametrize("in_child_task", [False, True])
 async def test_the_subscription_that_blocks_the_loop_is_named(
     broker, *, seconds, calls, warns, in_child_task, caplog, autojump_clock
@@ -128,12 +128,14 @@ async def test_the_subscription_that_blocks_the_loop_is_named(
         Subscription(broker.queue("leased", lease=30), answers(taking=60)),
         Subscription(broker.queue("blocking"), handler, concurrency=4),
     ):
-        for _ in range(2):
+        for _ in range(3):
             broker.fill("leased", [b"x"])
+            await trio.sleep(0.1)
             broker.fill("blocking", numbered(calls))
             await trio.sleep(100)
-    named = [record.subscription for record in caplog.records if "blocked the event loop" in record.getMessage()]
-    assert named == ["blocking"] * warns
+    causes = re.findall(r"the event loop was blocked for at least [\d.]+ s (.*?)\. The leases of leased", caplog.text)
+    expected = ["while these subscriptions were busy: leased, blocking", "by a handler or decoder of blocking"]
+    assert causes == expected * warns
 
 
 # --- crash isolation beside other work
