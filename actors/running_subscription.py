@@ -131,8 +131,12 @@ class RunningSubscription:
                 delay = await self._failed(ended, startup)
             elif ended is None:  # a pause began or ended
                 self._supervisor.reset()
-            elif not self._drain.requested.is_set():
-                self._state.enter(Cause.PAUSED if self._throttle.paused else Cause.DETACHED)
+            elif self._drain.requested.is_set():
+                return
+            elif self._throttle.paused:
+                self._suspend()
+            else:
+                self._state.enter(Cause.DETACHED)
             previous = ended
 
     async def _wait_to_attach(self, previous: Ending | LinkError | None, delay: float) -> None:
@@ -208,11 +212,14 @@ class RunningSubscription:
             self._detached_scope.cancel()
         elif self._throttle.paused and self._gate.is_set() and cause is not Cause.PAUSED:
             self._detached_scope.cancel()
-            self.recorder.withdraw(LINK, self)
-            self._state.enter(Cause.PAUSED)
+            self._suspend()
         elif cause is Cause.PAUSED and not self._throttle.paused:
             self._detached_scope.cancel()
             self._state.enter(Cause.RESUMED)
+
+    def _suspend(self) -> None:
+        self.recorder.withdraw(LINK, self)
+        self._state.enter(Cause.PAUSED)
 
     def stop(self) -> None:
         """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""

@@ -174,6 +174,10 @@ class LinkActor:
     def _should_detach(self) -> bool:
         return self._throttle.paused and self._link.detaches_on_pause and not self._subscription.source.at_most_once
 
+    @property
+    def _running_handlers(self) -> int:
+        return sum(worker.in_handler for worker in self._workers)
+
     def _unfinished(self, backlog: Backlog) -> int:
         """Count the deliveries that a worker has taken and that still have their slots."""
         return self.in_flight.taken - len(backlog) - len(self.in_flight.aside) - len(self._suspects)
@@ -184,7 +188,7 @@ class LinkActor:
         in_flight, now = self.in_flight, self.in_flight.now()
         return Load(
             idle_workers=backlog.idle_workers,
-            running=sum(worker.in_handler for worker in self._workers),
+            running=self._running_handlers,
             waiting=len(backlog),
             may_receive=self._ending is None and in_flight.free_slots > 0,
             since_work=now - max([in_flight.last_freed, *(worker.since for worker in self._workers)]),
@@ -403,7 +407,7 @@ class LinkActor:
 
     async def _prepare_isolation(self, backlog: Backlog) -> None:
         subscription = self._subscription
-        busy = any(worker.in_handler for worker in self._workers)
+        busy = self._running_handlers > 0
         parts = split(backlog.take_all(), subscription.policy, concurrency=subscription.concurrency, busy=busy)
         self._suspects, self._intake = parts.keep, trio.CancelScope()
         await self._release(parts.release)
@@ -433,7 +437,9 @@ class LinkActor:
             self._services.isolation.found(suspect)
             self._suspects = ()
             backlog.put([suspect])
-            await self.in_flight.unblocked(suspect).wait()
+            backlog.close()  # so that a batch does not wait for more
+            while backlog or self._running_handlers:
+                await self._until_a_handler_may_have_ended()
 
     async def _wait_for_handlers(self) -> None:
         recorder, operation, since = self._services.recorder, "crash isolation", self.in_flight.now()
@@ -442,14 +448,17 @@ class LinkActor:
             "subscription receives nothing until its running handlers finish. Other workers keep consuming"
         )
         try:
-            while any(worker.in_handler for worker in self._workers):
+            while self._running_handlers:
                 if self.in_flight.now() - since >= REPORT_WAIT_AFTER:
                     recorder.degrade(operation, problem, self, retrying=False)
-                with trio.move_on_after(QUIET):  # a handler whose delivery is then held frees no slot
-                    await self.in_flight.changed()
+                await self._until_a_handler_may_have_ended()
             recorder.recover(operation)
         finally:
             recorder.withdraw(operation, self)
+
+    async def _until_a_handler_may_have_ended(self) -> None:
+        with trio.move_on_after(QUIET):  # a handler whose delivery is then held frees no slot
+            await self.in_flight.changed()
 
     async def _release(self, unsettled: Sequence[Received[Any]]) -> None:
         """Return deliveries to the broker unsettled. Cancellation: they return when the link closes."""

@@ -64,12 +64,14 @@ async def watch_progress(
     """
     try:
         while True:
-            now = load() if in_flight.taken else None
-            problem = None if now is None else obstacle(now, stuck_after)
-            if problem is None:
-                recorder.recover(OPERATION)
-            else:
+            now = load()
+            problem = None if now is None or not in_flight.taken else obstacle(now, stuck_after)
+            if problem is not None:
                 recorder.degrade(OPERATION, problem, in_flight, retrying=False)
+            elif now is None:
+                recorder.withdraw(OPERATION, in_flight)
+            else:
+                recorder.recover(OPERATION)
             with trio.move_on_after(stuck_after / CHECKS if in_flight.taken else math.inf):
                 await (trio.sleep_forever() if in_flight.taken and problem is None else in_flight.changed())
     finally:

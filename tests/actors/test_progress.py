@@ -7,7 +7,7 @@ import trio
 
 from actors import BatchSubscription, Subscription, connected, open_runtime
 from links.memory import MemoryBroker
-from settlement import Policy
+from settlement import Policy, Retry
 from tests.actors.doubles import answers, numbered
 
 POLICY = Policy(max_attempts=1, dead_letter="dead")
@@ -193,6 +193,19 @@ async def test_a_suspect_that_waits_is_released_uncounted(broker, end, when, aut
     async with open_runtime(Subscription(broker.queue("q"), answers(), policy=POLICY)):
         await broker.until_empty("q")
     assert broker.ready("dead") == []
+
+
+@pytest.mark.parametrize("outcome", [None, Retry()])
+async def test_a_suspect_that_was_kept_waits_for_no_batch_and_no_dead_letter(broker, outcome, autojump_clock):
+    async def handler(batch):
+        return outcome if batch[0].body == b"suspect" else None
+
+    broker.fill("q", numbered(3))
+    await add_suspects(broker, b"suspect")
+    broker.close("dead")
+    subscription = BatchSubscription(broker.queue("q"), handler, size=3, wait=HOUR, policy=POLICY, concurrency=2)
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("q", acked=3, within=60)
 
 
 async def test_isolation_does_not_start_an_ordinary_long_job_with_room_for_one(broker, autojump_clock):

@@ -12,7 +12,7 @@ from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Link
 from links.amqp import link as link_module
 from links.amqp.engine.events import State
-from settlement import Ack, Delivery, Outcome
+from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
 from tests.support.amqp_fixtures import (
     WAIT_TIMEOUT,
@@ -207,3 +207,25 @@ async def test_at_most_once_does_not_release_accepted_deliveries(backend: Backen
         await handler.has(b"a")
     assert set(sent_states(backend.trace)[:2]) == {ACCEPTED}
     assert RELEASED not in sent_states(backend.trace)[:2]
+
+
+@backends("embedded")
+@pytest.mark.parametrize(("max_attempts", "sent"), [(2, []), (1, [RELEASED])])
+async def test_a_cancelled_delivery_is_released_only_past_its_retry_limit(
+    backend: Backend, clock: Clock, max_attempts: int, sent: list[int]
+) -> None:
+    name, dead, handler = await backend.queue(), await backend.queue(), Hanging()
+    broker = backend.broker()
+
+    async def fail_once(_: Delivery[bytes]) -> Outcome:
+        first.drain()
+        return Retry()
+
+    async with open_runtime(Subscription(broker.queue(name), fail_once)) as first:
+        await broker.publisher(name).publish(b"a")
+        await first.finished()
+    policy = Policy(max_attempts=max_attempts, dead_letter=dead)
+    async with open_runtime(Subscription(broker.queue(name), handler, policy=policy), grace=0):
+        await handler.has(b"a")
+        backend.trace.frames.clear()
+    assert (handler.deliveries[0].attempt, sent_states(backend.trace)) == (2, sent)
