@@ -118,7 +118,7 @@ class SharedConnection:
 
     def leads(self, user: object) -> bool:
         """Return whether it is this user's turn to call `hold`."""
-        return self._opened is not None and self._users[0] is user
+        return self._opened is not None and next(iter(self._users), None) is user
 
     async def until_usable(self, user: object) -> None:
         """Wait while an earlier user is connecting the broker. Cancellation: no effect."""

@@ -63,6 +63,7 @@ class InFlight:
         self.now = trio.lowlevel.current_clock().current_time
         """Twice as fast as `trio.current_time`, which matters for each delivery. It also works in other threads."""
         self.last_arrival = self.last_freed = self.now()
+        """When a delivery last arrived, and when one last gave up its slot other than by being released."""
         self._recorder = recorder
         self._timer = timer
         self._reserved: set[Received[Any]] = set()
@@ -121,12 +122,13 @@ class InFlight:
             self.aside.add(received)
             self._wake()
 
-    def free(self, batch: Sequence[Received[Any]]) -> None:
+    def free(self, batch: Sequence[Received[Any]], *, released: bool = False) -> None:
         """Free the slots of deliveries that are no longer being processed. Call this once per delivery."""
         self.taken -= len(batch)
         if self.aside:
             self.aside.difference_update(batch)
-        self.last_freed = self.now()
+        if not released:
+            self.last_freed = self.now()
         self._wake()
         if self._awaited:
             for received in batch:

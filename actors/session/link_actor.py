@@ -183,7 +183,7 @@ class LinkActor:
         return self.in_flight.taken - len(backlog) - len(self.in_flight.aside) - len(self._suspects)
 
     def _load(self, backlog: Backlog) -> Load | None:
-        if self._throttle.paused:
+        if self._throttle.paused or self._drain.requested.is_set():
             return None
         in_flight, now = self.in_flight, self.in_flight.now()
         return Load(
@@ -475,7 +475,7 @@ class LinkActor:
                 extra=log_fields(name),
             )
         finally:
-            self.in_flight.free(unsettled)
+            self.in_flight.free(unsettled, released=True)
 
     def _lost(self, received: Received[Any], status: FinalStatus = FinalStatus.UNSETTLED) -> None:
         """See `links.abc.Lost`."""

@@ -58,7 +58,7 @@ def obstacle(load: Load, stuck_after: float) -> str | None:
 async def watch_progress(
     stuck_after: float, load: Callable[[], Load | None], in_flight: InFlight, recorder: LedgerRecorder
 ) -> None:
-    """Keep the subscription degraded while it is stuck. `load` returns None during a pause.
+    """Keep the subscription degraded while it is stuck. `load` returns None during a pause or a drain.
 
     Cancellation: the report is withdrawn.
     """

@@ -174,3 +174,19 @@ async def test_a_broker_that_the_program_runs_itself_is_left_to_it(autojump_cloc
         for name, user in USERS.items():
             await user(broker, name, 2)
         assert (broker.connection_count, broker.is_open) == (1, True)
+
+
+async def test_users_can_leave_together(autojump_clock):
+    broker = ScriptedBroker(closing=1)
+
+    async def use(steps):
+        async with connected(broker):
+            await trio.sleep(1)
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+
+    for _ in range(50):  # trio shuffles the tasks
+        async with trio.open_nursery() as nursery:
+            for steps in range(2):
+                nursery.start_soon(use, steps)
+        assert not broker.is_open

@@ -352,8 +352,8 @@ class CheckedInFlight(InFlight):
         super().take(batch)
         assert self.taken <= self.limit, f"{self.taken} slots in use, the limit is {self.limit}"
 
-    def free(self, batch: Sequence[Received[Any]]) -> None:
-        super().free(batch)
+    def free(self, batch: Sequence[Received[Any]], *, released: bool = False) -> None:
+        super().free(batch, released=released)
         assert self.taken >= 0, "a slot was freed twice"
 
     def close(self) -> None:
