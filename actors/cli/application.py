@@ -11,15 +11,17 @@ from functools import wraps
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import click
 
 from actors.cli.terminal import Terminal
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from links.abc import log
 
 Application: TypeAlias = Runtime | Sequence[AnySubscription]
+_LIBRARIES: Final = {"actors", "links", "settlement", *sys.stdlib_module_names}
 
 
 def load(reference: str) -> Any:
@@ -34,11 +36,26 @@ def load(reference: str) -> Any:
         found = attrgetter(name)(import_module(module))
         return found() if callable(found) and not inspect.iscoroutinefunction(found) else found
     except Exception as error:
-        frames = traceback.walk_tb(error.__traceback__)
-        own = [f" (line {line})" for frame, line in frames if frame.f_globals.get("__name__") == module]
         raise click.UsageError(
-            f"cannot load {reference}{''.join(own[-1:])}: {type(error).__name__}: {error}"
+            f"cannot load {reference}{_place(error)}: {type(error).__name__}: {error}; --debug shows the traceback"
         ) from error
+    finally:
+        log.disabled = False  # dictConfig and fileConfig disable the loggers that exist, and the command made this one
+
+
+def _place(error: Exception) -> str:
+    """Name the innermost line of the application's own code, or failing that of an installed package."""
+    lines = [
+        (Path(frame.f_code.co_filename), line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
+        if not frame.f_code.co_filename.startswith("<")  # generated code
+    ]
+    own = [each for each in lines if not {"site-packages", "dist-packages"} & {*each[0].parts}] or lines
+    if not own:
+        return ""
+    path, line = own[-1]
+    return f" ({path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}, line {line})"
 
 
 def _application(reference: str) -> Application:
@@ -67,11 +84,12 @@ def with_application(function: Callable[..., int]) -> Callable[..., None]:
     @click.option("--debug", is_flag=True, help="Show the traceback of every error.")
     @wraps(function)
     def command(reference: str, *, as_json: bool, debug: bool, log_level: str = "warning", **options: Any) -> None:
-        terminal = Terminal(as_json=as_json, debug=debug)
+        terminal = Terminal(as_json=as_json, debug=debug, log_level=log_level)
+        consumes = function.__name__ == "run"
         with terminal.reporting():
-            with redirect_stdout(sys.stderr) if function.__name__ != "run" else nullcontext():  # keep results parsable
+            with nullcontext() if consumes else redirect_stdout(sys.stderr):  # keep results parsable
                 application = _application(reference)
-            with terminal.showing_log(log_level):
+            with terminal.showing_log(exclusive=not consumes):
                 sys.exit(function(terminal, application, **options))
 
     return command

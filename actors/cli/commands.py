@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from importlib import metadata
 from typing import Any
 
 import attrs
@@ -13,6 +14,7 @@ import trio
 from actors.admin import DeadLetters, check, depth
 from actors.admin.queues import reaching
 from actors.cli.application import Application, subscriptions_of, with_application
+from actors.cli.creating import create
 from actors.cli.dead import dead
 from actors.cli.serving import run
 from actors.cli.terminal import BROKER, FAILED, Terminal
@@ -21,7 +23,15 @@ from links.abc import Depth
 from links.errors import LinkError
 
 
-@click.group(commands=[run, dead], context_settings={"help_option_names": ["-h", "--help"]})
+def _version() -> str:
+    try:
+        return metadata.version("trio-settlement")
+    except metadata.PackageNotFoundError:
+        return "unknown, because it runs from a checkout that is not installed"
+
+
+@click.group(commands=[run, create, dead], context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(_version(), message="%(prog)s %(version)s")
 def command() -> None:
     """Run and operate message consumers.
 
@@ -41,7 +51,7 @@ def check_command(terminal: Terminal, application: Application, *, strict: bool)
     errors = sum(each.level == "error" for each in findings)
     for each in findings:
         if terminal.as_json:
-            terminal.json(attrs.asdict(each))
+            terminal.json({**attrs.asdict(each), "message": each.text})
         else:
             terminal.line(f"{each.subscription}: {each.level}: {each.text}", "red" if each.level == "error" else "")
     if not terminal.as_json:
@@ -60,7 +70,7 @@ def stats(terminal: Terminal, application: Application) -> int:
     errors = [f"{row['subscription']}: {row['error']}" for row in rows if row["error"]]
     for row in rows:
         if terminal.as_json:
-            terminal.json(row)
+            terminal.json({**row, "dead": row["dead_letters"]})  # a released key
         elif row["oldest_age"] is not None:
             row["oldest_age"] = timedelta(seconds=round(row["oldest_age"]))
     if not terminal.as_json:
@@ -72,12 +82,12 @@ def stats(terminal: Terminal, application: Application) -> int:
 
 
 async def _measure(subscription: AnySubscription) -> dict[str, Any]:
-    row = {"subscription": subscription.name, **attrs.asdict(Depth()), "dead": None, "error": None}
+    row = {"subscription": subscription.name, **attrs.asdict(Depth()), "dead_letters": None, "error": None}
     try:
         async with reaching(subscription.source):
             row |= attrs.asdict(await depth(subscription.source))
             with suppress(ValueError):  # no known destination
-                row["dead"] = await DeadLetters(subscription).count()
+                row["dead_letters"] = await DeadLetters(subscription).count()
     except LinkError as error:
         row["error"] = str(error)
     return row

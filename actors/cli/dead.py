@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import os
 import re
-import signal
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial, reduce
@@ -17,9 +16,10 @@ import trio
 
 from actors.admin import DeadLetters, DeadMessage, Filter, Report
 from actors.cli.application import Application, load, subscriptions_of, with_application
+from actors.cli.signals import escalating
 from actors.cli.terminal import FAILED, INCOMPLETE, Terminal, escape
 from actors.subscription import AnySubscription
-from links.abc import Source, in_background
+from links.abc import Source
 
 F = TypeVar("F", bound=Callable[..., Any])
 _PREVIEW: Final = 60
@@ -95,8 +95,10 @@ def _choose(subscriptions: Sequence[AnySubscription], name: str | None) -> AnySu
     return found[0]
 
 
-def _open(terminal: Terminal, application: Application, options: dict[str, Any], action: str = "read") -> DeadLetters:
-    """Locate the dead letters. Show any warnings and ask, before anything is read and while no connection is open."""
+def _open(
+    terminal: Terminal, application: Application, options: dict[str, Any], action: str = "read"
+) -> tuple[str, DeadLetters]:
+    """Return the subscription's name and its dead letters. Warn and ask first, while no connection is open."""
     subscriptions = subscriptions_of(application)
     subscription = _choose(subscriptions, options["name"])
     source: Any = None if options["source"] is None else load(options["source"])
@@ -116,7 +118,7 @@ def _open(terminal: Terminal, application: Application, options: dict[str, Any],
         )
     elif warnings and not options["yes"]:
         terminal.confirm("Continue?")
-    return letters
+    return subscription.name, letters
 
 
 async def _shared(subscription: AnySubscription, subscriptions: Sequence[AnySubscription]) -> list[str]:
@@ -136,13 +138,19 @@ def _execute(terminal: Terminal, title: str, operation: Callable[..., Awaitable[
     """Run a pass. A signal cancels it, so that held messages are released without counting an attempt."""
 
     async def interruptible(progress: Callable[[Report], None]) -> Report:
-        async def watch_signals(*, task_status: trio.TaskStatus[None]) -> None:
-            with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-                task_status.started()
-                raise SystemExit(128 + await anext(signals))
+        codes: list[int] = []
 
-        async with in_background(watch_signals):
+        def cancel(code: int) -> None:
+            codes.append(code)
+            scope.cancel()
+
+        def report(count: int) -> None:
+            if count > 1:
+                terminal.note("warning", "second signal: exiting now; the broker will release any held messages")
+
+        with trio.CancelScope() as scope, escalating([cancel], report):
             return await operation(progress=progress)
+        raise SystemExit(codes[0])
 
     with terminal.progress(title) as progress:
         return trio.run(interruptible, progress)
@@ -160,7 +168,7 @@ def _conclude(terminal: Terminal, report: Report) -> int:
     return INCOMPLETE if report.failed or report.incomplete else 0
 
 
-def _as_json(message: DeadMessage) -> dict[str, Any]:
+def _as_json(subscription: str, message: DeadMessage) -> dict[str, Any]:
     def convert(_owner: object, _field: object, value: object) -> object:
         if isinstance(value, bytes):
             try:
@@ -169,7 +177,7 @@ def _as_json(message: DeadMessage) -> dict[str, Any]:
                 return {"base64": base64.b64encode(value).decode()}
         return value.isoformat() if isinstance(value, datetime) else value
 
-    return attrs.asdict(message, value_serializer=convert)
+    return {"subscription": subscription, **attrs.asdict(message, value_serializer=convert)}
 
 
 def _row(message: DeadMessage) -> Sequence[object]:
@@ -200,11 +208,11 @@ def list_command(terminal: Terminal, application: Application, *, limit: int, **
 
     def visit(message: DeadMessage) -> None:
         if terminal.as_json:
-            terminal.json(_as_json(message))
+            terminal.json(_as_json(name, message))
         else:
             rows.append(_row(message))
 
-    letters = _open(terminal, application, options)
+    name, letters = _open(terminal, application, options)
     report = _execute(terminal, "Reading", partial(letters.scan, visit, _filter(options), limit=limit or None))
     if rows:
         terminal.table(("ID", "Failed (UTC)", "Attempts", "Cause", "Body"), rows)
@@ -222,14 +230,14 @@ def list_command(terminal: Terminal, application: Application, *, limit: int, **
 def show(terminal: Terminal, application: Application, *, message_id: str, **options: Any) -> int:
     """Show one dead letter in full."""
     found: list[DeadMessage] = []
-    letters, select = _open(terminal, application, options), Filter(ids=[message_id], any_origin=True)
+    (name, letters), select = _open(terminal, application, options), Filter(ids=[message_id], any_origin=True)
     report = _execute(terminal, "Searching", partial(letters.scan, found.append, select, limit=1))
     if not found:
         terminal.note("error", f"found no dead letter with the id {message_id!r}")
         return _conclude(terminal, report) or FAILED
     (message,) = found
     if terminal.as_json:
-        terminal.json(_as_json(message))
+        terminal.json(_as_json(name, message))
     else:
         fields = [("ID", message.id), ("Key", message.key), ("Unreadable", message.unreadable)]
         terminal.table(("", ""), [*(each for each in fields if each[1]), *sorted(message.headers.items())])
@@ -256,12 +264,12 @@ def delete(terminal: Terminal, application: Application, **options: Any) -> int:
 
 def _change(terminal: Terminal, application: Application, options: dict[str, Any], action: str, past: str) -> int:
     dry_run = options["dry_run"]
-    letters = _open(terminal, application, options, "read" if dry_run else action)
+    name, letters = _open(terminal, application, options, "read" if dry_run else action)
     method = letters.replay if action == "replay" else letters.delete
     operation = partial(method, _filter(options), limit=options["limit"], rate=options["rate"], dry_run=dry_run)
     report = _execute(terminal, "Reading" if dry_run else action.capitalize(), operation)
     if terminal.as_json:
-        terminal.json({"action": action, "dry_run": dry_run, **attrs.asdict(report)})
+        terminal.json({"subscription": name, "action": action, "dry_run": dry_run, **attrs.asdict(report)})
     else:
         result = f"Would {action} {report.matched}" if dry_run else f"{past} {report.done}"
         terminal.line(f"{result} of {report.scanned} examined{f'; {report.failed} failed' if report.failed else ''}.")

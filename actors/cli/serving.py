@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-import signal
+import logging
+import sys
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, Final
 
 import click
 import trio
 
 from actors.cli.application import Application, with_application
+from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
+from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.status import StatusApp
 from actors.runtime import Runtime
-from links.abc import log
+
+_ESCALATION: Final = {
+    2: "second signal: cancelling the running handlers; their messages will be redelivered. A handler that blocks "
+    "cannot be cancelled, so send a third signal to exit without it",
+    3: "third signal: exiting now; unsettled messages will be redelivered, and waiting retry copies are lost",
+}
 
 
 @click.command()
@@ -25,7 +33,7 @@ from links.abc import log
 def run(terminal: Terminal, application: Application, *, port: int | None, host: str, grace: float | None) -> int:
     """Consume until stopped.
 
-    SIGTERM or Ctrl-C drains. A second signal cancels the running handlers.
+    SIGTERM or Ctrl-C drains. A second signal cancels the running handlers, and a third exits at once.
     """
     metrics = None if port is None else _metrics(application)
     if not isinstance(application, Runtime):
@@ -33,15 +41,19 @@ def run(terminal: Terminal, application: Application, *, port: int | None, host:
         application = Runtime(*application, instruments=[metrics] if metrics else [], **options)
     elif grace is not None:
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
-    code = trio.run(_serve, application, metrics, host, port)
-    for name in application.statistics():
-        ledger = application.ledger(name)
-        counts = {"received": ledger.received, **dict(ledger.deliveries.right)}
-        if terminal.as_json:
-            terminal.json({"subscription": name, **counts})
-        else:
-            terminal.line(f"{name}: " + ", ".join(f"{n} {key}" for key, n in counts.items() if n or key == "received"))
+    code = trio.run(_serve, terminal, application, metrics, host, port)
+    _print_ledgers(terminal, application)
     return code
+
+
+def _print_ledgers(terminal: Terminal, runtime: Runtime) -> None:
+    for name in runtime.statistics():
+        ledger = runtime.ledger(name)
+        if terminal.as_json:
+            terminal.json({"subscription": name, **delivery_counts(ledger), **copy_counts(ledger)})
+        else:
+            counts = [f"{ledger.received} received", *(f"{n} {key}" for key, n in ledger.deliveries.right if n)]
+            terminal.line(f"{name}: {', '.join(counts)}")
 
 
 def _metrics(application: Application) -> Any:
@@ -55,20 +67,23 @@ def _metrics(application: Application) -> Any:
     return Metrics()
 
 
-async def _serve(runtime: Runtime, metrics: Any, host: str, port: int | None) -> int:
-    code = 0
+async def _serve(terminal: Terminal, runtime: Runtime, metrics: Any, host: str, port: int | None) -> int:
+    code, scope = 0, trio.CancelScope()
 
-    async def stop_on_signals() -> None:
+    def cancel(exit_code: int) -> None:
         nonlocal code
-        await anext(signals)
-        runtime.drain()
-        code = 128 + await anext(signals)
-        log.warning("second signal: cancelling the running handlers; their messages will be redelivered")
-        nursery.cancel_scope.cancel()
+        code = exit_code
+        scope.cancel()
 
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    def report(count: int) -> None:
+        if text := _ESCALATION.get(count):
+            terminal.announce(logging.WARNING, text)
+        if count == max(_ESCALATION):
+            _print_ledgers(terminal, runtime)
+            sys.stdout.flush()
+
+    with escalating([lambda _: runtime.drain(), cancel], report), scope:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(stop_on_signals)
             if port is not None:
                 status = StatusApp(metrics=metrics)
                 for subscription in runtime.subscriptions:
@@ -78,7 +93,7 @@ async def _serve(runtime: Runtime, metrics: Any, host: str, port: int | None) ->
                     urls: Any = await nursery.start(status.serve, port, host)
                 except (OSError, ImportError) as error:
                     raise click.UsageError(f"cannot serve on {host} port {port}: {error}") from error
-                log.info("status page: %s", urls[0])
+                terminal.announce(logging.INFO, f"status page: {urls[0]}")
             await runtime.run()
             nursery.cancel_scope.cancel()
     return code

@@ -7,7 +7,7 @@ import logging
 import sys
 import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime
 from typing import Final
 
@@ -36,9 +36,10 @@ def escape(value: object, *, lines: bool = False) -> str:
 class Terminal(logging.Handler):
     """Writes results to standard output, and everything else, including the log, to standard error."""
 
-    def __init__(self, *, as_json: bool, debug: bool) -> None:
+    def __init__(self, *, as_json: bool, debug: bool, log_level: str) -> None:
         super().__init__()
         self.as_json, self.debug = as_json, debug
+        self._threshold = logging.getLevelNamesMapping()[log_level.upper()]
         self._out = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _UNLIMITED)
         self._err = Console(file=sys.stderr)
 
@@ -65,7 +66,13 @@ class Terminal(logging.Handler):
             click.echo(json.dumps(entry, default=str), file=self._err.file)
         else:
             label = (f"{level.capitalize()}: ", {"error": "bold red", "warning": "yellow"}.get(level, "dim"))
-            self._err.print(Text.assemble(escape(trace, lines=True), prefix, label, escape(text)), soft_wrap=True)
+            below = escape(f"\n{trace}".rstrip(), lines=True)
+            self._err.print(Text.assemble(prefix, label, escape(text), below), soft_wrap=True)
+
+    def announce(self, level: int, text: str) -> None:
+        """Write a line that looks like a log record, but that no logging configuration can hide or redirect."""
+        if level >= self._threshold:
+            self.emit(logging.LogRecord(log.name, level, "", 0, text, None, None))
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a log record."""
@@ -131,14 +138,30 @@ class Terminal(logging.Handler):
         return code
 
     @contextmanager
-    def showing_log(self, level: str) -> Generator[None, None, None]:
-        """Show log records, unless the application has configured logging."""
-        root, previous = logging.getLogger(), log.level
-        if all(isinstance(each, logging.NullHandler) for each in log.handlers + root.handlers):
-            root.addHandler(self)
-        log.setLevel(level.upper())
-        try:
+    def showing_log(self, *, exclusive: bool) -> Generator[None, None, None]:
+        """Show the library's log. Unless `exclusive`, leave that to the application's handlers if it has any."""
+        root = logging.getLogger()
+        with ExitStack() as stack:
+            stack.callback(log.setLevel, log.level)
+            log.setLevel(self._threshold)
+            if not _has_handlers(root) and (exclusive or not _has_handlers(log)):
+                stack.callback(root.removeHandler, self)
+                root.addHandler(self)  # for the application's own records too
+            if exclusive:
+                stack.callback(logging.disable, root.manager.disable)
+                logging.disable(logging.NOTSET)
+                stack.callback(vars(log).update, handlers=log.handlers, propagate=log.propagate)
+                log.handlers, log.propagate = [self], False
+            elif not log.propagate and not _has_handlers(log):
+                stack.callback(log.removeHandler, self)
+                log.addHandler(self)
+            if root.manager.disable >= logging.WARNING:
+                self.announce(
+                    logging.WARNING,
+                    "the application has called logging.disable(), so failures and dead letters may not be logged",
+                )
             yield
-        finally:
-            root.removeHandler(self)
-            log.setLevel(previous)
+
+
+def _has_handlers(logger: logging.Logger) -> bool:
+    return not all(isinstance(each, logging.NullHandler) for each in logger.handlers)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.reporting.health import Health
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
@@ -144,7 +145,8 @@ class StatusApp(Instrument):
                 subscription, ledger = self._subscriptions[name], runtime.ledger(name)
                 subscriptions.append(
                     {
-                        "name": name,
+                        "subscription": name,
+                        "name": name,  # a released key
                         "source": subscription.source.name,
                         "concurrency": subscription.concurrency,
                         "rate": subscription.rate,
@@ -153,8 +155,8 @@ class StatusApp(Instrument):
                         "paused": statistics.paused,
                         "degraded": bool(statistics.degraded),
                         "restarts": statistics.restarts,
-                        "deliveries": {"received": ledger.received, **dict(ledger.deliveries.right)},
-                        "copies": dict(ledger.copies.right),
+                        "deliveries": delivery_counts(ledger),
+                        "copies": copy_counts(ledger),
                     }
                 )
         # Not trio's clock, because the server may run under asyncio.

@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import re
 import shlex
 import signal
 import sqlite3
@@ -11,13 +12,18 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 
+import attrs
 import pytest
+import trio
 from click.testing import CliRunner
 
 from actors.cli.commands import command
+from links.abc import Depth
 from links.sql.engine.admin import TableAdmin
+from settlement import Ledger
 from tests.support.manual_pages import Page
-from tests.support.programs import ROOT
+from tests.support.programs import ROOT, python
+from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 PAGE = Page("command-line")
@@ -190,3 +196,214 @@ def test_run_drains_and_a_second_signal_cancels(target, cancel, tmp_path):
         assert json.loads(process.stdout.read())["acked"] == (not cancel)
         assert process.wait() == (130 if cancel else 0)
     assert sql("SELECT lease FROM orders") == [(None,)] * cancel
+
+
+def test_the_version():
+    assert re.fullmatch(r"\S+ (\d+\.\d+\.\d+|unknown, .*)\n", call("--version").stdout)
+
+
+@pytest.mark.parametrize("bug", ["REGION = None.lower()", "json.loads('')", "SqlBroker('nonsense://')"])
+def test_a_load_error_names_the_line_of_the_application_that_failed(bug, tmp_path):
+    (tmp_path / "shop.py").write_text("import warehouse\n")
+    (tmp_path / "warehouse.py").write_text(f"import json\nfrom links.sql import SqlBroker\n{bug}\n")
+    assert re.search(r"\(warehouse.py, line 3\).*--debug", call("run shop:app", 2).stderr)
+
+
+def test_json_keys_agree_between_the_commands():
+    for line in ("stats shop:app", "dead list shop:app", "dead replay shop:app --dry-run", "create shop:app"):
+        assert {each["subscription"] for each in objects(line)} == {"orders"}
+    (row,) = objects("stats shop:app")
+    assert {*attrs.fields_dict(Depth)} < {*row}
+    assert row["dead_letters"] == row["dead"] == 2
+    sql("DROP TABLE dead_orders")
+    (finding,) = objects("check shop:app", 1)
+    assert finding["message"] == finding["text"]
+
+
+TABLES = """
+from actors import Subscription
+from links.memory import MemoryBroker
+from links.sql import SqlBroker, Table
+from settlement import Policy
+
+async def handle(delivery): ...
+
+def consume(source, dead_letter):
+    return Subscription(source, handle, policy=Policy(max_attempts=1, dead_letter=dead_letter))
+
+broker = SqlBroker("sqlite:///shop.db")
+groups = Table("work", id="id", payload="body", group="queue", attempt="attempt", locked_until="lease")
+memory = consume(MemoryBroker().queue("q"), "dead")
+app = [
+    memory,
+    consume(broker.queue(Table.standard("jobs")), "dead_jobs"),
+    consume(broker.queue(Table.standard("mail")), "bounces"),
+    consume(broker.queue(groups, group="a"), "dead"),
+    consume(broker.queue(groups, group="b"), broker.publisher(Table.standard("rejects"))),
+]
+rows = Subscription(broker.queue(Table("rows", id="id", locked_until="lease")), handle)
+unreachable = [consume(SqlBroker("sqlite:///shop.py/x.db").queue(Table.standard("lost")), "dead_lost"), app[1]]
+"""
+
+
+def tables():
+    return {name for (name,) in sql("SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite%'")}
+
+
+def test_create_makes_what_the_subscriptions_need_and_a_dry_run_prints_it(tmp_path):
+    (tmp_path / "shop.py").write_text(TABLES)
+    (database := tmp_path / "shop.db").unlink()
+    script = call("create shop:app --dry-run").stdout
+    assert not database.exists()
+    for _ in range(2):
+        assert [each["table"] for each in objects("create shop:app")] == ["jobs", "mail", "work", "bounces", "rejects"]
+    assert "error" not in {each["level"] for each in objects("check shop:app")}
+    created = tables()
+    assert "dead_dead_jobs" not in created
+    database.unlink()
+    with closing(sqlite3.connect(database)) as connection:
+        connection.executescript(script)
+    assert tables() == created
+
+
+def test_create_says_what_it_could_not_do(tmp_path):
+    (tmp_path / "shop.py").write_text(TABLES)
+    assert "nothing to create" in call("create shop:memory").stderr
+    assert "add your columns" in call("create shop:rows", 4).stderr
+    sql("CREATE TABLE rows (id INTEGER PRIMARY KEY, lease REAL, item TEXT)")
+    call("create shop:rows")
+    assert [bool(each["error"]) for each in objects("create shop:unreachable", 3)] == [True, False]
+    assert "jobs" in tables()
+
+
+LOGGING = {
+    "none": "",
+    "dictConfig": "logging.config.dictConfig({'version': 1})",
+    "own handler": "logging.config.dictConfig({'version': 1, 'root': {'handlers': ['h']}, "
+    "'handlers': {'h': {'class': 'logging.StreamHandler'}}})",
+    "no propagation": "logging.getLogger('trio_settlement').propagate = False",
+    "disabled": "logging.disable()",
+    "file": "logging.basicConfig(filename='log')",
+}
+FAILING = """
+import logging.config, signal
+{configure}
+from actors import Subscription
+from links.memory import MemoryBroker
+from settlement import DeadLetter, Policy
+
+async def ship(delivery):
+    signal.raise_signal(signal.SIGTERM)
+    raise ConnectionError("no warehouse")
+
+broker = MemoryBroker()
+broker.fill("orders", [b"lamp"])
+app = Subscription(broker.queue("orders"), ship, policy=Policy(dead_letter="dead", on_error=DeadLetter()))
+"""
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("setup", LOGGING)
+def test_run_logs_failures_under_any_logging_configuration(setup, tmp_path):
+    (tmp_path / "shop.py").write_text(FAILING.format(configure=LOGGING[setup]))
+    result = python(tmp_path, "-m", "actors.cli", "run", "shop:app", "--port", "0")
+    assert (result.returncode, result.stdout) == (0, "orders: 1 received, 1 dead-lettered\n")
+    assert "status page: http://127.0.0.1:" in result.stderr
+    if setup == "disabled":
+        assert "logging.disable()" in result.stderr
+    else:
+        log = (tmp_path / "log").read_text() if setup == "file" else result.stderr
+        assert re.search(r"delivery 1.*\nTraceback", log)
+        assert log.count("Traceback") == 1
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("setup", ["dictConfig", "disabled", "file"])
+def test_the_other_commands_show_warnings_under_any_logging_configuration(setup, tmp_path):
+    warn = (
+        "from links.sql.engine.admin import TableAdmin\n"
+        "async def read_warning(self): logging.getLogger('trio_settlement').warning('take care')\n"
+        "TableAdmin.read_warning = read_warning\n"
+    )
+    (tmp_path / "shop.py").write_text(f"import logging.config\n{LOGGING[setup]}\n{PAGE.blocks('python')[0]}\n{warn}")
+    result = python(tmp_path, "-m", "actors.cli", "dead", "list", "shop:app", "--json")
+    assert {json.loads(line)["message"] for line in result.stderr.splitlines()} == {"take care"}
+
+
+@pytest.mark.servers
+def test_the_ledger_in_json_has_the_python_names_and_the_released_ones(tmp_path):
+    (tmp_path / "shop.py").write_text(FAILING.format(configure=""))
+    counts = json.loads(python(tmp_path, "-m", "actors.cli", "run", "shop:app", "--json").stdout)
+    assert {each.alias for each in attrs.fields(Ledger)} | {"subscription", "dead-lettered", "in flight"} == {*counts}
+    assert counts["dead_lettered"] == counts["dead-lettered"] == 1
+
+
+STUCK = """
+import multiprocessing, signal, sqlite3, threading, trio
+from actors import Subscription, in_thread
+from links.memory import MemoryBroker
+
+def hang(delivery=None):
+    print("handling")
+    threading.Event().wait()
+
+async def block(delivery):
+    hang()
+
+async def block_in_c(delivery):  # Python's signal handlers cannot run
+    first, second = (sqlite3.connect("shop.db", timeout=1000) for _ in "12")
+    first.execute("BEGIN EXCLUSIVE")
+    print("handling")
+    second.execute("BEGIN EXCLUSIVE")
+
+async def take_wakeup(delivery):  # as an asyncio loop with signal handlers does
+    signal.set_wakeup_fd(-1)
+    print("handling")
+    await trio.to_thread.run_sync(threading.Event().wait)
+
+async def fork(delivery):
+    child = multiprocessing.get_context("fork").Process(target=lambda: [signal.raise_signal(15) for _ in "123"])
+    child.start()
+    child.join()
+    await in_thread(hang)(delivery)
+
+broker = MemoryBroker()
+broker.fill("orders", [b"lamp"])
+app = Subscription(broker.queue("orders"), {handler})
+"""
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("handler", ["in_thread(hang)", "block", "block_in_c", "take_wakeup", "fork"])
+def test_the_third_signal_ends_the_process(handler, tmp_path):
+    (tmp_path / "stuck.py").write_text(STUCK.format(handler=handler))
+    with started("run stuck:app", stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout.readline() == "handling\n"
+        process.send_signal(signal.SIGINT)
+        if handler == "take_wakeup":
+            assert any("draining" in line for line in process.stderr)
+        process.terminate()
+        assert any("send a third signal" in line for line in process.stderr)
+        process.terminate()
+        assert process.wait() == 143
+        assert process.stdout.read() == "orders: 1 received, 1 in flight\n"
+
+
+@pytest.mark.servers
+def test_the_second_signal_ends_a_list_that_nobody_reads():
+    sql("INSERT INTO dead_orders (body) VALUES (?)", b"x" * 1_000_000)
+    with started("dead list shop:app --json", stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        process.stdout.read(1000)
+        process.send_signal(signal.SIGINT)
+        process.terminate()
+        assert process.wait() in (130, 143)  # two pending signals arrive in either order
+
+
+@pytest.mark.servers
+def test_a_signal_cancels_a_replay():
+    sql("INSERT INTO dead_orders (body) VALUES ('sofa')")
+    with started("dead replay shop:app --rate 0.001", stderr=subprocess.PIPE) as process:
+        trio.run(until, lambda: sql("SELECT 1 FROM orders"))
+        process.terminate()
+        assert process.wait() == 143
+    assert (len(sql("SELECT 1 FROM orders")), len(sql("SELECT 1 FROM dead_orders"))) == (1, 2)

@@ -1,0 +1,82 @@
+"""Reacts to SIGINT and SIGTERM in a thread of its own, so that a blocked event loop cannot make the command deaf.
+
+Python runs signal handlers only between the main thread's bytecodes. It writes each signal's number to the wakeup
+descriptor at once, however, and the thread reads that.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Final
+
+import trio
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+_OUTPUT_TIMEOUT: Final = 1.0
+
+
+@contextmanager
+def escalating(
+    steps: Sequence[Callable[[int], object]], report: Callable[[int], object]
+) -> Generator[None, None, None]:
+    """Call one step under trio for each signal, and end the process at the signal after the last step.
+
+    A step receives the signal's exit code. `report` is called in another thread with the number of signals so far, even
+    if trio is blocked. Enter this under trio, in the main thread.
+    """
+    token, pid = trio.lowlevel.current_trio_token(), os.getpid()
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
+
+    def watch() -> None:
+        count = 0
+        while received := reader.recv(1):
+            call: Callable[[], object] = int  # trio's own use of the descriptor is to be woken for any signal
+            if received[0] in _SIGNALS:
+                count, code = count + 1, 128 + received[0]
+                _briefly(partial(report, count))
+                if count > len(steps):
+                    os._exit(code)
+                call = partial(steps[count - 1], code)
+            token.run_sync_soon(call)
+
+    def reclaim(number: int, _frame: object) -> None:
+        """Take the descriptor back if other code, such as asyncio, has replaced it."""
+        if os.getpid() == pid and signal.set_wakeup_fd(writer.fileno()) != writer.fileno():
+            writer.send(bytes([number]))
+
+    def forget() -> None:
+        """Keep the signals of a forked worker from counting as ours."""
+        if writer.fileno() >= 0:
+            signal.set_wakeup_fd(-1)
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=forget)
+    thread = threading.Thread(target=watch, name="trio-settlement signals", daemon=True)
+    with reader, writer, ExitStack() as stack:
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(writer.shutdown, socket.SHUT_WR)
+        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(writer.fileno()), warn_on_full_buffer=False)
+        for number in _SIGNALS:
+            stack.callback(signal.signal, number, signal.signal(number, reclaim))
+        yield
+
+
+def _briefly(write: Callable[[], object]) -> None:
+    """Wait only briefly for output, because a full pipe may be what blocks the process."""
+
+    def attempt() -> None:
+        with suppress(OSError):
+            write()
+
+    with suppress(RuntimeError):  # no more threads
+        thread = threading.Thread(target=attempt, daemon=True)
+        thread.start()
+        thread.join(_OUTPUT_TIMEOUT)
