@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, Self, TypeVar, overload
 import trio
 
 from actors.portal.base import CURRENT, BasePortal, publish_within
+from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.subscription import check_handler
 from links.abc import Publisher, log
 from settlement.delivery import NO_HEADERS
@@ -38,14 +39,28 @@ class AsyncioPortal(BasePortal):
     async def __aenter__(self) -> Self:
         if self._pid is None:
             self._loop = asyncio.get_running_loop()
-        self._start_thread()
-        started = False
-        try:
-            started = await asyncio.wrap_future(self._started)
-        finally:
-            if not started:
-                await self._stop()  # noqa: ASYNC102 -- asyncio cancels only once
+        self._prepare_start()
+        started = asyncio.wrap_future(self._started)
+        with StartLimit(self._start_timeout) as limit:
+            try:
+                self._thread.start()
+                while not (started.done() or limit.expired):
+                    await asyncio.wait([started], timeout=POLL_INTERVAL)
+            except BaseException:
+                self._cancel()
+                await self._briefly_await_stop()  # noqa: ASYNC102 -- asyncio cancels only once
+                raise
+        if not self._started.done():
+            error = self._abandon_start(limit)
+            await self._briefly_await_stop()
+            if not self._drain_requested:
+                raise error
+        elif not self._started.result():
+            await self._stop()
         return self
+
+    async def _briefly_await_stop(self) -> None:
+        await asyncio.wait([asyncio.wrap_future(self._stopped)], timeout=self._stop_timeout)
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import inspect
 import math
 import os
+import select
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError
@@ -17,10 +19,11 @@ from typing import Any, Final
 
 import trio
 
+from actors.portal.start_limit import StartLimit
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import connected
-from links.abc import Broker, Publisher, log
+from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
@@ -43,6 +46,7 @@ class BasePortal:
         *subscriptions: AnySubscription,
         brokers: Iterable[Broker] = (),
         close_timeout: Duration = 5.0,
+        start_timeout: Duration | None = None,
         **options: Any,
     ) -> None:
         self._brokers = tuple(dict.fromkeys(brokers))
@@ -52,6 +56,9 @@ class BasePortal:
         if not subscriptions and not self._brokers:
             raise ValueError("a portal needs a subscription, or brokers=[broker] if it only publishes")
         self._close_timeout = seconds("close_timeout", close_timeout, zero=False)
+        self._start_timeout = math.inf if start_timeout is None else seconds("start_timeout", start_timeout, zero=False)
+        self._stop_timeout = 2 * self._close_timeout
+        """How long a cancelled start-up is waited for. The thread may be stuck in a call that blocks."""
         self._runtime: Runtime | None = None
         if subscriptions:
             self._runtime = Runtime(*subscriptions, close_timeout=close_timeout, **options)
@@ -90,11 +97,28 @@ class BasePortal:
 
     # --- in the callers' threads
 
-    def _start_thread(self) -> None:
+    def _prepare_start(self) -> None:
         if self._pid is not None:
             raise RuntimeError("a portal can be started only once; create a new one")
+        _refuse_gevent()
         self._pid = os.getpid()
-        self._thread.start()
+
+    def _abandon_start(self, limit: StartLimit) -> Exception:
+        """Cancel a start-up whose limit has expired, and return the error to raise."""
+        brokers = dict.fromkeys(self._brokers + (self._runtime.brokers if self._runtime else ()))
+        waiting = [f"a connection to {each.name}" for each in brokers if each.state is ConnectionState.DOWN]
+        if not waiting and self._runtime:
+            waiting = [
+                f"the link of {name!r}" for name, each in self._runtime.statistics().items() if not each.attached
+            ]
+        self._cancel()
+        state = f"while waiting for {', '.join(waiting) or 'its thread'}, so it was stopped"
+        if limit.signal is not None:
+            return PortalClosed(f"the portal received {limit.signal.name} {state} before it had started")
+        return TimeoutError(
+            f"the portal's start_timeout of {self._start_timeout:g} s expired {state} and no message was lost; see the "
+            "log for the cause, and create a new portal to try again"
+        )
 
     def _cancel(self) -> None:
         self._cancel_requested = True
@@ -235,6 +259,20 @@ async def publish_within(
         f"{publisher.broker.name} did not confirm the message to {publisher.name!r} within {limit:g} s; it may or may "
         "not have been published, so publishing again can create a duplicate"
     )
+
+
+def _refuse_gevent() -> None:
+    """Raise an error if gevent has patched away what trio needs. The portal would otherwise crash or hang."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None:
+        return
+    removed = any(not hasattr(select, name) for name in monkey.saved.get("select", ()))
+    if removed or monkey.is_module_patched("threading"):
+        raise RuntimeError(
+            "a portal cannot start in a process that gevent has patched, because trio needs a real thread and the "
+            "original select module; use threaded workers (gunicorn -k gthread), or consume with `trio-settlement run` "
+            "in another process and publish to a table with links.sql.insert"
+        )
 
 
 def _fail(future: Future[Any], error: Exception) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import wait
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from actors.portal.base import BasePortal, publish_within
+from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from links.abc import Publisher
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
@@ -28,6 +30,7 @@ class Portal(BasePortal):
         *subscriptions: The subscriptions to run, if any. Wrap blocking handlers in `actors.in_thread`.
         brokers: Further brokers to keep connected for publishing. The subscriptions' brokers need not be listed.
         close_timeout: As for `actors.Runtime`.
+        start_timeout: The time allowed for start-up. With None, it lasts until the runtime gives up on a broker.
         **options: Further arguments of `actors.Runtime`, such as `grace`. Observers are called in the portal's thread.
 
     Raises:
@@ -48,16 +51,26 @@ class Portal(BasePortal):
 
         Raises:
             LinkRefused: A broker refused a connection or link. See `actors.Runtime.run` for other errors.
-            RuntimeError: The portal has been started before.
+            TimeoutError: `start_timeout` expired.
+            PortalClosed: Start-up did not finish within a second of a SIGINT or SIGTERM that the program handles.
+            RuntimeError: The portal has been started before, or gevent has patched the process.
         """
-        self._start_thread()
-        try:
-            started = self._started.result()
-        except BaseException:
-            self._cancel()
-            self.close()
-            raise
-        if not started:
+        self._prepare_start()
+        with StartLimit(self._start_timeout) as limit:
+            try:
+                self._thread.start()
+                while not (self._started.done() or limit.expired):
+                    wait([self._started], POLL_INTERVAL)
+            except BaseException:
+                self._cancel()
+                wait([self._stopped], self._stop_timeout)
+                raise
+        if not self._started.done():
+            error = self._abandon_start(limit)
+            wait([self._stopped], self._stop_timeout)
+            if not self._drain_requested:
+                raise error
+        elif not self._started.result():
             self.close()
 
     def close(self) -> None:

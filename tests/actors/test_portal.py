@@ -2,9 +2,11 @@
 
 import asyncio
 import math
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
+from importlib.util import find_spec
 
 import pytest
 import trio
@@ -310,3 +312,99 @@ async def test_pubsub_from_asyncio_before_and_after_trio_asyncio_is_imported(tmp
     async with pytest.importorskip("links.pubsub").EmbeddedPubSub().serve() as address:
         result = await trio.to_thread.run_sync(python, tmp_path, "-c", PUBSUB, address)
     assert (result.returncode, result.stdout) == (0, "job\njob\n"), result.stderr
+
+
+def start(kind, *subscriptions, **options):
+    async def enter():
+        async with AsyncioPortal(*subscriptions, **options):
+            pass
+
+    if kind == "asyncio":
+        run_asyncio(enter)
+    else:
+        Portal(*subscriptions, **options).start()
+
+
+class Unreachable(MemoryBroker):
+    """Never connects. `attempt` is called when it tries."""
+
+    def __init__(self, attempt=int):
+        super().__init__()
+        self.attempt = attempt
+
+    async def run(self, close_timeout=5.0, *, task_status=trio.TASK_STATUS_IGNORED):
+        self.attempt()
+        await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("kind", ["blocking", "asyncio"])
+@pytest.mark.parametrize("consumes", [True, False])
+def test_start_up_has_a_timeout(kind, consumes):
+    broker = Unreachable()
+    subscriptions = [Subscription(broker.queue("jobs"), fail)] * consumes
+    with pytest.raises(TimeoutError, match=r"start_timeout of 0\.01 s expired while waiting for"):
+        start(kind, *subscriptions, brokers=[broker] * (not consumes), start_timeout=0.01, close_timeout=60)
+    assert not broker.is_open
+
+
+@pytest.mark.parametrize("kind", ["blocking", "asyncio"])
+def test_a_start_up_that_cannot_be_cancelled_still_times_out(kind):
+    release, before = threading.Event(), {*threading.enumerate()}
+    try:
+        with pytest.raises(TimeoutError):
+            start(kind, brokers=[Unreachable(release.wait)], start_timeout=0.1, close_timeout=0.01)
+    finally:
+        release.set()
+        for thread in {*threading.enumerate()} - before:
+            if thread.name == "trio-settlement":
+                thread.join()
+
+
+@pytest.fixture
+def noted():
+    """Handle SIGTERM as a server does, by only noting it."""
+    noted = []
+    previous = signal.signal(signal.SIGTERM, handler := lambda number, _: noted.append(number))
+    yield noted
+    assert signal.signal(signal.SIGTERM, previous) is handler
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["blocking", "asyncio"])
+def test_a_signal_that_the_program_only_notes_ends_start_up(kind, noted):
+    broker = Unreachable(lambda: signal.raise_signal(signal.SIGTERM))
+    with pytest.raises(PortalClosed, match=f"SIGTERM while waiting for a connection to {broker.name}"):
+        start(kind, Subscription(broker.queue("jobs"), fail), close_timeout=60)
+    assert (noted, broker.is_open) == ([signal.SIGTERM], False)
+
+
+def test_ctrl_c_ends_start_up_even_if_another_thread_receives_it():
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            start("blocking", brokers=[Unreachable(lambda: signal.raise_signal(signal.SIGINT))])
+    finally:
+        signal.signal(signal.SIGINT, previous)
+
+
+GEVENT = """
+from gevent import monkey
+monkey.patch_all({})
+from actors.portal import Portal
+from links.memory import MemoryBroker
+
+with Portal(brokers=[broker := MemoryBroker()]) as portal:
+    portal.publish(broker.publisher("jobs"), b"")
+"""
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize(
+    ("patches", "works"),
+    [("", False), ("aggressive=False", False), ("thread=False", False), ("thread=False, select=False", True)],
+)
+def test_under_gevent_a_portal_works_or_says_why_not(patches, works, tmp_path):
+    if find_spec("gevent") is None:
+        pytest.skip("gevent is not installed")
+    result = python(tmp_path, "-c", GEVENT.format(patches))
+    assert (result.returncode == 0, "gevent has patched" in result.stderr) == (works, not works), result.stderr
