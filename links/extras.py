@@ -21,7 +21,7 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "pubsub": ("google-cloud-pubsub>=2.30,<3", "trio-asyncio>=0.16,<0.17; python_version < '3.14'"),
     "prometheus": ("prometheus-client>=0.20",),
     "opentelemetry": ("opentelemetry-api>=1.27,<2",),
-    "cli": ("click>=8.1", "rich>=13", "hypercorn>=0.17"),
+    "cli": ("click>=8.1", "rich>=13", "hypercorn>=0.17", "h11>=0.16"),
 }
 """The extras of pyproject.toml; a test keeps the two equal. Package metadata does not exist in a plain checkout."""
 

@@ -18,7 +18,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.typed_json": {"links.extras", "msgspec"},
     "links.testing.pytest_plugin": {"pytest", "links.amqp", "links.memory", "links.pubsub", "links.sql"},
     "settlement": {"attrs"},
-    "actors.monitoring": SHARED | {"actors", "links.extras", "prometheus_client", "opentelemetry", "hypercorn"},
+    "actors.monitoring": SHARED | {"actors", "links.extras", "prometheus_client", "opentelemetry", "h11"},
     "actors.cli": SHARED | {"actors", "links.extras", "click", "rich"},
     "actors": SHARED,
     "links.abc": {"trio", "attrs", "settlement", "links.errors", "links.background", "links.logs"},

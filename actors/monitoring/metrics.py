@@ -6,9 +6,11 @@ import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate, pairwise
+from typing import TypeAlias
 
 import trio
 
+from actors import Statistics
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
 from links.extras import missing_extra
@@ -23,6 +25,8 @@ except ModuleNotFoundError as error:
 
 __all__ = ["Metrics"]
 
+_Sample: TypeAlias = tuple[str, str, dict[str, str], float]
+"""The family, the suffix of the name, further labels, and the value."""
 _BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
 _FAMILIES = {
     "received": ("counter", "Deliveries received."),
@@ -114,13 +118,15 @@ class Metrics(Instrument, Collector):
     def collect(self) -> list[Metric]:
         """Return the metrics with their current samples. The registry calls this, from any thread."""
         families = dict(zip(_FAMILIES, self.describe(), strict=True))
-        for name, runtime in self._runtimes.copy().items():
-            for key, suffix, labels, value in self._samples(name, runtime):
+        runtimes = self._runtimes.copy()
+        statistics = {runtime: runtime.statistics() for runtime in {*runtimes.values()}}
+        for name, runtime in runtimes.items():
+            for key, suffix, labels, value in self._samples(name, runtime, statistics[runtime][name]):
                 families[key].add_sample(families[key].name + suffix, {"subscription": name, **labels}, value)
         return list(families.values())
 
-    def _samples(self, name: str, runtime: Runtime) -> Iterator[tuple[str, str, dict[str, str], float]]:
-        ledger, statistics, calls = runtime.ledger(name), runtime.statistics()[name], self._calls[name]
+    def _samples(self, name: str, runtime: Runtime, statistics: Statistics) -> Iterator[_Sample]:
+        ledger, calls = runtime.ledger(name), self._calls[name]
         yield "received", "_total", {}, ledger.received
         for status in (each.name.lower() for each in FinalStatus):
             yield "deliveries", "_total", {"status": status}, getattr(ledger, status)

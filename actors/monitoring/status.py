@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,7 @@ _FILES = {
     "/status.css": ("status.css", "text/css"),
     "/status.js": ("status.js", "text/javascript"),
 }
+_COSTLY = ("/metrics", "/status.json")
 _HEADERS = {
     "allow": "GET, HEAD",
     "cache-control": "no-store",
@@ -63,10 +65,13 @@ class StatusApp(Instrument):
         """Start reporting on `runtime`."""
         self._runtime = runtime
 
-    async def serve(  # noqa: ASYNC128 -- Hypercorn calls started
+    async def serve(  # noqa: ASYNC128 -- the server calls started
         self, port: int, host: str = "127.0.0.1", *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve the application with Hypercorn until cancelled. This needs the `cli` extra.
+        """Serve the application over HTTP/1.1 until cancelled. This needs the `cli` extra.
+
+        No request can make this raise. Connections are limited in number, rate and duration, and `/metrics` and
+        `/status.json` are prepared in a thread.
 
         Args:
             port: The TCP port, or 0 for any free one.
@@ -80,14 +85,10 @@ class StatusApp(Instrument):
             The listener and its connections are closed.
         """
         try:
-            import hypercorn.trio  # noqa: PLC0415 -- an extra
+            from actors.monitoring.server import Server  # noqa: PLC0415 -- an extra
         except ModuleNotFoundError as error:
             raise missing_extra("cli", "StatusApp.serve()", error) from error
-        config = hypercorn.Config()
-        config.loglevel = "WARNING"
-        listeners = await trio.open_tcp_listeners(port, host=host)  # Hypercorn leaks its socket if binding fails
-        config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
-        await hypercorn.trio.serve(self, config, task_status=task_status, mode="asgi")  # pyright: ignore[reportUnknownMemberType]
+        await Server(self).run(port, host, task_status.started)
 
     async def __call__(
         self, scope: Mapping[str, Any], receive: Callable[[], Awaitable[Any]], send: Callable[[Any], Awaitable[None]]
@@ -100,7 +101,10 @@ class StatusApp(Instrument):
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close"})
         else:
-            status, body, content_type = self._respond(scope)
+            if "paced" in scope and scope["path"] in _COSTLY:
+                status, body, content_type = await scope["paced"](scope["path"], partial(self._respond, scope))
+            else:
+                status, body, content_type = self._respond(scope)
             headers = {**_HEADERS, "content-type": content_type, "content-length": str(len(body))}
             encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
             await send({"type": "http.response.start", "status": status, "headers": encoded})

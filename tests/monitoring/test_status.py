@@ -1,6 +1,8 @@
 """`Runtime.health` and the ASGI application."""
 
+import itertools
 import re
+import sys
 
 import httpx  # noqa: ASYNC127 -- the locked test client
 import pytest
@@ -100,3 +102,19 @@ async def test_the_page_in_chromium(tmp_path, nursery):
     assert "<i>" not in dom
     assert {"running", "ready", "paused", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
     assert re.search(r'<polyline [^>]*points="[\d.,]+ [\d., ]+"', dom)
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/status.json", "/ready"])
+async def test_the_work_of_a_request_is_linear_in_the_subscriptions(path):
+    async def calls(count):
+        broker, app = MemoryBroker(), StatusApp(metrics=(metrics := Metrics(CollectorRegistry())))
+        Runtime(*(Subscription(broker.queue(f"q{n}"), answers()) for n in range(count)), instruments=[metrics, app])
+        client, counter = mounted(app), itertools.count()
+        sys.setprofile(lambda *_: next(counter))
+        try:
+            await client.get(path)
+        finally:
+            sys.setprofile(None)
+        return next(counter)
+
+    assert await calls(400) < 11 * await calls(40)

@@ -1,0 +1,181 @@
+"""The HTTP/1.1 server of `StatusApp.serve`. It shares the consumer's event loop, so it bounds all that a client can use.
+
+Each connection carries one request. A general-purpose server would let clients take every file descriptor, fill the
+event loop with work, or delay a shutdown by not reading.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from http import HTTPStatus
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
+from urllib.parse import unquote, urlsplit
+
+import h11
+import trio
+
+from links.abc import log
+
+T = TypeVar("T")
+Application: TypeAlias = Callable[[Any, Any, Any], Awaitable[None]]
+
+_MAX_CONNECTIONS: Final = 64
+"""A further connection ends the oldest, so that idle clients cannot keep out a probe."""
+_ACCEPT_INTERVAL: Final = 0.005
+_BACKLOG: Final = 128
+_TIMEOUT: Final = 30.0
+"""The lifetime of a connection."""
+_MAX_READS: Final = 32
+_READ_SIZE: Final = 4096
+_MAX_HEAD: Final = 32_768
+_REST: Final = 9
+"""After preparing a response for one second of CPU time, the next one for that path waits this many."""
+
+
+class _Pacer:
+    """Runs functions in a thread, one at a time, with rests in proportion to their cost."""
+
+    def __init__(self) -> None:
+        self._limiter = trio.CapacityLimiter(1)
+        self._next = 0.0
+
+    async def run(self, function: Callable[[], T]) -> T:
+        def paced() -> T:
+            time.sleep(max(0.0, self._next - time.monotonic()))
+            before = time.thread_time()
+            try:
+                return function()
+            finally:
+                self._next = time.monotonic() + _REST * (time.thread_time() - before)
+
+        return await trio.to_thread.run_sync(paced, limiter=self._limiter, abandon_on_cancel=True)
+
+
+class Server:
+    """Serves an ASGI application that reads no request body.
+
+    The scope's `paced` is an async function of a path and a function, which it calls outside the event loop.
+    """
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+        self._connections: dict[trio.CancelScope, None] = {}
+        self._pacers = defaultdict[str, _Pacer](_Pacer)
+        self._warned = False
+
+    async def run(self, port: int, host: str, started: Callable[[list[str]], object]) -> None:
+        """Listen, and pass the URLs to `started`. Raises `OSError`. Cancellation: all sockets are closed at once."""
+        listeners = await trio.open_tcp_listeners(port, host=host, backlog=_BACKLOG)
+        with ExitStack() as stack:
+            addresses = [stack.enter_context(each.socket).getsockname()[:2] for each in listeners]
+            async with trio.open_nursery() as nursery:
+                for listener in listeners:
+                    nursery.start_soon(self._accept, listener, nursery)
+                started([f"http://{f'[{ip}]' if ':' in ip else ip}:{number}" for ip, number in addresses])
+
+    async def _accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> NoReturn:
+        while True:  # until cancelled
+            await trio.sleep(_ACCEPT_INTERVAL)
+            try:
+                stream = await listener.accept()
+            except OSError as error:  # such as a lack of file descriptors
+                self._warn(error)
+                await trio.sleep(0.1)
+                continue
+            if len(self._connections) >= _MAX_CONNECTIONS:
+                oldest = next(iter(self._connections))
+                del self._connections[oldest]
+                oldest.cancel()
+            self._connections[scope := trio.move_on_after(_TIMEOUT)] = None
+            nursery.start_soon(self._connection, stream, scope)
+
+    async def _connection(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
+        try:
+            with stream.socket, scope, suppress(trio.BrokenResourceError, OSError):
+                await stream.send_all(await self._response(stream))
+                await stream.send_eof()
+                for _ in range(
+                    _MAX_READS
+                ):  # closing with unread data would reset the connection, and lose the response
+                    if not await stream.receive_some(_READ_SIZE):
+                        break
+        finally:
+            self._connections.pop(scope, None)
+
+    async def _response(self, stream: trio.SocketStream) -> bytes:
+        connection = h11.Connection(h11.SERVER, max_incomplete_event_size=_MAX_HEAD)
+        try:
+            scope = _scope(await _request(connection, stream), stream)
+        except (h11.RemoteProtocolError, ValueError) as error:
+            return _bare(getattr(error, "error_status_hint", HTTPStatus.BAD_REQUEST))
+        try:
+            return await self._call(connection, {**scope, "paced": self._paced})
+        except Exception as error:  # noqa: BLE001 -- logged; it must not reach the consumer's nursery
+            self._warn(error)
+            return _bare(HTTPStatus.INTERNAL_SERVER_ERROR)
+
+    async def _paced(self, path: str, function: Callable[[], T]) -> T:
+        return await self._pacers[path].run(function)
+
+    async def _call(self, connection: h11.Connection, scope: dict[str, Any]) -> bytes:
+        parts: list[bytes] = []
+
+        async def receive() -> dict[str, str]:
+            return {"type": "http.request"}
+
+        async def send(message: dict[str, Any]) -> None:
+            if message["type"] == "http.response.start":
+                status, headers = (
+                    HTTPStatus(message["status"]),
+                    [*message.get("headers", ()), (b"connection", b"close")],
+                )
+                parts.append(connection.send(h11.Response(status_code=status, reason=status.phrase, headers=headers)))
+            elif message.get("body") and scope["method"] != "HEAD":
+                parts.append(connection.send(h11.Data(data=message["body"])))
+
+        await self._application(scope, receive, send)
+        return b"".join([*parts, connection.send(h11.EndOfMessage())])
+
+    def _warn(self, error: Exception) -> None:
+        if not self._warned:
+            self._warned = True
+            log.warning(
+                "the status server could not answer a request; consuming is not affected, and further failures are "
+                "not logged",
+                exc_info=error,
+            )
+
+
+async def _request(connection: h11.Connection, stream: trio.SocketStream) -> h11.Request:
+    for _ in range(_MAX_READS):
+        connection.receive_data(await stream.receive_some(_READ_SIZE))
+        if isinstance(event := connection.next_event(), h11.Request):
+            return event
+        if event is not h11.NEED_DATA:
+            break
+    raise ValueError("the request is incomplete")
+
+
+def _scope(request: h11.Request, stream: trio.SocketStream) -> dict[str, Any]:
+    target = urlsplit(request.target)
+    return {
+        "type": "http",
+        "asgi": {"version": "3.0"},
+        "http_version": request.http_version.decode(),
+        "method": request.method.decode(),
+        "scheme": "http",
+        "path": unquote(target.path),
+        "raw_path": target.path,
+        "query_string": target.query,
+        "root_path": "",
+        "headers": [*request.headers],
+        "client": stream.socket.getpeername()[:2],
+        "server": stream.socket.getsockname()[:2],
+    }
+
+
+def _bare(code: int) -> bytes:
+    return f"HTTP/1.1 {code:d} {HTTPStatus(code).phrase}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".encode()
