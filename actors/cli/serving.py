@@ -14,6 +14,7 @@ from actors.cli.application import Application, with_application
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
 from actors.monitoring.counts import copy_counts, delivery_counts
+from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp
 from actors.runtime import Runtime
 
@@ -28,9 +29,25 @@ _ESCALATION: Final = {
 @with_application
 @click.option("--port", type=click.IntRange(0, 65535), help="Serve health, metrics and the status page on this port.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address for --port.")
+@click.option(
+    "--depth-interval",
+    type=click.FloatRange(0),
+    default=INTERVAL,
+    show_default=True,
+    metavar="SECONDS",
+    help="How often to count each queue for --port; 0 for never.",
+)
 @click.option("--grace", type=float, metavar="SECONDS", help="How long a drain waits for handlers.  [default: 15]")
 @click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info")
-def run(terminal: Terminal, application: Application, *, port: int | None, host: str, grace: float | None) -> int:
+def run(
+    terminal: Terminal,
+    application: Application,
+    *,
+    port: int | None,
+    host: str,
+    depth_interval: float,
+    grace: float | None,
+) -> int:
     """Consume until stopped.
 
     SIGTERM or Ctrl-C drains. A second signal cancels the running handlers, and a third exits at once.
@@ -41,7 +58,11 @@ def run(terminal: Terminal, application: Application, *, port: int | None, host:
         application = Runtime(*application, instruments=[metrics] if metrics else [], **options)
     elif grace is not None:
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
-    code = trio.run(_serve, terminal, application, metrics, host, port)
+    status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
+    for subscription in application.subscriptions:  # a Runtime takes no more instruments once it exists
+        status.wrap(subscription, subscription.handler)
+    status.bind(application)
+    code = trio.run(_serve, terminal, application, status, host, port)
     _print_ledgers(terminal, application)
     return code
 
@@ -67,7 +88,7 @@ def _metrics(application: Application) -> Any:
     return Metrics()
 
 
-async def _serve(terminal: Terminal, runtime: Runtime, metrics: Any, host: str, port: int | None) -> int:
+async def _serve(terminal: Terminal, runtime: Runtime, status: StatusApp, host: str, port: int | None) -> int:
     code, scope = 0, trio.CancelScope()
 
     def cancel(exit_code: int) -> None:
@@ -85,15 +106,14 @@ async def _serve(terminal: Terminal, runtime: Runtime, metrics: Any, host: str, 
     with escalating([lambda _: runtime.drain(), cancel], report), scope:
         async with trio.open_nursery() as nursery:
             if port is not None:
-                status = StatusApp(metrics=metrics)
-                for subscription in runtime.subscriptions:
-                    status.wrap(subscription, subscription.handler)
-                status.bind(runtime)
                 try:
                     urls: Any = await nursery.start(status.serve, port, host)
                 except (OSError, ImportError) as error:
                     raise click.UsageError(f"cannot serve on {host} port {port}: {error}") from error
                 terminal.announce(logging.INFO, f"status page: {urls[0]}")
-            await runtime.run()
+            await nursery.start(runtime.run)
+            if port is not None:
+                nursery.start_soon(status.observe, runtime)
+            await runtime.finished()
             nursery.cancel_scope.cancel()
     return code

@@ -11,10 +11,12 @@ from typing import TypeAlias
 import trio
 
 from actors import Statistics
+from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
 from links.extras import missing_extra
 from settlement.ledger import FinalStatus
+from settlement.outcomes import Duration
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Metric
@@ -42,6 +44,15 @@ _FAMILIES = {
     "attached": ("gauge", "1 if the link is attached."),
     "paused": ("gauge", "1 if the subscription is paused."),
     "degraded": ("gauge", "Operations that are failing."),
+    "state": ("gauge", "Always 1. The labels give the subscription's state and the reason for it."),
+    "oldest_handler_seconds": ("gauge", "How long the longest-running handler has run; 0 if none is running."),
+    "queue_ready": ("gauge", "Messages in the queue that can be delivered now."),
+    "queue_delayed": ("gauge", "Messages in the queue that are not due yet."),
+    "queue_in_flight": ("gauge", "Messages in the queue that any consumer holds."),
+    "queue_oldest_age_seconds": ("gauge", "How long the oldest ready message had waited; 0 if none was ready."),
+    "queue_sample_age_seconds": ("gauge", "Time since the queue was counted."),
+    "dead_letters": ("gauge", "Messages at the dead-letter destination, of any origin."),
+    "dead_letters_sample_age_seconds": ("gauge", "Time since the dead letters were counted."),
 }
 
 
@@ -55,24 +66,33 @@ class _Calls:
 
 
 class Metrics(Instrument, Collector):
-    """An instrument that times handler calls, and reads all other figures from the ledger at each scrape.
+    """An instrument that times handler calls, counts queues in the background, and reads the ledger at each scrape.
 
     Create one per registry. Runtimes can share it; a subscription then replaces an earlier one of the same name.
 
     Args:
         registry: Where to register. Defaults to prometheus-client's global registry.
         buckets: The upper bounds of the duration histogram, in seconds.
+        depth_interval: The least time between two counts of a queue or its dead letters, or None to count nothing. A
+            runtime's instruments share the counts, so set this on any one of them.
 
     Raises:
         ValueError: The buckets are not in increasing order, or the registry already has these metrics.
     """
 
-    def __init__(self, registry: CollectorRegistry | None = None, *, buckets: Iterable[float] = _BUCKETS) -> None:
+    def __init__(
+        self,
+        registry: CollectorRegistry | None = None,
+        *,
+        buckets: Iterable[float] = _BUCKETS,
+        depth_interval: Duration | None = INTERVAL,
+    ) -> None:
+        self._depth_interval = check_interval(depth_interval)
         self._bounds = [*(float(bound) for bound in buckets if bound != math.inf), math.inf]
         if not all(low < high for low, high in pairwise(self._bounds)):
             raise ValueError(f"buckets must be seconds in increasing order, not {self._bounds[:-1]}")
         self._calls: dict[str, _Calls] = {}
-        self._runtimes: dict[str, Runtime] = {}
+        self._runtimes: dict[str, tuple[Runtime, Sampler]] = {}
         self._registry = REGISTRY if registry is None else registry
         self._registry.register(self)
 
@@ -104,7 +124,11 @@ class Metrics(Instrument, Collector):
 
     def bind(self, runtime: Runtime) -> None:
         """Start exporting the subscriptions of `runtime`."""
-        self._runtimes.update(dict.fromkeys(runtime.statistics(), runtime))
+        self._runtimes.update(dict.fromkeys(runtime.statistics(), (runtime, Sampler.of(runtime, self._depth_interval))))
+
+    async def observe(self, runtime: Runtime) -> None:
+        """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
+        await Sampler.of(runtime).run(runtime)
 
     def render(self, accept: str = "") -> tuple[bytes, str]:
         """Return the body and content type of a scrape of the whole registry, given its `Accept` header."""
@@ -119,9 +143,10 @@ class Metrics(Instrument, Collector):
         """Return the metrics with their current samples. The registry calls this, from any thread."""
         families = dict(zip(_FAMILIES, self.describe(), strict=True))
         runtimes = self._runtimes.copy()
-        statistics = {runtime: runtime.statistics() for runtime in {*runtimes.values()}}
-        for name, runtime in runtimes.items():
-            for key, suffix, labels, value in self._samples(name, runtime, statistics[runtime][name]):
+        statistics = {runtime: runtime.statistics() for runtime, _ in {*runtimes.values()}}
+        for name, (runtime, sampler) in runtimes.items():
+            samples = (*self._samples(name, runtime, statistics[runtime][name]), *_counts(name, sampler))
+            for key, suffix, labels, value in samples:
                 families[key].add_sample(families[key].name + suffix, {"subscription": name, **labels}, value)
         return list(families.values())
 
@@ -145,3 +170,20 @@ class Metrics(Instrument, Collector):
         yield "attached", "", {}, int(statistics.attached)
         yield "paused", "", {}, int(statistics.paused)
         yield "degraded", "", {}, len(statistics.degraded)
+        yield "state", "", {"state": statistics.state.value, "reason": statistics.reason or ""}, 1
+        yield "oldest_handler_seconds", "", {}, statistics.oldest_handler or 0
+
+
+def _counts(name: str, sampler: Sampler) -> list[_Sample]:
+    """Return the figures that are known. An unknown one has no series, so that it is not taken for 0."""
+    (depth, age), dead = sampler.sample(name), sampler.sample(name, dead=True)
+    figures = {
+        "queue_ready": depth.ready,
+        "queue_delayed": depth.delayed,
+        "queue_in_flight": depth.in_flight,
+        "queue_oldest_age_seconds": 0 if depth.ready == 0 else depth.oldest_age,
+        "queue_sample_age_seconds": age,
+        "dead_letters": dead.stored,
+        "dead_letters_sample_age_seconds": dead.age,
+    }
+    return [(key, "", {}, value) for key, value in figures.items() if value is not None]

@@ -1,4 +1,4 @@
-"""The HTTP/1.1 server of `StatusApp.serve`. It shares the consumer's event loop, so it bounds all that a client can use.
+"""The HTTP/1.1 server of `StatusApp.serve`. It shares the consumer's event loop, so it bounds what a client can use.
 
 Each connection carries one request. A general-purpose server would let clients take every file descriptor, fill the
 event loop with work, or delay a shutdown by not reading.
@@ -89,7 +89,7 @@ class Server:
                 oldest = next(iter(self._connections))
                 del self._connections[oldest]
                 oldest.cancel()
-            self._connections[scope := trio.move_on_after(_TIMEOUT)] = None
+            self._connections[scope := trio.CancelScope(relative_deadline=_TIMEOUT)] = None
             nursery.start_soon(self._connection, stream, scope)
 
     async def _connection(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:

@@ -2,6 +2,8 @@
 
 const POLL_MS = 1000;
 const HISTORY_SECONDS = 300;
+const MAX_PROBLEMS = 5;
+const UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
 const COLORS = ["#2f7ec1", "#e07b1a", "#2a9d6f", "#c45a9b", "#8469cf", "#9a7b4f", "#d1495b", "#3aa9bd"];
 
 const byId = (id) => document.getElementById(id);
@@ -20,24 +22,68 @@ function element(tag, className, ...children) {
   return node;
 }
 
+function duration(seconds) {
+  const [size, unit] = UNITS.find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${Math.floor(seconds / size)} ${unit}`;
+}
+
 function drawHealth({ state, ready, degraded, problems }) {
   byId("state").replaceChildren(
     badge(state, { running: "good", stopped: "bad" }[state] ?? "warning"),
     ready ? badge("ready", "good") : badge("not ready", "bad"),
     degraded ? badge("degraded", "warning") : "",
   );
-  byId("problems").replaceChildren(
-    ...problems.map((each) => element("li", "warning", `${each.name}: ${each.operation} is failing. The log has the cause.`)),
+  const describe = ({ name, operation }) =>
+    `${name}: ${operation === "progress" ? "it is making no progress" : `${operation} is failing`}. The log has the cause.`;
+  const lines = problems.slice(0, MAX_PROBLEMS).map(describe);
+  if (problems.length > MAX_PROBLEMS) lines.push(`There are ${format(problems.length - MAX_PROBLEMS)} more problems.`);
+  byId("problems").replaceChildren(...lines.map((line) => element("li", "warning", line)));
+}
+
+// Subscriptions that need attention come first. Otherwise rows keep their place, so that they can be followed.
+function drawQueues({ subscriptions, depth_interval: interval }) {
+  const urgency = ({ degraded, state }) => 2 * degraded + (state !== "consuming");
+  const figure = (value, show = format) => (value === null ? element("span", "zero", "unknown") : show(value));
+  const none = () => element("span", "zero", "none");
+  const counted = (age) => (age === null ? "" : note(`counted ${duration(age)} ago`));
+  const columns = {
+    Subscription: (each) => [element("b", "", each.name)],
+    State: (each) => [
+      badge(each.state, { consuming: "good", stopped: "bad" }[each.state] ?? "warning"),
+      each.degraded ? badge("degraded", "bad") : "",
+      each.reason ? note(each.reason) : "",
+    ],
+    Ready: (each) => [figure(each.depth.ready), counted(each.depth_sample_age)],
+    "Oldest waiting": ({ depth }) => [depth.ready === 0 ? none() : figure(depth.oldest_age, duration)],
+    Delayed: ({ depth }) => [figure(depth.delayed)],
+    "Dead letters": (each) => [
+      each.dead_letters ? badge(format(each.dead_letters), "warning") : figure(each.dead_letters),
+      counted(each.dead_letters_sample_age),
+    ],
+    "In flight here": ({ deliveries }) => [format(deliveries.in_flight)],
+    "Oldest handler": (each) => [each.oldest_handler === null ? none() : duration(each.oldest_handler)],
+  };
+  const cell = (each, [label, content]) => {
+    const node = element("td", "", ...content(each));
+    node.dataset.label = label;
+    return node;
+  };
+  byId("sampling").replaceChildren(interval === null ? "counting the queues is turned off" : "");
+  byId("queues").replaceChildren(
+    element("tr", "", ...Object.keys(columns).map((label) => element("th", "", label))),
+    ...[...subscriptions]
+      .sort((a, b) => urgency(b) - urgency(a))
+      .map((each) => element("tr", "", ...Object.entries(columns).map((column) => cell(each, column)))),
   );
 }
 
 function drawLedgers(subscriptions) {
-  const columns = ["subscription", ...Object.keys(subscriptions[0]?.deliveries ?? {})];
+  const keys = Object.keys(subscriptions[0]?.deliveries ?? {}).filter((key) => /^\w+$/.test(key)); // no aliases
   const cell = (count) => element("td", count ? "" : "zero", format(count));
   byId("ledgers").replaceChildren(
-    element("tr", "", ...columns.map((name) => element("th", "", name))),
-    ...subscriptions.map((each) =>
-      element("tr", "", element("td", "", each.name), ...Object.values(each.deliveries).map(cell)),
+    element("tr", "", ...["subscription", ...keys].map((key) => element("th", "", key.replace("_", " ")))),
+    ...subscriptions.map(({ name, deliveries }) =>
+      element("tr", "", element("td", "", name), ...keys.map((key) => cell(deliveries[key]))),
     ),
   );
 }
@@ -64,7 +110,7 @@ function drawTree({ brokers, subscriptions }) {
 }
 
 function drawChart({ clock, subscriptions }) {
-  const finished = new Map(subscriptions.map(({ name, deliveries }) => [name, deliveries.received - deliveries["in flight"]]));
+  const finished = new Map(subscriptions.map(({ name, deliveries }) => [name, deliveries.received - deliveries.in_flight]));
   samples = [...samples.filter((each) => each.clock < clock && clock - each.clock < HISTORY_SECONDS), { clock, finished }];
   const series = subscriptions.map(({ name }) =>
     samples.slice(1).map((sample, index) => {
@@ -112,6 +158,7 @@ async function refresh() {
     return;
   }
   drawHealth(status.health);
+  drawQueues(status);
   drawChart(status);
   drawLedgers(status.subscriptions);
   drawTree(status);

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
+import attrs
 import trio
 
 from actors.monitoring.counts import copy_counts, delivery_counts
+from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.reporting.health import Health
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
 from links.abc import ConnectionState
 from links.extras import missing_extra
+from settlement.outcomes import Duration
 
 if TYPE_CHECKING:
     from actors.monitoring.metrics import Metrics
@@ -45,9 +49,13 @@ class StatusApp(Instrument):
 
     Args:
         metrics: What to serve at `/metrics`, if anything. Pass it to the runtime too.
+        depth_interval: The least time between two counts of a queue or its dead letters, or None to count nothing. A
+            runtime's instruments share the counts, so set this on any one of them.
     """
 
-    def __init__(self, *, metrics: Metrics | None = None) -> None:
+    def __init__(self, *, metrics: Metrics | None = None, depth_interval: Duration | None = INTERVAL) -> None:
+        self._depth_interval = check_interval(depth_interval)
+        self._sampler = Sampler()
         self._metrics = metrics
         self._runtime: Runtime | None = None
         self._subscriptions: dict[str, AnySubscription] = {}
@@ -63,7 +71,11 @@ class StatusApp(Instrument):
 
     def bind(self, runtime: Runtime) -> None:
         """Start reporting on `runtime`."""
-        self._runtime = runtime
+        self._runtime, self._sampler = runtime, Sampler.of(runtime, self._depth_interval)
+
+    async def observe(self, runtime: Runtime) -> None:
+        """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
+        await Sampler.of(runtime).run(runtime)
 
     async def serve(  # noqa: ASYNC128 -- the server calls started
         self, port: int, host: str = "127.0.0.1", *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
@@ -147,6 +159,7 @@ class StatusApp(Instrument):
             ]
             for name, statistics in runtime.statistics().items():
                 subscription, ledger = self._subscriptions[name], runtime.ledger(name)
+                queue, dead = self._sampler.sample(name), self._sampler.sample(name, dead=True)
                 subscriptions.append(
                     {
                         "subscription": name,
@@ -155,6 +168,13 @@ class StatusApp(Instrument):
                         "concurrency": subscription.concurrency,
                         "rate": subscription.rate,
                         "lease": subscription.source.lease,
+                        "state": statistics.state.value,
+                        "reason": statistics.reason,
+                        "oldest_handler": statistics.oldest_handler,
+                        "depth": attrs.asdict(queue.depth),
+                        "depth_sample_age": queue.age,
+                        "dead_letters": dead.stored,
+                        "dead_letters_sample_age": dead.age,
                         "attached": statistics.attached,
                         "paused": statistics.paused,
                         "degraded": bool(statistics.degraded),
@@ -163,8 +183,13 @@ class StatusApp(Instrument):
                         "copies": copy_counts(ledger),
                     }
                 )
-        # Not trio's clock, because the server may run under asyncio.
-        return {"clock": time.monotonic(), "health": self._health(), "brokers": brokers, "subscriptions": subscriptions}
+        return {
+            "clock": time.monotonic(),  # not trio's, because the server may run under asyncio
+            "health": self._health(),
+            "brokers": brokers,
+            "subscriptions": subscriptions,
+            "depth_interval": None if self._sampler.interval == math.inf else self._sampler.interval,
+        }
 
 
 def _json(status: int, value: object) -> tuple[int, bytes, str]:

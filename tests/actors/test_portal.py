@@ -332,7 +332,7 @@ class Unreachable(MemoryBroker):
         super().__init__()
         self.attempt = attempt
 
-    async def run(self, close_timeout=5.0, *, task_status=trio.TASK_STATUS_IGNORED):
+    async def run(self, *_args, **_options):
         self.attempt()
         await trio.sleep_forever()
 

@@ -1,0 +1,158 @@
+"""Counts the messages in a runtime's queues and dead-letter destinations, at a bounded cost.
+
+It uses only connections that the runtime has open, and receives no message. One count runs at a time. On a table a
+count scans rows, and goes on in the server after a timeout, so the rests grow with the time that it took.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+import trio
+
+from actors.runtime import Runtime
+from actors.subscription import AnySubscription
+from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
+from settlement.outcomes import Duration, seconds
+
+INTERVAL: Final = 15.0
+_TIMEOUT: Final = 5.0
+_REST: Final = 9
+"""After a count, no other starts for this many times its duration."""
+_OWN_REST: Final = 100
+"""The same, for the next count of the same queue."""
+_MAX_BACKOFF: Final = 16
+"""A queue that cannot be counted is tried again after at most this many intervals."""
+
+
+class Sample(NamedTuple):
+    """A count, and the seconds since it began. Figures that are not known are None."""
+
+    depth: Depth = Depth()
+    age: float | None = None
+
+    @property
+    def stored(self) -> int | None:
+        """The messages that no consumer holds, as `DeadLetters.count` reports them."""
+        return None if self.depth.ready is None else self.depth.ready + (self.depth.delayed or 0)
+
+
+class _Key(NamedTuple):
+    subscription: str
+    dead: bool
+
+
+def check_interval(interval: Duration | None) -> float:
+    """Convert a `depth_interval` to seconds, with infinity for None. Raises `ValueError`."""
+    return math.inf if interval is None else seconds("depth_interval", interval, zero=False)
+
+
+class Sampler:
+    """The samples of one runtime, which its instruments share. They can be read from any thread."""
+
+    def __init__(self) -> None:
+        self.requested: list[float] = []
+        """The intervals that instruments have set."""
+        self._samples: dict[_Key, tuple[Depth, float]] = {}
+        self._failures: dict[_Key, int] = {}
+        self._warned: set[Broker] = set()
+        self._now: Callable[[], float] = float
+        self._running = False
+
+    @staticmethod
+    def of(runtime: Runtime, interval: float = INTERVAL) -> Sampler:
+        """Return the runtime's sampler. Of the intervals that differ from the default, the longest applies."""
+        sampler = _SAMPLERS.setdefault(runtime, Sampler())
+        if interval != INTERVAL:
+            sampler.requested.append(interval)
+        return sampler
+
+    @property
+    def interval(self) -> float:
+        """The least time between two counts of a queue. Infinity means that nothing is counted."""
+        return max(self.requested, default=INTERVAL)
+
+    def sample(self, subscription: str, *, dead: bool = False) -> Sample:
+        """Return the latest count of a subscription's queue, or of its dead letters."""
+        found = self._samples.get(_Key(subscription, dead))
+        return Sample() if found is None else Sample(found[0], self._now() - found[1])
+
+    async def run(self, runtime: Runtime) -> None:
+        """Count until the runtime drains, unless another task does. Cancellation: the samples are forgotten."""
+        await trio.lowlevel.checkpoint()
+        if self._running or self.interval == math.inf:
+            return
+        self._running, self._now = True, trio.lowlevel.current_clock().current_time
+        subscriptions = {each.name: each for each in runtime.subscriptions}
+        due = sorted((-math.inf, dead, name) for name in subscriptions for dead in (False, True))
+        try:
+            while True:  # until cancelled
+                await trio.sleep_until(due[0][0])
+                if runtime.draining:
+                    await trio.sleep_forever()
+                _, dead, name = due[0]
+                key, start = _Key(name, dead), trio.current_time()
+                await self._take(key, subscriptions[name])
+                took = trio.current_time() - start
+                backoff = min(2 ** max(self._failures.get(key, 0) - 1, 0), _MAX_BACKOFF)
+                heapq.heapreplace(due, (start + max(self.interval * backoff, _OWN_REST * took), dead, name))
+                await trio.sleep(_REST * took)
+        finally:
+            self._running = False
+            self._samples.clear()
+
+    async def _take(self, key: _Key, subscription: AnySubscription) -> None:
+        """Replace a sample. One that cannot be renewed becomes unknown."""
+        to, start, depth = subscription.policy.dead_letter, trio.current_time(), Depth()
+        broker = to.broker if key.dead and isinstance(to, Publisher) else subscription.source.broker
+        if broker.state is not ConnectionState.UP:
+            self._samples.pop(key, None)
+            return
+        try:
+            with trio.fail_after(_TIMEOUT):
+                depth = await self._count(subscription, dead=key.dead)
+        except Exception as error:  # noqa: BLE001 -- logged; monitoring must not stop the consumer
+            self._warn(key, broker, error)
+        if depth == Depth():
+            self._samples.pop(key, None)
+            self._failures[key] = min(self._failures.get(key, 0) + 1, _MAX_BACKOFF)
+        else:
+            self._samples[key] = depth, start
+            self._failures.pop(key, None)
+
+    async def _count(self, subscription: AnySubscription, *, dead: bool) -> Depth:
+        source, policy = subscription.source, subscription.policy
+        admin = source.broker.admin(source)
+        if dead:
+            to = policy.dead_letter
+            elsewhere = isinstance(to, Publisher) and to.broker is not source.broker
+            if not elsewhere and self.sample(subscription.name).age is None:
+                return Depth()  # this broker does not count, so do not ask it for the destination
+            try:
+                admin = await admin.dead_letters(policy)
+            except ValueError:  # no known destination
+                return Depth()
+        return await admin.depth()
+
+    def _warn(self, key: _Key, broker: Broker, error: Exception) -> None:
+        if broker not in self._warned:
+            self._warned.add(broker)
+            log.warning(
+                "%s: cannot count its %s (%s), so monitoring shows the figure as unknown. Consuming is not affected, "
+                "and further failures on %s are not logged; `trio-settlement stats` shows them, and "
+                "depth_interval=None turns counting off",
+                key.subscription,
+                "dead letters" if key.dead else "queue",
+                f"no result within {_TIMEOUT:g} s"
+                if isinstance(error, trio.TooSlowError)
+                else str(error) or repr(error),
+                broker.name,
+                extra=log_fields(key.subscription),
+            )
+
+
+_SAMPLERS: Final = WeakKeyDictionary[Runtime, Sampler]()

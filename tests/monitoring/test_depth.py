@@ -1,0 +1,234 @@
+"""The counts of queues and dead letters that the metrics and the status page show, and what they cost."""
+
+import logging
+import math
+from itertools import pairwise
+
+import pytest
+import trio
+from prometheus_client import CollectorRegistry
+
+from actors import Subscription, open_runtime
+from actors.monitoring.metrics import Metrics
+from actors.monitoring.status import StatusApp
+from links.abc import Depth, QueueAdmin
+from links.errors import LinkRefused
+from links.memory import MemoryBroker
+from settlement import DeadLetter, Policy
+from tests.actors.doubles import answers, numbered
+from tests.monitoring.test_status import mounted
+from tests.support.rabbitmq_fixtures import shapes
+from tests.support.sql_variants import Backend, backends
+from tests.support.sqlite_fixtures import until
+
+DEAD = Policy(max_attempts=3, dead_letter="dead")
+
+
+class Monitors:
+    def __init__(self, **options):
+        self.registry = CollectorRegistry()
+        self.metrics = Metrics(self.registry, **options)
+        self.status = StatusApp(metrics=self.metrics)
+        self.both = [self.metrics, self.status]
+
+    def value(self, metric, subscription="q", **labels):
+        return self.registry.get_sample_value(f"trio_settlement_{metric}", {"subscription": subscription, **labels})
+
+    async def json(self):
+        return (await mounted(self.status).get("/status.json")).json()["subscriptions"][0]
+
+
+class Counted(MemoryBroker):
+    """Records when each count begins and ends. `behaviours` has async functions that run before a queue's count."""
+
+    def __init__(self, **behaviours):
+        super().__init__()
+        self.behaviours, self.counts = behaviours, []
+
+    def admin(self, queue):
+        admin = super().admin(queue)
+        real = admin.depth
+
+        async def depth():
+            start = trio.current_time()
+            try:
+                await self.behaviours.get(queue.name, trio.lowlevel.checkpoint)()
+                return await real()
+            finally:
+                self.counts.append((queue.name, start, trio.current_time()))
+
+        admin.depth = depth
+        return admin
+
+    def starts(self, name):
+        return [start for each, start, _ in self.counts if each == name]
+
+
+def warnings(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+async def test_the_figures_their_age_and_the_state(autojump_clock):
+    broker, monitors = MemoryBroker(), Monitors()
+    broker.fill("q", numbered(5))
+    broker.fill("dead", numbered(2))
+    subscription = Subscription(broker.queue("q"), answers(taking=100), policy=DEAD)
+    async with open_runtime(subscription, instruments=monitors.both) as runtime:
+        await trio.sleep(20)
+        held, shown = runtime.ledger("q").in_flight, await monitors.json()
+        assert shown["depth"] == {"ready": 5 - held, "delayed": 0, "in_flight": held, "oldest_age": None}
+        expected = {"state": "consuming", "oldest_handler": 20, "dead_letters": 2, "depth_sample_age": 5}
+        assert {key: shown[key] for key in expected} == expected
+        expected = {
+            "queue_ready": 5 - held,
+            "queue_delayed": 0,
+            "queue_in_flight": held,
+            "queue_oldest_age_seconds": None,
+            "queue_sample_age_seconds": 5,
+            "dead_letters": 2,
+            "dead_letters_sample_age_seconds": 5,
+            "oldest_handler_seconds": 20,
+        }
+        assert {key: monitors.value(key) for key in expected} == expected
+        runtime.pause()
+        await trio.sleep(200)
+        shown = await monitors.json()
+        assert (shown["state"], shown["oldest_handler"], bool(shown["reason"])) == ("paused", None, True)
+        assert monitors.value("state", state="paused", reason=shown["reason"]) == 1
+    assert monitors.value("queue_ready") is None
+
+
+@pytest.mark.parametrize(
+    ("options", "starts"),
+    [({}, [0, 15, 30]), ({"depth_interval": 10}, [0, 10, 20, 30]), ({"depth_interval": None}, [])],
+)
+async def test_two_instruments_share_the_counts(options, starts, autojump_clock):
+    broker, monitors = Counted(), Monitors(**options)
+    async with open_runtime(Subscription(broker.queue("q"), answers()), instruments=monitors.both):
+        await trio.sleep(35)
+        assert (await monitors.json())["depth"]["ready"] == (0 if starts else None)
+    assert broker.starts("q") == starts
+
+
+@pytest.mark.parametrize("interval", [0, -1, math.nan, "1"])
+def test_a_wrong_interval_is_refused(interval):
+    with pytest.raises((ValueError, TypeError), match="depth_interval"):
+        StatusApp(depth_interval=interval)
+
+
+async def test_slow_counts_run_one_at_a_time_and_rarely(autojump_clock):
+    broker = Counted(a=lambda: trio.sleep(2), b=trio.sleep_forever, c=lambda: trio.sleep(0.01))
+    subscriptions, monitors = [Subscription(broker.queue(name), answers()) for name in "abc"], Monitors()
+    async with open_runtime(*subscriptions, instruments=monitors.both) as runtime:
+        await trio.sleep(3600)
+        assert [monitors.value("queue_ready", name) for name in "abc"] == [0, None, 0]
+        assert not runtime.health().degraded
+    for (_, start, end), (_, following, _) in pairwise(broker.counts):
+        assert following - start >= 9.99 * (end - start)
+    assert (len(broker.starts("a")) <= 19, len(broker.starts("b")) <= 8, len(broker.starts("c")) > 100) == (True,) * 3
+
+
+@pytest.mark.parametrize("error", [LinkRefused("no permission"), KeyError("a bug in a transport")])
+async def test_a_failure_makes_one_figure_unknown_and_is_logged_once(error, autojump_clock, caplog):
+    async def fail():
+        raise error
+
+    broker, monitors = Counted(), Monitors()
+    async with open_runtime(
+        Subscription(broker.queue("q"), answers(), policy=DEAD), instruments=monitors.both
+    ) as runtime:
+        await trio.sleep(1)
+        assert monitors.value("dead_letters") == 0
+        broker.behaviours["dead"] = fail
+        await trio.sleep(3600)
+        shown = await monitors.json()
+        assert (monitors.value("dead_letters"), shown["dead_letters"], shown["depth"]["ready"]) == (None, None, 0)
+        assert error.args[0] not in str(shown)
+        assert (runtime.health().ready, runtime.health().degraded, len(broker.starts("dead")) < 25) == (
+            True,
+            False,
+            True,
+        )
+        broker.behaviours.clear()
+        await trio.sleep(241)
+        assert monitors.value("dead_letters") == 0
+    (line,) = warnings(caplog)
+    assert error.args[0] in line
+
+
+async def test_an_outage_makes_the_figures_unknown(autojump_clock):
+    broker, monitors = MemoryBroker(), Monitors()
+    async with open_runtime(Subscription(broker.queue("q"), answers()), instruments=monitors.both):
+        await trio.sleep(1)
+        broker.refuse_connection()
+        broker.sever_connection()
+        await trio.sleep(20)
+        assert monitors.value("queue_ready") is None
+        broker.admit_connection()
+        await trio.sleep(50)
+        assert monitors.value("queue_ready") == monitors.value("queue_oldest_age_seconds") == 0
+
+
+async def test_a_broker_that_cannot_count_is_not_read_instead(autojump_clock, caplog):
+    broker, monitors = MemoryBroker(), Monitors()
+    broker.admin = QueueAdmin
+    broker.fill("dead", [b"1"])
+    async with open_runtime(Subscription(broker.queue("q"), answers(), policy=DEAD), instruments=monitors.both):
+        await trio.sleep(100)
+        shown = await monitors.json()
+    assert (Depth(**shown["depth"]), shown["dead_letters"], shown["depth_sample_age"]) == (Depth(), None, None)
+    assert (len(broker.ready("dead")), warnings(caplog)) == (1, [])
+
+
+@pytest.fixture
+def backend(variant, request):
+    return Backend.of(variant, 1, request).create()
+
+
+@pytest.mark.slow
+@backends("lease")
+async def test_a_table(backend):
+    monitors, queue = Monitors(depth_interval=0.01), backend.queue()
+    subscription = Subscription(queue, answers(DeadLetter()), name="q", policy=DEAD)
+    async with open_runtime(subscription, instruments=monitors.both) as runtime:
+        backend.add(b"1")
+        await runtime.wait_for("q", dead_lettered=1)
+        runtime.pause()
+        await until(lambda: not runtime.statistics()["q"].attached)
+        await queue.broker.publisher(queue.table).publish(b"2")
+        await until(lambda: monitors.value("queue_ready") == monitors.value("dead_letters") == 1, within=100)
+        assert 0 <= monitors.value("queue_oldest_age_seconds") < 600
+
+
+@pytest.mark.slow
+@backends("postgres lease")
+async def test_a_count_that_waits_for_a_lock_delays_nothing(backend):
+    monitors, queue = Monitors(depth_interval=0.01), backend.queue()
+    waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
+    async with open_runtime(
+        Subscription(queue, answers(), name="q", policy=DEAD), instruments=monitors.both
+    ) as runtime:
+        with backend.other_transaction() as execute:
+            await trio.to_thread.run_sync(execute, "LOCK TABLE dead")
+            await until(lambda: backend.run(waiting), within=100)
+            await queue.broker.publisher(queue.table).publish(b"1")
+            await runtime.wait_for("q", acked=1)
+            assert (runtime.health().degraded, runtime.statistics()["q"].restarts) == (False, 0)
+
+
+@pytest.mark.amqp
+@pytest.mark.servers
+@shapes(kind="quorum")
+async def test_rabbitmq_without_permission_on_the_dead_letter_queue(rabbit, caplog):
+    amqp, monitors, dead = pytest.importorskip("links.amqp"), Monitors(depth_interval=0.01), await rabbit.queue()
+    name = await rabbit.queue({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead})
+    await rabbit.put_user(rabbit.user, rabbit.user, f"^({name}|amq.default)$")
+    broker = amqp.AmqpBroker(rabbit.url)
+    async with open_runtime(
+        Subscription(broker.queue(name), answers(), name="q"), instruments=monitors.both
+    ) as runtime:
+        await until(lambda: any("cannot count" in each for each in warnings(caplog)))
+        await broker.publisher(name).publish(b"1")
+        await runtime.wait_for("q", acked=1)
+        assert (monitors.value("queue_ready") is None, monitors.value("dead_letters")) == (False, None)
+        assert (runtime.health().degraded, runtime.statistics()["q"].restarts, broker.connection_count) == (False, 0, 1)
