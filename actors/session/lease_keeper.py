@@ -23,8 +23,9 @@ from typing import Any
 import trio
 
 from actors.messages import Leased
+from actors.reporting.blocking import BlockingWatch
 from actors.session.in_flight import InFlight
-from links.abc import Link, Received, Settlement, log, log_fields
+from links.abc import Link, Received, log, log_fields
 from links.errors import OperationFailed
 from settlement.ledger import FinalStatus
 
@@ -39,13 +40,20 @@ def margin(lease: float) -> float:
 class LeaseKeeper:
     """The lease keeper of one link session. `renewal()` returns the seconds between renewals."""
 
-    def __init__(self, subscription: str, lease: float, renewal: Callable[[], float], in_flight: InFlight) -> None:
+    def __init__(
+        self,
+        subscription: str,
+        lease: float,
+        renewal: Callable[[], float],
+        in_flight: InFlight,
+        blocking: BlockingWatch,
+    ) -> None:
+        self._blocking = blocking
         self._subscription = subscription
         self._margin = margin(lease)
         self._renewal = renewal
         self._in_flight = in_flight
-        self._now = trio.lowlevel.current_clock().current_time
-        """Twice as fast as `trio.current_time`, which matters because `expired` runs for each delivery."""
+        self._now = in_flight.now
         self._mailbox, self._incoming = trio.open_memory_channel[Leased](math.inf)
         self._covered_from = math.inf
         """Leases that expire at this time or later need no message. Infinite while the keeper is idle."""
@@ -85,7 +93,8 @@ class LeaseKeeper:
             with trio.move_on_at(wake):
                 due = self._rescheduled(due, await self._incoming.receive())
                 continue
-            if self._now() - wake > self._margin / 2:
+            if (late := self._now() - wake) > self._margin / 2:
+                self._blocking.renewal_is_late(self._subscription, late)
                 return True
             self._sweep()
             if self._now() >= due:
@@ -120,11 +129,7 @@ class LeaseKeeper:
 
     def _held(self) -> list[Received[Any]]:
         """Return the deliveries to renew: those with a lease whose settlement has not been sent."""
-        return [
-            received
-            for received, state in self._in_flight.open.items()
-            if received.expires is not None and not isinstance(state, Settlement)
-        ]
+        return [received for received in self._in_flight.unsent() if received.expires is not None]
 
     def _earliest(self) -> float:
         """Return the next expiry of a lease that is still valid."""
