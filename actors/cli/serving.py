@@ -113,7 +113,7 @@ async def _serve(terminal: Terminal, runtime: Runtime, status: StatusApp, host: 
                 terminal.announce(logging.INFO, f"status page: {urls[0]}")
             await nursery.start(runtime.run)
             if port is not None:
-                nursery.start_soon(status.observe, runtime)
+                nursery.start_soon(status.run_alongside, runtime)
             await runtime.finished()
             nursery.cancel_scope.cancel()
     return code

@@ -126,7 +126,7 @@ class Metrics(Instrument, Collector):
         """Start exporting the subscriptions of `runtime`."""
         self._runtimes.update(dict.fromkeys(runtime.statistics(), (runtime, Sampler.of(runtime, self._depth_interval))))
 
-    async def observe(self, runtime: Runtime) -> None:
+    async def run_alongside(self, runtime: Runtime) -> None:
         """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
         await Sampler.of(runtime).run(runtime)
 

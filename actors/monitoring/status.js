@@ -27,11 +27,13 @@ function duration(seconds) {
   return `${Math.floor(seconds / size)} ${unit}`;
 }
 
-function drawHealth({ state, ready, degraded, problems }) {
+function drawHealth({ health: { state, ready, degraded, problems }, subscriptions }) {
+  const paused = subscriptions.filter((each) => each.paused).length;
   byId("state").replaceChildren(
     badge(state, { running: "good", stopped: "bad" }[state] ?? "warning"),
     ready ? badge("ready", "good") : badge("not ready", "bad"),
     degraded ? badge("degraded", "warning") : "",
+    paused ? badge(`${format(paused)} paused`, "warning") : "",
   );
   const describe = ({ name, operation }) =>
     `${name}: ${operation === "progress" ? "it is making no progress" : `${operation} is failing`}. The log has the cause.`;
@@ -50,8 +52,8 @@ function drawQueues({ subscriptions, depth_interval: interval }) {
     Subscription: (each) => [element("b", "", each.name)],
     State: (each) => [
       badge(each.state, { consuming: "good", stopped: "bad" }[each.state] ?? "warning"),
-      each.degraded ? badge("degraded", "bad") : "",
-      each.reason ? note(each.reason) : "",
+      each.degraded ? badge("degraded", "warning") : "",
+      each.reason && each.state !== "consuming" ? note(each.reason) : "",
     ],
     Ready: (each) => [figure(each.depth.ready), counted(each.depth_sample_age)],
     "Oldest waiting": ({ depth }) => [depth.ready === 0 ? none() : figure(depth.oldest_age, duration)],
@@ -157,7 +159,7 @@ async function refresh() {
     byId("state").replaceChildren(badge("no response; retrying", "bad"));
     return;
   }
-  drawHealth(status.health);
+  drawHealth(status);
   drawQueues(status);
   drawChart(status);
   drawLedgers(status.subscriptions);

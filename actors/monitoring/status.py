@@ -73,7 +73,7 @@ class StatusApp(Instrument):
         """Start reporting on `runtime`."""
         self._runtime, self._sampler = runtime, Sampler.of(runtime, self._depth_interval)
 
-    async def observe(self, runtime: Runtime) -> None:
+    async def run_alongside(self, runtime: Runtime) -> None:
         """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
         await Sampler.of(runtime).run(runtime)
 

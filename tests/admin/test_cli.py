@@ -400,6 +400,22 @@ def test_the_second_signal_ends_a_list_that_nobody_reads():
 
 
 @pytest.mark.servers
+@pytest.mark.parametrize(("target", "interval"), [("app", 0), ("runtime", 0.01)])
+def test_run_counts_the_queues_unless_told_not_to(target, interval, tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW)
+    with started(f"run slow:{target} --port 0 --depth-interval {interval}", stderr=subprocess.PIPE) as process:
+        port = int(process.stderr.readline().rpartition(":")[2])
+
+        def status():
+            with closing(HTTPConnection("127.0.0.1", port)) as connection:
+                connection.request("GET", "/status.json")
+                return json.load(connection.getresponse())
+
+        assert status()["depth_interval"] == (interval or None)
+        trio.run(until, lambda: status()["subscriptions"][0]["depth"]["ready"] == (0 if interval else None))
+
+
+@pytest.mark.servers
 def test_a_signal_cancels_a_replay():
     sql("INSERT INTO dead_orders (body) VALUES ('sofa')")
     with started("dead replay shop:app --rate 0.001", stderr=subprocess.PIPE) as process:

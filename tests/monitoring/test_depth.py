@@ -195,7 +195,7 @@ async def test_a_table(backend):
         await runtime.wait_for("q", dead_lettered=1)
         runtime.pause()
         await until(lambda: not runtime.statistics()["q"].attached)
-        await queue.broker.publisher(queue.table).publish(b"2")
+        await queue.broker.publisher(queue.table).publish(b"2", delay=0.001)  # so that it has a due time
         await until(lambda: monitors.value("queue_ready") == monitors.value("dead_letters") == 1, within=100)
         assert 0 <= monitors.value("queue_oldest_age_seconds") < 600
 

@@ -18,7 +18,7 @@ from tests.support.programs import ROOT
 
 
 async def test_a_scrape_has_the_ledger_and_the_handler_calls(autojump_clock):
-    broker, metrics = MemoryBroker(), Metrics(CollectorRegistry(), buckets=[1, 2])
+    broker, metrics = MemoryBroker(), Metrics(CollectorRegistry(), buckets=[1, 2], depth_interval=None)
     broker.fill("q", [b"1", b"2", b"9", b"x"])
 
     async def handler(delivery):
@@ -28,6 +28,7 @@ async def test_a_scrape_has_the_ledger_and_the_handler_calls(autojump_clock):
     async with open_runtime(subscription, instruments=[metrics]) as runtime:
         await trio.sleep(10)
         runtime.pause()
+        await trio.sleep(1)
         body, _ = metrics.render("application/openmetrics-text; version=1.0.0")
     samples = [each for family in text_string_to_metric_families(body.decode()) for each in family.samples]
     found = {
@@ -44,7 +45,7 @@ async def test_a_scrape_has_the_ledger_and_the_handler_calls(autojump_clock):
         "handler_duration_seconds_bucket +Inf q": 4,
         "handler_duration_seconds_count q": 4,
         "handler_duration_seconds_sum q": 7,
-        "attached q": 1,
+        "state it was paused paused q": 1,
         "paused q": 1,
     }
     assert set(re.findall(r"trio_settlement_\w+", Page("operations").text)) <= {each.name for each in samples}

@@ -100,6 +100,9 @@ async def test_the_page_in_chromium(tmp_path, nursery):
     assert console == []
     assert "<td>&lt;i&gt;q&lt;/i&gt;</td><td>1,234</td><td>1,234</td>" in dom
     assert "<i>" not in dom
+    cells = {label: re.sub("<.*?>", "", cell) for label, cell in re.findall(r'<td data-label="(.*?)">(.*?)</td>', dom)}
+    assert (cells["State"], cells["Dead letters"]) == ("pausedit was paused", "unknown")
+    assert re.fullmatch(r"[\d,]+counted \d+ s ago", cells["Ready"])
     assert {"running", "ready", "paused", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
     assert re.search(r'<polyline [^>]*points="[\d.,]+ [\d., ]+"', dom)
 
