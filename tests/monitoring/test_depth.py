@@ -2,6 +2,7 @@
 
 import logging
 import math
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -117,7 +118,7 @@ def test_a_wrong_interval_is_refused(interval):
 
 
 async def test_slow_counts_run_one_at_a_time_and_rarely(autojump_clock):
-    broker = Counted(a=lambda: trio.sleep(2), b=trio.sleep_forever, c=lambda: trio.sleep(0.01))
+    broker = Counted(a=partial(trio.sleep, 2), b=trio.sleep_forever, c=partial(trio.sleep, 0.01))
     subscriptions, monitors = [Subscription(broker.queue(name), answers()) for name in "abc"], Monitors()
     async with open_runtime(*subscriptions, instruments=monitors.both) as runtime:
         await trio.sleep(3600)
