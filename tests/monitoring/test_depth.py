@@ -113,7 +113,7 @@ async def test_two_instruments_share_the_counts(options, starts, autojump_clock)
 
 @pytest.mark.parametrize("interval", [0, -1, math.nan, "1"])
 def test_a_wrong_interval_is_refused(interval):
-    with pytest.raises((ValueError, TypeError), match="depth_interval"):
+    with pytest.raises((ValueError, TypeError), match="depth_interval must"):
         StatusApp(depth_interval=interval)
 
 
@@ -197,8 +197,10 @@ async def test_a_table(backend):
         runtime.pause()
         await until(lambda: not runtime.statistics()["q"].attached)
         await queue.broker.publisher(queue.table).publish(b"2", delay=0.001)  # so that it has a due time
-        await until(lambda: monitors.value("queue_ready") == monitors.value("dead_letters") == 1, within=100)
-        assert 0 <= monitors.value("queue_oldest_age_seconds") < 600
+        # An earlier count may have seen the first message, which has no due time and so no age.
+        await until(lambda: monitors.value("queue_oldest_age_seconds") and monitors.value("dead_letters"), within=100)
+        assert (monitors.value("queue_ready"), monitors.value("dead_letters")) == (1, 1)
+        assert monitors.value("queue_oldest_age_seconds") < 600
 
 
 @pytest.mark.slow
