@@ -16,7 +16,7 @@ import trio
 
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
-from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
+from links.abc import Broker, ConnectionState, Depth, Publisher, connection_of, log, log_fields
 from settlement.outcomes import Duration, seconds
 
 INTERVAL: Final = 15.0
@@ -109,7 +109,7 @@ class Sampler:
         """Replace a sample. One that cannot be renewed becomes unknown."""
         to, start, depth = subscription.policy.dead_letter, trio.current_time(), Depth()
         broker = to.broker if key.dead and isinstance(to, Publisher) else subscription.source.broker
-        if broker.state is not ConnectionState.UP:
+        if connection_of(broker).state is not ConnectionState.UP:
             self._samples.pop(key, None)
             return
         try:

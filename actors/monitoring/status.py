@@ -18,7 +18,7 @@ from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.reporting.health import Health
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
-from links.abc import ConnectionState
+from links.abc import ConnectionState, connection_of
 from links.extras import missing_extra
 from settlement.outcomes import Duration
 
@@ -155,7 +155,8 @@ class StatusApp(Instrument):
         subscriptions: list[object] = []
         if (runtime := self._runtime) is not None:
             brokers += [
-                {"name": each.name, "connected": each.presence is ConnectionState.UP} for each in runtime.brokers
+                {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
+                for each in runtime.brokers
             ]
             for name, statistics in runtime.statistics().items():
                 subscription, ledger = self._subscriptions[name], runtime.ledger(name)

@@ -23,7 +23,7 @@ from actors.portal.start_limit import StartLimit
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import connected
-from links.abc import Broker, ConnectionState, Publisher, log
+from links.abc import Broker, ConnectionState, Publisher, connection_of, log
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
@@ -59,9 +59,11 @@ class BasePortal:
         self._start_timeout = math.inf if start_timeout is None else seconds("start_timeout", start_timeout, zero=False)
         self._stop_timeout = 2 * self._close_timeout
         """How long a cancelled start-up is waited for. The thread may be stuck in a call that blocks."""
+        self._limits = {name: options.pop(name) for name in ("max_restarts", "outage_timeout") if name in options}
+        """The options that apply to `brokers` too."""
         self._runtime: Runtime | None = None
         if subscriptions:
-            self._runtime = Runtime(*subscriptions, close_timeout=close_timeout, **options)
+            self._runtime = Runtime(*subscriptions, close_timeout=close_timeout, **self._limits, **options)
         elif options:
             raise TypeError(f"a portal without subscriptions has no runtime, so it cannot take {', '.join(options)}")
         # An empty context, because the caller's may refer to its event loop.
@@ -106,7 +108,9 @@ class BasePortal:
     def _abandon_start(self, limit: StartLimit) -> Exception:
         """Cancel a start-up whose limit has expired, and return the error to raise."""
         brokers = dict.fromkeys(self._brokers + (self._runtime.brokers if self._runtime else ()))
-        waiting = [f"a connection to {each.name}" for each in brokers if each.state is ConnectionState.DOWN]
+        waiting = [
+            f"a connection to {each.name}" for each in brokers if connection_of(each).state is ConnectionState.DOWN
+        ]
         if not waiting and self._runtime:
             waiting = [
                 f"the link of {name!r}" for name, each in self._runtime.statistics().items() if not each.attached
@@ -193,7 +197,9 @@ class BasePortal:
         with self._scope:
             async with AsyncExitStack() as stack:
                 for broker in self._brokers:
-                    await stack.enter_async_context(connected(broker, close_timeout=self._close_timeout))
+                    await stack.enter_async_context(
+                        connected(broker, close_timeout=self._close_timeout, **self._limits)
+                    )
                 try:
                     async with trio.open_nursery() as nursery:
                         await self._serve(nursery)

@@ -408,3 +408,10 @@ def test_under_gevent_a_portal_works_or_says_why_not(patches, works, tmp_path):
         pytest.skip("gevent is not installed")
     result = python(tmp_path, "-c", GEVENT.format(patches))
     assert (result.returncode == 0, "gevent has patched" in result.stderr) == (works, not works), result.stderr
+
+
+def test_the_restart_limits_apply_to_a_broker_that_only_publishes():
+    broker = MemoryBroker()
+    broker.break_connects(1000)
+    with pytest.raises(LinkGaveUp, match="outage"):
+        Portal(brokers=[broker], outage_timeout=0, start_timeout=60).start()
