@@ -11,7 +11,7 @@ from importlib.util import find_spec
 import pytest
 import trio
 
-from actors import HandlerFailed, Subscription, in_thread
+from actors import HandlerFailed, LinkGaveUp, Subscription, in_thread
 from actors.portal import AsyncioPortal, Portal, PortalClosed, in_asyncio
 from links.errors import LinkRefused, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker
