@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
-from actors.admin.link_browser import browsing
+from actors.admin.link_browser import CLEANUP_TIMEOUT, browsing
 from actors.admin.passes import Pass, Report
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter
@@ -36,8 +36,12 @@ async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origi
 
 @asynccontextmanager
 async def _outlasting(context: AbstractAsyncContextManager[T]) -> AsyncGenerator[T, None]:
-    """Enter `context` so that a cancellation ends the block first, whose cleanup can then still use its connections."""
-    block = trio.CancelScope()
+    """Enter `context` so that a cancellation ends the block first, whose cleanup can then still use its connections.
+
+    Cancellation:
+        Cancels the block at once. The tasks of `context` are shielded until it ends, for up to `CLEANUP_TIMEOUT`.
+    """
+    around, block = trio.CancelScope(), trio.CancelScope()
 
     async def forward_cancellation(*, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- local
         task_status.started()
@@ -45,9 +49,10 @@ async def _outlasting(context: AbstractAsyncContextManager[T]) -> AsyncGenerator
             await trio.sleep_forever()
         finally:
             block.cancel()
+            around.deadline = trio.current_time() + CLEANUP_TIMEOUT
 
     async with in_background(forward_cancellation):
-        with trio.CancelScope() as around:
+        with around:
             async with context as value:
                 around.shield = True
                 try:
@@ -55,8 +60,8 @@ async def _outlasting(context: AbstractAsyncContextManager[T]) -> AsyncGenerator
                         yield value
                 finally:
                     around.shield = False
-                if block.cancelled_caught:
-                    await trio.sleep_forever()  # raises the caller's `Cancelled`
+        if block.cancel_called:
+            await trio.sleep_forever()  # raises the caller's `Cancelled`
 
 
 class DeadLetters:

@@ -17,6 +17,8 @@ from settlement.policy import Policy
 
 BATCH: Final = 100
 """The most messages that are changed together, and so the most that a crash can duplicate."""
+CLEANUP_TIMEOUT: Final = 3 * CLOSE_TIMEOUT
+"""The most seconds that `browsing` takes to end: it reads on to keep the order, releases, and detaches."""
 _BYTES_PER_MESSAGE: Final = 8192
 """Turns `max_held` into a size limit. The default then stays below Pub/Sub's flow control."""
 _OVERDUE: Final = 15.0
@@ -31,7 +33,7 @@ async def browsing(admin: QueueAdmin, max_held: int, idle: float) -> AsyncGenera
     """Yield the transport's own browser, or one over a link.
 
     Cancellation:
-        Releases what is held. That is shielded, for up to `CLOSE_TIMEOUT` to keep the order and as long to release.
+        Releases what is held. That is shielded for up to `CLEANUP_TIMEOUT`.
     """
     if (own := await admin.browser()) is not None:
         yield own
@@ -63,10 +65,12 @@ class _LinkBrowser(Browser):
         self.held: dict[Received[Any], None] = {}
         self._bytes = self._count = 0
         self._latest: Sequence[Received[Any]] = ()
-        self.total, self._withheld = depth.ready, (depth.delayed or 0) + (depth.in_flight or 0)
+        self.total = depth.ready
+        self._withheld = (depth.delayed or 0) + (depth.in_flight or 0)
         self._ahead = 0
         """The most that the link may be fetching: what was asked for and has not come, and one for each removal."""
         self._silent = False
+        """Whether a wait for messages has timed out, so that another would be in vain."""
 
     def lost(self, received: Received[Any], _status: object = None) -> None:
         self.incomplete = "the broker took back messages that were held too long; run it again"
@@ -133,7 +137,9 @@ class _LinkBrowser(Browser):
             return await self._admin.missed()
 
     async def hold_released(self) -> None:
-        """Read on past what earlier passes released and what the link has fetched, which would overtake what is held.
+        """Read the messages that would otherwise overtake the held ones when those are released.
+
+        They are the messages that earlier passes released, and those that the link has fetched ahead.
 
         Cancellation:
             What was read stays held.
