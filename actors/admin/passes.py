@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import uuid
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 import attrs
@@ -68,7 +69,8 @@ class Pass:
         progress: Called with a snapshot of the report.
         warn: Logs a warning.
         report: The counts so far.
-        mark: Without a total, this keeps messages that fail again from being replayed forever.
+        mark: A header value for the copies. If the total is unknown, it identifies those that fail again during the
+            pass, which would otherwise be replayed forever.
         unmarked: The hashes of replayed bodies that had no room for the mark.
         met: Which of "foreign" and "unknown" origins the pass has met.
         blocked: For each key, the id of the first message that was not replayed.
@@ -100,21 +102,17 @@ class Pass:
         self._notify()
         while report.matched < self.limit and not self.stopped:
             skipped = report.scanned - report.matched  # the more the filter skips, the further to read ahead
-            if not (page := await self.browser.read(int(min(size, self.limit - report.matched + skipped)))):
+            page = await self.browser.read(int(min(size, self.limit - report.matched + skipped)))
+            if not page:
                 break
-            chosen: list[Received[Any]] = []
-            for received in page:
-                if report.matched < self.limit and self._selects(received) and apply is not None:
-                    chosen.append(received)
-                if apply is not None and chosen and (len(chosen) == size or received is page[-1]):
+            selected = self._selected(page)
+            while batch := list(islice(selected, size)):
+                if apply is not None:
                     await trio.sleep_until(throttle.next_start)
-                    for _ in chosen:
+                    for _ in batch:
                         throttle.count_delivery()
-                    await apply(chosen)
-                    chosen = []
+                    await apply(batch)
                     self._notify()
-                if self.stopped:
-                    break
             self._notify()
             if self.refusals >= _MAX_ERRORS and not report.done:
                 self.stopped = f"stopped because the first {report.failed} all failed"
@@ -131,7 +129,16 @@ class Pass:
     def _notify(self) -> None:
         self.progress(attrs.evolve(self.report, errors=[*self.report.errors]))
 
+    def _selected(self, page: _Batch) -> Iterator[Received[Any]]:
+        """Examine the messages one by one, until the limit is reached or the pass is stopped."""
+        for received in page:
+            if self.report.matched >= self.limit or self.stopped:
+                return
+            if self._selects(received):
+                yield received
+
     def _selects(self, received: Received[Any]) -> bool:
+        """Count a message in the report, and return whether the pass is to change it."""
         delivery, headers = received.delivery, dict(received.delivery.headers)
         if headers.get(REPLAY_HEADER) == self.mark:
             return False
@@ -145,7 +152,8 @@ class Pass:
         message = DeadMessage(identity, delivery.body, headers, delivery.key, failure, origin, problem, time)
         foreign = not self.select.any_origin and self._is_foreign(message)
         if not self.select.matches(message):
-            self.report.undecided += not foreign and self.select.undecided(message)
+            if not foreign and self.select.undecided(message):
+                self.report.undecided += 1
             return False
         if foreign:
             self.report.foreign += 1
@@ -160,14 +168,14 @@ class Pass:
         place = failure.place if failure and failure.source == origin else ""
         if origin is not None and self.target.is_named(origin) and (not place or self.target.is_named(place)):
             return False
-        if (kind := "unknown" if origin is None else "foreign") not in self.met:
-            self.met.add(kind)
-            if len(self.met) > 1:
-                self.warn(
-                    f"{self.dead.name!r} holds dead letters of other queues, and some of unknown origin, which count "
-                    f"as those of {self.target.name!r}; use a filter, and set record_failure=True for every queue"
-                )
-        return origin is not None
+        kind = "unknown" if origin is None else "foreign"
+        if self.met and kind not in self.met:
+            self.warn(
+                f"{self.dead.name!r} holds dead letters of other queues, and some of unknown origin, which count as "
+                f"those of {self.target.name!r}; use a filter, and set record_failure=True for every queue"
+            )
+        self.met.add(kind)
+        return kind == "foreign"
 
     def _fail(self, received: Received[Any], cause: object) -> None:
         self.report.failed += 1
@@ -251,6 +259,7 @@ class Pass:
         async with trio.open_nursery() as nursery:
             for run in by_key.values():
                 await nursery.start(send_in_order, run)
+        # After a failure, the queue cannot be asked what it kept, so its confirmations decide.
         if confirmed and (broken or await self._kept(confirmed)):
             try:
                 with responding(self.dead.queue.broker):
@@ -279,6 +288,7 @@ class Pass:
         return False
 
     async def _send(self, publisher: Publisher, received: Received[Any]) -> None:
+        """Publish a copy. If it needs the mark but is refused with it, send it without, and remember its body."""
         with responding(publisher.broker):
             if self.report.total is None:
                 with suppress(PublishNotAccepted):

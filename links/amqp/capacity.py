@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
-from itertools import accumulate
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, islice
 from typing import Any, Final
 
 from links.amqp.artemis import ArtemisQueue, artemis_management
@@ -25,36 +25,44 @@ def _usable(limit: object, consumers: int) -> float:
     return math.ceil(limit / 2) if consumers else limit
 
 
+def _fitting(sizes: Sequence[int], info: QueueInfo, used: float) -> int:
+    """Return how many messages fit under `x-max-length-bytes`. One alone may use more than half of an empty queue."""
+    limit = info.arguments["x-max-length-bytes"]
+    if sizes and not info.ready and _usable(limit, info.consumers) < sizes[0] <= _usable(limit, consumers=0):
+        return 1
+    return bisect_right(list(accumulate(sizes)), _usable(limit, info.consumers) - used)
+
+
 class RabbitCapacity:
     """Follows a RabbitMQ queue through one replay. The methods are those of `QueueAdmin`, and only read."""
 
     def __init__(self, connection: AmqpConnection, info: QueueInfo) -> None:
         self._connection, self._info = connection, info
         self._sizes: list[int] = []
+        """The sizes of the messages for which `room` last found room."""
         self._own_count = self._own_bytes = 0
         """What the replay has sent since it last saw the queue empty."""
 
     async def room(self, count: int, sizes: Iterable[int], max_size: int | None) -> int:
         """Apply `x-max-length` and `x-max-length-bytes`. `sizes` is read only for the latter."""
         info = self._info = await self._connection.queue(self._info.name)
-        length, size = (_usable(info.arguments.get(f"x-max-length{each}"), info.consumers) for each in ("", "-bytes"))
-        if info.arguments.get("x-overflow") == "reject-publish" or length == size == math.inf:
+        max_length = _usable(info.arguments.get("x-max-length"), info.consumers)
+        max_bytes = _usable(info.arguments.get("x-max-length-bytes"), info.consumers)
+        if info.arguments.get("x-overflow") == "reject-publish" or max_length == max_bytes == math.inf:
             return count
         if info.ready is None:
             return 0
-        if size < math.inf:
-            if not info.ready:
-                self._own_count = self._own_bytes = 0
-            # RabbitMQ does not report bytes, so any message that may be another's counts as the largest possible.
-            known = not info.ready or (info.ready == self._own_count and not info.consumers)
-            used = self._own_bytes if known else info.ready * (max_size or math.inf)
-            self._sizes = [each + len(info.name.encode()) + _OVERHEAD for each in sizes]
-            count = bisect_right(list(accumulate(self._sizes)), size - used)
-            if not count and not info.ready and self._sizes[0] <= _usable(info.arguments["x-max-length-bytes"], 0):
-                count = 1
-        count = int(max(0, min(count, length - info.ready)))
-        del self._sizes[count:]
-        return count
+        count = int(max(0, min(count, max_length - info.ready)))
+        if max_bytes == math.inf:
+            return count
+        if not info.ready:
+            self._own_count = self._own_bytes = 0
+        # RabbitMQ does not report bytes, so any message that may be another's counts as the largest possible.
+        only_ours = not info.ready or (info.ready == self._own_count and not info.consumers)
+        used = self._own_bytes if only_ours else info.ready * (max_size or math.inf)
+        stored = [each + len(info.name.encode()) + _OVERHEAD for each in islice(sizes, count)]
+        self._sizes = stored[: _fitting(stored, info, used)]
+        return len(self._sizes)
 
     async def discarded(self, sent: int) -> int:
         """Notice a limit that a policy sets: without consumers or expiry, the queue must grow by what was sent."""
