@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import logging
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Generator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from typing import Literal, Protocol, runtime_checkable
 
 import attrs
 
+from actors.admin.diverted_log import diverted_warnings
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.attach import attach
 from actors.running_subscription import warn_of_default_drop
 from actors.stored_delay_relay import relay_subscriptions
 from actors.subscription import AnySubscription, BatchSubscription
-from links.abc import Publisher, log
+from links.abc import Publisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
-from settlement.policy import Policy
 
 
 @runtime_checkable
@@ -25,13 +25,6 @@ class _ChecksAccess(Protocol):
     """A publisher that can test its destination and its permission without publishing."""
 
     async def check_access(self) -> None: ...
-
-
-@runtime_checkable
-class _ChecksCopies(Protocol):
-    """A source that publishes retry copies to itself, and can test that it may."""
-
-    async def check_copies(self, subscription: str, policy: Policy) -> None: ...
 
 
 @attrs.frozen
@@ -52,8 +45,8 @@ class Finding:
 async def check(*subscriptions: AnySubscription) -> list[Finding]:
     """Connect, and validate each subscription without receiving a message or calling a handler.
 
-    Call this before the subscriptions run, and while no others do: it takes its warnings from the library's logger,
-    which must be enabled for WARNING, and most are issued only once.
+    Call this before the subscriptions run, and while no others do: it takes all of the library's warnings, whatever
+    the logging configuration, and most are issued only once.
 
     Args:
         *subscriptions: The subscriptions to check.
@@ -62,7 +55,7 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
         The findings for all of them, including unreachable brokers.
 
     Cancellation:
-        Has no effect on the queues.
+        Has no effect on any message.
     """
     findings: list[Finding] = []
     name = ""
@@ -72,35 +65,27 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
             text = text.removeprefix(prefix)
         findings.append(Finding(name, level, text))
 
-    def collect(record: logging.LogRecord) -> bool:
-        if record.levelno >= logging.WARNING:
-            add("warning", record.getMessage())
-        return record.levelno < logging.WARNING
+    @contextmanager
+    def reporting(prefix: str = "") -> Generator[None, None, None]:
+        try:
+            yield
+        except* LinkError as errors:
+            for leaf in leaves(errors):
+                add("error", f"{prefix}{leaf}")
 
     places = {each.source.place for each in subscriptions}
     relays = [each for each in relay_subscriptions(subscriptions) if each.source.place not in places]
-    log.addFilter(collect)
-    try:
+    with diverted_warnings(partial(add, "warning")), reporting("the check ended early: "):
         # The links stay attached together, because a broker can refuse a combination.
         async with AsyncExitStack() as stack:
             for subscription in (*subscriptions, *relays):
                 name = subscription.name
                 _review_policy(subscription)
-                try:
+                with reporting():
                     attached = await _start(subscription, stack)
-                except LinkError as error:
-                    add("error", str(error))
-                    continue
-                for step in (partial(_check_dead_letters, attached=attached), _check_copies):
-                    try:
-                        await step(subscription)
-                    except LinkError as error:
-                        add("error", str(error))
-    except* LinkError as errors:
-        for leaf in leaves(errors):
-            add("error", f"the check ended early: {leaf}")
-    finally:
-        log.removeFilter(collect)
+                    await _check_dead_letters(subscription, attached=attached)
+                with reporting():
+                    await _check_store(subscription, stack)
     return list(dict.fromkeys(findings))
 
 
@@ -132,28 +117,39 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
 
 
 async def _check_dead_letters(subscription: AnySubscription, *, attached: bool) -> None:
+    """Test a destination that the source does not. It has validated a name, in `inspect` or when it attached."""
     source, policy = subscription.source, subscription.policy
     to = policy.dead_letter
-    if isinstance(to, str):
-        with suppress(ValueError):  # such as a column
-            to = source.broker.publisher(to)
     if isinstance(to, Publisher) and isinstance(to, _ChecksAccess):
-        try:
-            with responding(to.broker):
-                await to.check_access()
-        except LinkRefused as error:
-            raise LinkRefused(
-                f"cannot publish dead letters to {to.name!r} on {to.broker.name}: {error}; check that it exists, and "
-                "that this user may publish to it"
-            ) from error
-    elif attached and not isinstance(policy.dead_letter, str):  # attaching has validated a name
+        await _check_access(to, "publish dead letters to")
+    elif attached and not isinstance(to, str):
         # If the broker moves them, the runtime needs no permission on their queue, and asking about it may fail.
         tolerated = (ValueError, LinkBroken) if to is None else (ValueError,)
         with responding(source.broker), suppress(*tolerated):
             await (await source.broker.admin(source).dead_letters(policy)).depth()  # raises if it is missing
 
 
-async def _check_copies(subscription: AnySubscription) -> None:
-    if isinstance(source := subscription.source, _ChecksCopies):
-        with responding(subscription.source.broker):
-            await source.check_copies(subscription.name, subscription.policy)
+async def _check_store(subscription: AnySubscription, stack: AsyncExitStack) -> None:
+    """Test the writing of `Stored` delays. Their relay is a subscription of its own, which tests the reading."""
+    store = subscription.source.store
+    if not isinstance(store, Source):
+        return
+    try:
+        _, publisher = store.storage()
+    except ValueError:  # the store of another transport need not repeat how it is written
+        return
+    await stack.enter_async_context(reaching(publisher))
+    await _check_access(publisher, "store delayed retries in")
+
+
+async def _check_access(publisher: Publisher, purpose: str) -> None:
+    if not isinstance(publisher, _ChecksAccess):
+        return
+    try:
+        with responding(publisher.broker):
+            await publisher.check_access()
+    except LinkRefused as error:
+        raise LinkRefused(
+            f"cannot {purpose} {publisher.name!r} on {publisher.broker.name}: {error}; check that it exists, and that "
+            "this user may write to it"
+        ) from error

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from links.abc import Depth, Publisher, QueueAdmin, Received, log
 from links.amqp.addresses import Queue, Raw, Topic, is_qualified
+from links.amqp.advice import CopyNeed
 from links.amqp.artemis import ArtemisQueue, artemis_management
 from links.amqp.base_broker import BaseBroker
 from links.amqp.capacity import ArtemisCapacity, RabbitCapacity
@@ -81,12 +82,47 @@ class AmqpAdmin(QueueAdmin):
             return Depth(await client.count(info.name))
 
     async def inspect(self, subscription: str, policy: Policy) -> bool:
-        """Report the unsafe defaults. Do not attach to an auto-delete queue, which detaching would delete."""
+        """Report the unsafe defaults, and attach the sender links that the subscription needs, without sending.
+
+        Return False for an auto-delete queue, which detaching a receiver would delete.
+        """
         info, broker = await self._info(), self._broker
         self._source.review(info, subscription, policy)
         if broker.durable is None:
             await broker.durability_check.check(broker.connection, self._source.address)
+        problems = [await self._dead_letter_problem(policy), await self._copy_problem(info, subscription, policy)]
+        if refusals := [LinkRefused(each) for each in problems if each]:
+            raise ExceptionGroup(f"subscription {subscription!r} cannot publish", refusals)
         return info is None or not info.auto_delete
+
+    async def _dead_letter_problem(self, policy: Policy) -> str | None:
+        """Test a dead-letter queue that is given by name. `check` itself tests a publisher."""
+        if not isinstance(policy.dead_letter, str):
+            return None
+        try:
+            await AmqpPublisher(self._broker, Queue(policy.dead_letter)).check_access()
+        except LinkRefused as error:
+            return (
+                f"cannot publish dead letters to {policy.dead_letter!r} on {self._broker.name}: {error}; check that it "
+                "exists, and that this user may write to it"
+            )
+        return None
+
+    async def _copy_problem(self, info: QueueInfo | None, subscription: str, policy: Policy) -> str | None:
+        """Test the link for retry copies. A refusal is only a warning if they depend on the handler or the messages."""
+        if (need := self._source.copy_need(info, policy)) is None:
+            return None
+        try:
+            await self._broker.connection.sender(self._source.address)
+        except LinkRefused as error:
+            problem = (
+                f"cannot publish retry copies to {self.name!r} on {self._broker.name}, which matters if {need.value}: "
+                f"{error}; allow this user to publish there"
+            )
+            if need is CopyNeed.CERTAIN:
+                return problem
+            log.warning("%s: %s", subscription, problem)
+        return None
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
         """Fall back on the queue to which RabbitMQ dead-letters through the default exchange."""

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from enum import Enum
 from typing import Final
 
 from links.amqp.rabbitmq import Peer, QueueInfo
 from settlement.amqp import Delays
-from settlement.delays import Copies, Scheduled
-from settlement.outcomes import Drop
-from settlement.policy import Policy
+from settlement.backoff import Backoff
+from settlement.delays import Copies, Hold, Native, Scheduled
+from settlement.outcomes import Drop, RetryAfter
+from settlement.policy import Policy, RetryDecision
 
-__all__ = ["COPIES_IN_MEMORY", "DROP_REQUEUES", "broker_j_warnings", "is_broker_j", "startup_warnings"]
+__all__ = [
+    "COPIES_IN_MEMORY",
+    "DROP_REQUEUES",
+    "CopyNeed",
+    "broker_j_warnings",
+    "copy_need",
+    "is_broker_j",
+    "retries",
+    "startup_warnings",
+]
 
 _SAFE_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…) to avoid that, or delays=Copies() to accept it"
 COPIES_IN_MEMORY: Final = f"delayed retries wait in memory, so a crash loses them; {_SAFE_DELAYS}"
@@ -23,6 +34,44 @@ DROP_REQUEUES: Final = (
     f"{_REQUEUES} a message that is counted as dropped {_ENDLESSLY}; instead of Drop(), use DeadLetter() to keep the "
     "message or Ack() to discard it"
 )
+
+
+class CopyNeed(Enum):
+    """When a subscription publishes retry copies. Each value completes the sentence "It does so if …"."""
+
+    CERTAIN = "a message is retried"
+    ON_DELAY = "a handler returns RetryAfter"
+    UNCOUNTED = "a message arrives without a delivery count"
+
+
+def retries(policy: Policy) -> bool:
+    """Return whether a policy ever returns a message to its queue."""
+    return policy.retry_decision(1) is RetryDecision.BACK
+
+
+def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: bool, counted: bool) -> CopyNeed | None:
+    """Return when a subscription publishes retry copies, or None if it never does.
+
+    Args:
+        peer: The broker.
+        policy: The subscription's policy.
+        delays: The source's setting.
+        default_delays: Whether `delays` was left at its default. Choosing it is a sign that delays are used.
+        counted: Whether the broker counts the attempts.
+    """
+    if not retries(policy):
+        return None
+    capped = policy.max_attempts is not None
+    if capped and not counted:
+        return CopyNeed.CERTAIN
+    if not isinstance(delays, Hold | Native):
+        backs_off = any(isinstance(each, Backoff | RetryAfter) for each in _actions(policy))
+        return CopyNeed.ON_DELAY if default_delays and not backs_off else CopyNeed.CERTAIN
+    return CopyNeed.UNCOUNTED if capped and not peer.is_rabbitmq else None
+
+
+def _actions(policy: Policy) -> tuple[object, ...]:
+    return policy.on_error, policy.on_undecodable, *policy.failures.values()
 
 
 def is_broker_j(peer: Peer) -> bool:
@@ -48,7 +97,7 @@ def broker_j_warnings(policy: Policy, delays: Delays | None) -> Iterator[str]:
         yield f"{_REQUEUES} a message that reaches max_attempts={policy.max_attempts} {_ENDLESSLY}; set dead_letter"
     elif policy.drops_undecodable_by_default:
         yield f"{_REQUEUES} an undecodable message {_ENDLESSLY}; set dead_letter or on_undecodable=FailFast()"
-    if any(isinstance(each, Drop) for each in (policy.on_error, policy.on_undecodable, *policy.failures.values())):
+    if any(isinstance(each, Drop) for each in _actions(policy)):
         yield DROP_REQUEUES
 
 

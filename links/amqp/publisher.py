@@ -10,7 +10,6 @@ import attrs
 
 from links.abc import Publisher, log, require_trio
 from links.amqp.addresses import Address, RoutedExchange, Topic, is_qualified
-from links.amqp.advice import is_broker_j
 from links.amqp.base_broker import BaseBroker
 from links.amqp.deaths import with_deaths_inherited
 from links.amqp.deliveries import due_at, raw_of
@@ -105,8 +104,8 @@ class AmqpPublisher(Publisher):
     async def check_access(self) -> None:
         """Attach a sender link without sending, for `actors.admin.check`.
 
-        Nothing is tested where that could create the destination: on brokers other than RabbitMQ and Qpid Broker-J, and
-        for RabbitMQ's deprecated address formats.
+        A broker that creates queues on demand creates this one, as it would for the first message. RabbitMQ's
+        deprecated address formats are not tested, because that would create a transient queue.
 
         Raises:
             LinkError: If the destination is missing, the user may not publish to it, or the broker does not answer.
@@ -117,10 +116,10 @@ class AmqpPublisher(Publisher):
         await self._broker.until_up()
         connection = self._broker.connection
         peer = connection.peer
-        if is_broker_j(peer) or (peer.is_rabbitmq and (self.address.on(peer).address or "").startswith(_DECLARED)):
-            await connection.sender(self.address)
-        else:
+        if peer.is_rabbitmq and not (self.address.on(peer).address or "").startswith(_DECLARED):
             log.info("publishing to %r was not tested, because %s might create it for the test", self.name, peer.name)
+        else:
+            await connection.sender(self.address)
 
     async def publish(
         self,

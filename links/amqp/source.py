@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -12,7 +12,16 @@ import trio
 
 from links.abc import Broker, Link, Lost, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
-from links.amqp.advice import COPIES_IN_MEMORY, DROP_REQUEUES, broker_j_warnings, is_broker_j, startup_warnings
+from links.amqp.advice import (
+    COPIES_IN_MEMORY,
+    DROP_REQUEUES,
+    CopyNeed,
+    broker_j_warnings,
+    copy_need,
+    is_broker_j,
+    retries,
+    startup_warnings,
+)
 from links.amqp.base_broker import BaseBroker
 from links.amqp.connection import ATTACH_TIMEOUT, LOOKUP_RETRY_INTERVAL, AmqpConnection
 from links.amqp.deliveries import can_be_counted, raw_of
@@ -25,12 +34,11 @@ from links.amqp.size_limits import apply_size_limit
 from links.amqp.stored import StoringPublisher, address_of, check_broker, message_of
 from links.errors import LinkBroken, LinkRefused
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, SettlementAction, decide
-from settlement.backoff import Backoff
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination
 from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong
-from settlement.policy import Ending, Policy, RetryDecision, positive
+from settlement.policy import Ending, Policy, positive
 
 __all__ = ["DEFAULT_DELAYS", "AmqpSource"]
 
@@ -40,11 +48,6 @@ ARTEMIS_LARGE_MESSAGE: Final = 100_000
 """Just under the default size in bytes from which Artemis can deliver a message with a stale delivery-count."""
 LOOKUP_RETRY_TIMEOUT: Final = 60.0
 """Seconds for which an attach keeps repeating the queue lookup if that failed on the previous attach."""
-
-
-def _retries(policy: Policy) -> bool:
-    """Return whether a policy ever returns a message to its queue."""
-    return policy.retry_decision(1) is RetryDecision.BACK
 
 
 class AmqpSource(Source[bytes]):
@@ -302,50 +305,11 @@ class AmqpSource(Source[bytes]):
         if self._delays is DEFAULT_DELAYS and not self.at_most_once:
             self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
 
-    async def check_copies(self, subscription: str, policy: Policy) -> None:
-        """Attach a sender link to this source if it can need retry copies, for `actors.admin.check`.
-
-        Nothing is sent. A refusal is only a warning if copies depend on the handler or on the messages.
-
-        Args:
-            subscription: The subscription's name, for the warning.
-            policy: The subscription's policy.
-
-        Raises:
-            LinkError: If the settings call for copies and the broker refuses the link, or if it does not answer.
-
-        Cancellation:
-            A link that is still attaching is detached.
-        """
-        await self._broker.until_up()
-        if not _retries(policy):
-            return
-        connection, kind = self._broker.connection, None
-        peer, capped = connection.peer, policy.max_attempts is not None
-        if peer.is_rabbitmq and (queue := self._address.queue(peer)) is not None:
-            with suppress(LinkBroken):
-                kind = (await connection.queue(queue)).kind
-        delays_copy = not isinstance(self._delays, Hold | Native)
-        actions = (policy.on_error, policy.on_undecodable, *policy.failures.values())
-        delays = self._delays is not DEFAULT_DELAYS or any(isinstance(each, Backoff | RetryAfter) for each in actions)
-        if (delays_copy and delays) or (capped and not (self._counted_by_broker and counts(peer, kind))):
-            only_if = None
-        elif delays_copy:
-            only_if = "a handler returns RetryAfter"
-        elif capped and not peer.is_rabbitmq:
-            only_if = "a message arrives without a delivery count"
-        else:
-            return
-        try:
-            await connection.sender(self._address)
-        except LinkRefused as error:
-            problem = f"cannot publish retry copies to {self.name!r} on {self.broker.name}"
-            remedy = "allow this user to publish there"
-            if only_if is None:
-                raise LinkRefused(f"{problem}: {error}; {remedy}") from error
-            self._warn_once(
-                subscription, f"subscription {subscription!r}: {problem}, which matters if {only_if}: {error}; {remedy}"
-            )
+    def copy_need(self, info: QueueInfo | None, policy: Policy) -> CopyNeed | None:
+        """Return when this source publishes retry copies to itself, or None if it never does."""
+        peer = self._broker.connection.peer
+        counted = self._counted_by_broker and counts(peer, None if info is None else info.kind)
+        return copy_need(peer, policy, self._delays, default_delays=self._delays is DEFAULT_DELAYS, counted=counted)
 
     def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")
@@ -419,7 +383,7 @@ class AmqpSource(Source[bytes]):
             ):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
             if is_broker_j(connection.peer):
-                for warning in broker_j_warnings(policy, self._delays if _retries(policy) else None):
+                for warning in broker_j_warnings(policy, self._delays if retries(policy) else None):
                     self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
     def _warn_once(self, subscription: str, warning: str) -> None:

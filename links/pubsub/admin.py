@@ -10,12 +10,11 @@ from links.abc import Publisher, QueueAdmin, Received, log
 from links.errors import LinkRefused
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.codec import ATTEMPT_HEADER
-from links.pubsub.connection import CallFailed
 from links.pubsub.metadata import publish_time
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
-from links.pubsub.topology import lacks_subscription, link_error, read_settings
+from links.pubsub.topology import get_resource, lacks_permission, lacks_subscription, read_settings
 from links.pubsub.wire import GET_SUBSCRIPTION, GET_TOPIC, LIST_TOPIC_SUBSCRIPTIONS, Method
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
@@ -26,15 +25,8 @@ _FORWARDED: Final = "CloudPubSubDeadLetterSource"
 
 
 async def _get(broker: BaseBroker, method: Method, name: str, *tolerated: str) -> Any:
-    """Make a read-only request about a resource. Return None if it fails with a tolerated status code."""
     await broker.until_up()
-    try:
-        return await broker.connection.call(method, method.request(**{method.resource: name}))
-    except CallFailed as error:
-        if error.failure.code in tolerated:
-            return None
-        remedies = {"PERMISSION_DENIED": "grant roles/pubsub.viewer", "NOT_FOUND": "check the name, or create it"}
-        raise link_error(name, error.failure, remedies.get(error.failure.code, "")) from error
+    return await get_resource(broker.connection, method, name, *tolerated)
 
 
 def _moved_from(delivery: Delivery[Any]) -> str | None:
@@ -84,19 +76,40 @@ class PubSubAdmin(QueueAdmin):
         return await _get(self._broker, GET_SUBSCRIPTION, self._source.subscription, *tolerated)
 
     async def inspect(self, subscription: str, policy: Policy) -> bool:
-        """Only read settings. Attaching would receive messages, create resources and write the dead-letter policy."""
+        """Only ask. Attaching would receive messages, create resources and write the dead-letter policy."""
         broker, creates = self._broker, self._source.creates
         settings = await self._settings("PERMISSION_DENIED", *["NOT_FOUND"] * creates)
         if settings is None:
             why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
             log.warning("%s: Pub/Sub subscription %r %s, so it was not checked", subscription, self.name, why)
-        topic = policy.dead_letter_name or (settings and settings.dead_letter_policy.dead_letter_topic)
-        if topic and not (creates and policy.dead_letter):
-            topic = resource_name("topic", topic, broker.project)
+        declared = policy.dead_letter_name and resource_name("topic", policy.dead_letter_name, broker.project)
+        current = settings and settings.dead_letter_policy
+        topic = declared or (current and current.dead_letter_topic)
+        if topic and not (creates and declared):
             await _get(broker, GET_TOPIC, topic, "PERMISSION_DENIED")
             if await lacks_subscription(broker.connection, topic):
                 log.warning("%s: dead-letter topic %r has no subscription to keep its messages", subscription, topic)
+            if declared and await lacks_permission(broker.connection, topic, "pubsub.topics.publish"):
+                log.warning(
+                    "%s: this account cannot publish to dead-letter topic %r, so DeadLetter() and undecodable messages "
+                    "are nacked until Pub/Sub moves them; check that it exists, and grant roles/pubsub.publisher on it",
+                    *(subscription, topic),
+                )
+        if settings is not None or not creates:
+            await self._require("pubsub.subscriptions.consume", "receive from", "roles/pubsub.subscriber")
+            in_force = current and (current.dead_letter_topic, current.max_delivery_attempts)
+            if declared and in_force != (declared, policy.max_attempts):
+                await self._require(
+                    "pubsub.subscriptions.update", "set the dead-letter policy of", "roles/pubsub.editor"
+                )
         return False
+
+    async def _require(self, permission: str, purpose: str, role: str) -> None:
+        if await lacks_permission(self._broker.connection, self._source.subscription, permission):
+            raise LinkRefused(
+                f"this account cannot {purpose} Pub/Sub subscription {self.name!r}; check that it exists, and grant "
+                f"{role} on it"
+            )
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
         """Fall back on the subscription's own dead-letter policy."""

@@ -6,6 +6,7 @@ https://cloud.google.com/pubsub/docs/reference/rpc/google.pubsub.v1#subscription
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Any
 
 import attrs
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -19,6 +20,7 @@ from links.pubsub.wire import (
     GET_SUBSCRIPTION,
     GET_TOPIC,
     LIST_TOPIC_SUBSCRIPTIONS,
+    TEST_PERMISSIONS,
     UPDATE_SUBSCRIPTION,
     Method,
     raw,
@@ -28,6 +30,8 @@ __all__ = [
     "DeadLetterPolicy",
     "SubscriptionSettings",
     "create_missing",
+    "get_resource",
+    "lacks_permission",
     "lacks_subscription",
     "link_error",
     "read_settings",
@@ -106,6 +110,36 @@ async def create_missing(
         name = declared.dead_letter.replace("/topics/", "/subscriptions/")
         with suppress(LinkRefused):  # the source warns instead
             await _create_subscription(connection, name, declared.dead_letter, None, deadline)
+
+
+async def get_resource(connection: PubSubConnection, method: Method, name: str, *tolerated: str) -> Any:
+    """Make a read-only request about a resource. Return None if it fails with a tolerated status code.
+
+    Raises `LinkRefused` or `LinkBroken`. Cancellation: has no effect.
+    """
+    try:
+        return await connection.call(method, method.request(**{method.resource: name}))
+    except CallFailed as error:
+        if error.failure.code in tolerated:
+            return None
+        remedies = {"PERMISSION_DENIED": "grant roles/pubsub.viewer", "NOT_FOUND": "check the name, or create it"}
+        raise link_error(name, error.failure, remedies.get(error.failure.code, "")) from error
+
+
+async def lacks_permission(connection: PubSubConnection, resource: str, permission: str) -> bool:
+    """Return whether this account is known to lack a permission. It has none on a resource that does not exist.
+
+    Emulators do not implement the request, so a refusal of it means False. Raises `LinkBroken` for a transient failure.
+
+    Cancellation: has no effect.
+    """
+    request = TEST_PERMISSIONS.request(resource=resource, permissions=[permission])
+    try:
+        return permission not in (await connection.call(TEST_PERMISSIONS, request)).permissions
+    except CallFailed as error:
+        if error.failure.code in TRANSIENT_CODES:
+            raise link_error(resource, error.failure) from error
+        return False
 
 
 async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:

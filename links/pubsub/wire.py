@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 
 import attrs
 import grpc
+from google.iam.v1 import iam_policy_pb2  # pyright: ignore[reportMissingTypeStubs]
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.unknown_fields import UnknownFieldSet
 from google.pubsub_v1.types import pubsub as _types
@@ -33,6 +34,7 @@ __all__ = [
     "PROTOCOL_VERSION_1",
     "PUBLISH",
     "STREAMING_PULL",
+    "TEST_PERMISSIONS",
     "UPDATE_SUBSCRIPTION",
     "Method",
     "failure_of",
@@ -99,6 +101,13 @@ UPDATE_SUBSCRIPTION: Final = _method("Subscriber", "UpdateSubscription", "subscr
 ACKNOWLEDGE: Final = _method("Subscriber", "Acknowledge", "subscription", Empty)
 MODIFY_ACK_DEADLINE: Final = _method("Subscriber", "ModifyAckDeadline", "subscription", Empty)
 STREAMING_PULL: Final = _method("Subscriber", "StreamingPull", "subscription", raw("StreamingPullResponse"))
+TEST_PERMISSIONS: Final = Method(
+    "/google.iam.v1.IAMPolicy/TestIamPermissions",
+    cast("Any", iam_policy_pb2).TestIamPermissionsRequest,
+    cast("Any", iam_policy_pb2).TestIamPermissionsResponse,
+    "resource",
+    attrgetter("resource"),
+)
 
 
 def failure_of(error: grpc.aio.AioRpcError) -> Failure:

@@ -194,11 +194,13 @@ async def test_check_creates_no_queue_for_an_address_in_the_old_format(rabbit):
     [("guest", Copies(), []), ("reader", Copies(), ["error"]), ("reader", Hold(1), ["warning"])],
     ids=str,
 )
-async def test_check_tests_copies_on_artemis_and_creates_no_dead_letter_queue(user, delays, expected):
+async def test_check_tests_copies_and_dead_letters_on_artemis(user, delays, expected):
     with skip_if_unavailable("artemis"):
         url, counts_url = shared.addresses("artemis")
     name = uuid.uuid4().hex
     source = AmqpBroker(url.replace("guest:", f"{user}:")).queue(name, delays=delays)
-    assert await about_copies(subscribe(source, f"{name}.dead")) == expected
-    assert activemq.counts(counts_url, name).messages == 0
-    assert [activemq.exists(counts_url, each) for each in (name, f"{name}.dead")] == [True, False]
+    findings = await check(subscribe(source, f"{name}.dead"))
+    assert [each.level for each in findings if "cannot publish retry copies" in each.text] == expected
+    about_dead_letters = [each.level for each in findings if "cannot publish dead letters" in each.text]
+    assert about_dead_letters == (["error"] if user == "reader" else [])
+    assert [activemq.counts(counts_url, each).messages for each in (name, f"{name}.dead")] == [0, 0]

@@ -34,7 +34,8 @@ class Faults:
     Methods are identified by their gRPC names, such as `Acknowledge` or `GetSubscription`.
 
     Attributes:
-        denied: The methods that fail with `PERMISSION_DENIED`.
+        denied: The methods that fail with `PERMISSION_DENIED`. `TestIamPermissions` reports that for `Publish`,
+            `StreamingPull` and `UpdateSubscription`.
         transient: How many of the next ack IDs fail transiently in `Acknowledge` or `ModifyAckDeadline` calls. Applies
             only to subscriptions with exactly-once delivery.
         per_response: The maximum number of messages in one streaming pull response; 100 by default.

@@ -12,7 +12,7 @@ import asyncio
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ from links.pubsub.embedded.backlog import BacklogEntry, Consumer
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
-from links.pubsub.wire import DETAILS, EXACTLY_ONCE, protocol_version, raw
+from links.pubsub.wire import DETAILS, EXACTLY_ONCE, TEST_PERMISSIONS, protocol_version, raw
 from settlement.outcomes import as_seconds
 
 __all__ = ["Service"]
@@ -38,6 +38,12 @@ _PROPERTIES: Final = _RESPONSE.SubscriptionProperties
 _DEADLINES: Final = range(10, 601)
 _MAX_ID_BYTES: Final = 512 * 1024
 _TRANSIENT: Final = "TRANSIENT_FAILURE_SERVICE_UNAVAILABLE"
+_PERMISSIONS: Final = {
+    "pubsub.topics.publish": "Publish",
+    "pubsub.subscriptions.consume": "StreamingPull",
+    "pubsub.subscriptions.update": "UpdateSubscription",
+}
+"""The permissions that the caller is reported to lack while `Faults.denied` has their method."""
 _HEARTBEAT: Final = object()
 """Among the confirmations of a stream, causes a response even if there is nothing else to send."""
 
@@ -84,6 +90,7 @@ class Service:
             "ModifyAckDeadline": (raw("ModifyAckDeadlineRequest"), self._modify),
             "Pull": (raw("PullRequest"), self._pull),
         }
+        iam = {"TestIamPermissions": (TEST_PERMISSIONS.request, self._test_permissions)}
         stream = grpc.stream_stream_rpc_method_handler(
             self._stream,
             request_deserializer=raw("StreamingPullRequest").FromString,
@@ -91,12 +98,13 @@ class Service:
         )
         return (
             grpc.method_handlers_generic_handler("google.pubsub.v1.Publisher", self._unary(publisher)),
+            grpc.method_handlers_generic_handler("google.iam.v1.IAMPolicy", self._unary(iam)),
             grpc.method_handlers_generic_handler(
                 "google.pubsub.v1.Subscriber", self._unary(subscriber) | {"StreamingPull": stream}
             ),
         )
 
-    def _unary(self, methods: dict[str, tuple[Any, Callable[[Any], Any]]]) -> dict[str, Any]:
+    def _unary(self, methods: Mapping[str, tuple[Any, Callable[[Any], Any]]]) -> dict[str, Any]:
         return {
             name: grpc.unary_unary_rpc_method_handler(
                 partial(self._handle, name, method),
@@ -172,6 +180,11 @@ class Service:
         self.store.topic(request.topic)
         names = [each.config.name for each in self.store.subscriptions_of(request.topic)]
         return raw("ListTopicSubscriptionsResponse")(subscriptions=names)
+
+    def _test_permissions(self, request: Any) -> Any:
+        exists = request.resource in self.store.topics or request.resource in self.store.subscriptions
+        granted = [each for each in request.permissions if exists and _PERMISSIONS.get(each) not in self.faults.denied]
+        return TEST_PERMISSIONS.response(permissions=granted)
 
     def _delete_topic(self, request: Any) -> Any:
         self.store.delete_topic(request.topic)
