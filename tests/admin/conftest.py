@@ -1,7 +1,7 @@
 """`site` is a queue and its dead-letter queue, on each transport."""
 
 import uuid
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
@@ -36,11 +36,16 @@ KINDS = {
 
 
 def pytest_generate_tests(metafunc):
-    """Run on every kind, or on those in the test function's `kinds` attribute."""
+    """Run on every kind, or on those that `on` names. A second site is in memory, except under `--long`."""
     if "kind" in metafunc.fixturenames:
-        names = getattr(metafunc.function, "kinds", KINDS)
-        marked = [pytest.param(name, marks=[getattr(pytest.mark, m) for m in KINDS[name].split()]) for name in names]
-        metafunc.parametrize("kind", marked)
+        metafunc.parametrize("kind", [marked(name) for name in getattr(metafunc.function, "kinds", KINDS)])
+    if "other_kind" in metafunc.fixturenames:
+        others = metafunc.function.other_kinds
+        metafunc.parametrize("other_kind", [marked(name, long=name != "memory") for name in others])
+
+
+def marked(kind, *, long=False):
+    return pytest.param(kind, marks=[getattr(pytest.mark, each) for each in KINDS[kind].split() + ["long"] * long])
 
 
 class Site:
@@ -81,9 +86,8 @@ class Site:
         return found
 
 
-@pytest.fixture
-def server(kind, request):
-    """A URL, or None for an embedded server, and a queue name."""
+def find_server(kind, request):
+    """Return a URL, or None for an embedded server, and a queue name."""
     name = f"q{uuid.uuid4().hex[:12]}"
     if kind in DATABASES:
         backend = Backend.of(f"{kind} lease", 1, request)
@@ -93,7 +97,7 @@ def server(kind, request):
         version, queue_type = kind.split("-")
         rabbit = Rabbit(node(version), queue_type)
         rabbit.arrive()
-        request.addfinalizer(rabbit.leave)  # noqa: PT021 -- only this branch has a teardown
+        request.addfinalizer(rabbit.leave)
         for each in (name, f"dead_{name}"):
             trio.run(rabbit.declare, each)
         return rabbit.url, name
@@ -106,9 +110,8 @@ def server(kind, request):
     return "memory" if kind == "memory" else None, name
 
 
-@pytest.fixture
-async def site(kind, server):
-    url, name = server
+@asynccontextmanager
+async def open_site(kind, url, name):
     async with AsyncExitStack() as stack:
         if kind == "amqp":
             url = await stack.enter_async_context(EmbeddedBroker().serve())
@@ -119,4 +122,27 @@ async def site(kind, server):
         if url.startswith("pubsub"):
             for source in (site.queue, site.dead):
                 await create_subscription(site.broker, source.name)
+        yield site
+
+
+@pytest.fixture
+def server(kind, request):
+    return find_server(kind, request)
+
+
+@pytest.fixture
+async def site(kind, server):
+    async with open_site(kind, *server) as site:
+        yield site
+
+
+@pytest.fixture
+def other_server(other_kind, request):
+    return find_server(other_kind, request)
+
+
+@pytest.fixture
+async def other_site(other_kind, other_server):
+    """A second site, with a broker object of its own."""
+    async with open_site(other_kind, *other_server) as site:
         yield site

@@ -11,22 +11,26 @@ from links.amqp.artemis import artemis_management
 from links.sql import SqlBroker, Table
 from settlement import Hold
 from tests.support.dead_letter_app import on
-from tests.support.dead_letter_law import Law, Queue
+from tests.support.dead_letter_law import Law, OrderedPubSubLaw, Queue
 from tests.support.pubsub_fixtures import create_subscription, full_name
-from tests.support.sql_databases import DATABASES, dialect_of, run_script, url_of, variants
+from tests.support.sql_databases import DATABASES, SERVERS, STRATEGIES, dialect_of, run_script, url_of, variants
 from tests.support.sql_variants import Backend
 
 RABBITS = ("4.3-quorum", "4.3-classic", "4.0-quorum")
-LAYOUTS = ("table", "group", "in place", "publisher", "rows", "rows in place")
+PUBSUBS = ("pubsub", "emulator")
+LAYOUTS = ("table", "group", "in place", "publisher", "rows", "rows in place", "rows published")
 SAMPLE = {
-    ("table", "integer", "generated"),
-    ("table", "text", "chosen"),
-    ("group", "uuid", "chosen"),
-    ("in place", "text", "generated"),
-    ("publisher", "integer", "chosen"),
-    ("rows", "uuid", "chosen"),
+    ("sqlite lease", "table", "text", "chosen"),
+    ("sqlite lease", "in place", "text", "generated"),
+    ("sqlite lease", "rows published", "integer", "generated"),
+    ("sqlite advisory", "group", "uuid", "chosen"),
+    ("postgres lease", "table", "integer", "generated"),
+    ("postgres lease", "rows", "uuid", "chosen"),
+    ("postgres row lock", "table", "text", "chosen"),
+    ("postgres advisory", "publisher", "integer", "chosen"),
+    ("mariadb row lock", "rows in place", "text", "generated"),
 }
-COLUMNS = {"note": "text", "amount": "bigint", "ratio": "double precision"}
+COLUMNS = ("note", "amount", "ratio", "scan")
 
 
 def sample(first, *rest):
@@ -42,61 +46,79 @@ def backend(request):
     return Backend.of(request.param, 1, request)
 
 
-def shaped(name, layout, id_type):
-    changes = {
-        "group": {"group": "lane"},
-        "in place": {"group": "lane", "dead_at": "died"},
-        "rows": {"payload": None},
-        "rows in place": {"payload": None, "group": "lane", "dead_at": "died"},
-    }
-    return attrs.evolve(Table.standard(name, id_type=id_type), **changes.get(layout, {}))
+def shaped(backend, name, layout, id_type):
+    changes = {} if backend.leased else {"locked_until": None}
+    if layout.startswith("rows"):
+        changes["payload"] = None
+    if layout == "group" or layout.endswith("in place"):
+        changes["group"] = "lane"
+    if layout.endswith("in place"):
+        changes["dead_at"] = "died"
+    return attrs.evolve(Table.standard(name, id_type=id_type), **changes)
 
 
-async def check_tables(backend, layout, id_type, /, **options):
-    broker, rows = SqlBroker(url_of(backend)), layout.startswith("rows")
-    ours, theirs = (shaped(name, layout, id_type) for name in ("ours", "theirs"))
-    tables = [ours] if ours.group else [ours, theirs]
-    for table in tables:
+def add_columns(backend, table):
+    binary = backend.choose(postgres="bytea", mysql="blob", sqlite="blob CHECK (typeof(scan) <> 'text')")
+    for column, kind in zip(COLUMNS, ("text", "bigint", "double precision", binary), strict=True):
+        run_script(backend, f"ALTER TABLE {table} ADD COLUMN {column} {kind}")
+
+
+def two_tables(backend, layout, id_type):
+    """Create two empty queues in the database, and the dead-letter table or column of the first."""
+    broker = SqlBroker(url_of(backend))
+    ours, theirs = (shaped(backend, name, layout, id_type) for name in ("ours", "theirs"))
+    for table in [ours] if ours.group else [ours, theirs]:
         run_script(backend, table.ddl(dialect_of(backend)))
-    for name in ["ours"] if ours.group else ["ours", "theirs", "dead_ours"]:
-        for column, kind in COLUMNS.items() if rows else ():
-            run_script(backend, f"ALTER TABLE {name} ADD COLUMN {column} {kind}")
+    if ours.payload is None:
+        for name in ["ours"] if ours.group else ["ours", "theirs", "dead_ours"]:
+            add_columns(backend, name)
     places = [(ours, "a"), (ours, "b")] if ours.group else [(ours, None), (theirs, None)]
-    first, second = (Queue(broker.queue(t, group=g), broker.publisher(t, group=g)) for t, g in places)
-    to = "died" if ours.dead_at else "dead_ours"
-    law = Law(
-        ours=first,
-        theirs=second,
-        to=broker.publisher(ours.renamed(to)) if layout == "publisher" else to,
-        columns=tuple(COLUMNS) if rows else (),
-        **options,
-    )
+    return [
+        Queue(broker.queue(table, group=group, claim=backend.claim), broker.publisher(table, group=group))
+        for table, group in places
+    ]
+
+
+def database_cases():
+    """Yield each database and claim strategy with each layout and kind of id. Leases get three seeds."""
+    shapes = product(LAYOUTS, ("integer", "text", "uuid"), ("generated", "chosen"))
+    for variant, shape in product(variants(*STRATEGIES), shapes):
+        (name,) = variant.values
+        for seed in (1, 2, 3) if name.endswith("lease") else (1,):
+            long = [] if seed == 1 and (name, *shape) in SAMPLE else [pytest.mark.long]
+            yield pytest.param(name, *shape, seed, marks=[*variant.marks, *long])
+
+
+@pytest.mark.parametrize(("backend", "layout", "id_type", "ids", "seed"), [*database_cases()], indirect=["backend"])
+async def test_within_a_database(backend, layout, id_type, ids, seed):
+    ours, theirs = two_tables(backend, layout, id_type)
+    broker, table = ours.source.broker, ours.source.table
+    to = table.dead_at or "dead_ours"
+    if layout == "publisher":
+        to = broker.publisher(table.renamed(to))
+    elif layout == "rows published":
+        await broker.create(letters := Table.standard("letters"))
+        to = broker.publisher(letters)
+    law = Law(seed=seed, ours=ours, theirs=theirs, to=to, columns=() if table.payload else COLUMNS)
+    if ids == "chosen":
+        law.id_type = id_type
+    elif id_type == "integer" and layout not in ("publisher", "table", "rows published"):
+        # A row that keeps its generated number is replayed in the order of publishing. That is the order of the deaths,
+        # which the law expects, only in the first round.
+        law.rounds = 1
     async with connected(broker):
         await law.check()
 
 
-def shapes():
-    """Yield each layout with each kind of id.
-
-    A row that keeps its generated number is replayed in the order of publishing. That is the order of the deaths, which
-    the law expects, only in the first round.
-    """
-    for layout, id_type, ids in product(LAYOUTS, ("integer", "text", "uuid"), ("generated", "chosen")):
-        numbered = (id_type, ids) == ("integer", "generated") and layout not in ("publisher", "table")
-        marks = [] if (layout, id_type, ids) in SAMPLE else [pytest.mark.long]
-        yield pytest.param(layout, id_type, ids, 1 if numbered else 3, marks=marks)
-
-
-@seeds
-@pytest.mark.parametrize(("layout", "id_type", "ids", "rounds"), [*shapes()])
-@pytest.mark.parametrize("backend", variants("lease", long=("mariadb", "mysql")), indirect=True)
-async def test_within_a_database(backend, layout, id_type, ids, *, rounds, seed):
-    await check_tables(backend, layout, id_type, seed=seed, rounds=rounds, id_type=id_type if ids == "chosen" else None)
-
-
-def size(kind):
-    """Each pass over a broker's queue takes a while."""
-    return {} if kind in ("memory", *DATABASES) else {"rounds": 2, "steps": 4}
+async def check_law(queues, kind, dead_kind, *, seed, law=Law, **options):
+    """Check the law for two queues of one kind, whose dead letters go to a destination of `dead_kind`."""
+    ours, theirs = queues
+    options["pubsub"] = kind in PUBSUBS or dead_kind in PUBSUBS
+    if dead_kind in PUBSUBS:
+        options |= {"counted": False, "ordered": law is OrderedPubSubLaw}
+    if dead_kind not in ("memory", *DATABASES):  # each pass over a broker's queue takes a while
+        options |= {"rounds": 1 if seed == 1 else 2, "steps": 4}
+    await law(seed=seed, ours=ours, theirs=theirs, **options).check()
 
 
 async def lift_delivery_limit(site, kind):
@@ -113,7 +135,7 @@ async def two_queues(site, kind):
     if kind in DATABASES:
         await broker.create(table := site.queue.table.renamed(name))
         sources = [site.queue, broker.queue(table)]
-    elif kind == "pubsub":
+    elif kind in PUBSUBS:
         names = [await create_subscription(broker, name + each, enable_message_ordering=True) for each in "12"]
         sources = [*map(broker.subscription, names)]
     else:
@@ -125,21 +147,24 @@ async def two_queues(site, kind):
 
 
 @seeds
-@on("memory", *RABBITS, "artemis", "pubsub")
+@on("memory", *RABBITS, "artemis", *PUBSUBS)
 async def test_moved_by_us(site, kind, seed):
     await lift_delivery_limit(site, kind)
-    ours, theirs = await two_queues(site, kind)
-    pubsub = kind == "pubsub"
-    await Law(
-        seed=seed, ours=ours, theirs=theirs, to=site.dead.name, pubsub=pubsub, counted=not pubsub, **size(kind)
-    ).check()
+    await check_law(await two_queues(site, kind), kind, kind, seed=seed, to=site.dead.name)
+
+
+@pytest.mark.parametrize("seed", sample(2, 3, 4))
+@on(*PUBSUBS)
+async def test_moved_by_us_to_an_ordered_subscription(site, kind, seed):
+    dead = await create_subscription(site.broker, f"ordered_{site.dead.name}", enable_message_ordering=True)
+    await check_law(await two_queues(site, kind), kind, kind, seed=seed, law=OrderedPubSubLaw, to=dead)
 
 
 @seeds
-@on(*RABBITS, "artemis", "pubsub")
+@on(*RABBITS, "artemis", *PUBSUBS)
 async def test_moved_by_the_broker(site, kind, seed):
     await lift_delivery_limit(site, kind)
-    broker, dead, pubsub = site.broker, site.dead.name, kind == "pubsub"
+    broker, dead, pubsub = site.broker, site.dead.name, kind in PUBSUBS
     names = [f"{site.queue.name}_{suffix}" for suffix in "ab"]
     if pubsub:
         policy = {"dead_letter_topic": full_name("topic", dead), "max_delivery_attempts": 5}
@@ -155,50 +180,45 @@ async def test_moved_by_the_broker(site, kind, seed):
         async with broker.management() as client:
             for name in names:
                 await client.declare(name, kind=kind.partition("-")[2], arguments=route)
-    ours, theirs = (
-        Queue(broker.subscription(name) if pubsub else broker.queue(name, delays=Hold(1)), broker.publisher(name))
-        for name in names
-    )
-    read_from = site.dead if kind == "artemis" else None
-    await Law(
-        seed=seed,
-        ours=ours,
-        theirs=theirs,
-        to=None,
-        read_from=read_from,
-        pubsub=pubsub,
-        counted=not pubsub,
-        **size(kind),
-    ).check()
+    sources = [broker.subscription(name) if pubsub else broker.queue(name, delays=Hold(1)) for name in names]
+    queues = [Queue(source, broker.publisher(source.name)) for source in sources]
+    await check_law(queues, kind, kind, seed=seed, to=None, read_from=site.dead if kind == "artemis" else None)
 
 
-databases = pytest.mark.parametrize(
-    "backend", variants("lease", on=("sqlite", "postgres"), long=("postgres",)), indirect=True
-)
+# The dead letters of Pub/Sub can only go to a topic of the same service, so it is not a source below.
 
 
-async def created(backend):
-    broker, tables = SqlBroker(url_of(backend)), [*map(Table.standard, ("ours", "theirs"))]
-    for table in tables:
-        await broker.create(table)
-    return broker, tables
+@on("memory", "4.3-quorum", "4.3-classic", "artemis", others=("memory", "4.3-classic", "artemis", *PUBSUBS))
+async def test_from_one_broker_to_another(site, kind, other_site, other_kind):
+    to = other_site.broker.publisher(other_site.dead.name)
+    await check_law(await two_queues(site, kind), kind, other_kind, seed=4, to=to)
 
 
-@databases
-@on("memory", "mariadb", "4.3-quorum", "artemis")  # the dead letters of Pub/Sub can only go to a topic
+@pytest.mark.parametrize("backend", variants("lease", long=SERVERS), indirect=True)
+@on("memory", "mariadb", "4.3-quorum", "artemis")
 async def test_from_another_transport_to_a_table(site, kind, backend):
-    broker, _ = await created(backend)
-    ours, theirs = await two_queues(site, kind)
+    broker = SqlBroker(url_of(backend))
+    await broker.create(letters := Table.standard("letters"))
     async with connected(broker):
-        to = broker.publisher(Table.standard("dead_ours"))
-        await Law(seed=4, ours=ours, theirs=theirs, to=to, **size(kind)).check()
+        await check_law(
+            await two_queues(site, kind), kind, backend.name.split()[0], seed=4, to=broker.publisher(letters)
+        )
 
 
-@databases
-@on("memory", "mariadb", "4.3-classic", "artemis", "pubsub")
-async def test_from_a_table_to_another_transport(site, kind, backend):
-    broker, tables = await created(backend)
-    ours, theirs = (Queue(broker.queue(table), broker.publisher(table)) for table in tables)
-    to, pubsub = site.broker.publisher(site.dead.name), kind == "pubsub"
-    async with connected(broker):
-        await Law(seed=4, ours=ours, theirs=theirs, to=to, pubsub=pubsub, counted=not pubsub, **size(kind)).check()
+def table_cases():
+    """Yield each database with a payload and in row mode, and each lock strategy with a payload."""
+    for variant in variants(*STRATEGIES):
+        (name,) = variant.values
+        for layout in ("table", "rows") if name.endswith("lease") else ("table",):
+            long = [] if (name, layout) == ("sqlite lease", "rows") else [pytest.mark.long]
+            yield pytest.param(name, layout, marks=[*variant.marks, *long])
+
+
+@pytest.mark.parametrize(("backend", "layout"), [*table_cases()], indirect=["backend"])
+@on("memory", "mariadb", "4.3-classic", "artemis", *PUBSUBS)
+async def test_from_a_table_to_another_transport(site, kind, backend, layout):
+    queues, to = two_tables(backend, layout, "integer"), site.broker.publisher(site.dead.name)
+    async with connected(queues[0].source.broker):
+        await check_law(
+            queues, backend.name.split()[0], kind, seed=4, to=to, columns=COLUMNS if layout == "rows" else ()
+        )

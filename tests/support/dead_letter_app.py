@@ -14,11 +14,11 @@ from settlement import Policy
 ROLES = ("id", "payload", "headers", "partition_key", "attempt", "retry_after", "locked_until")
 
 
-def on(*kinds):
-    """Restrict the `site` fixture of a test to these kinds."""
+def on(*kinds, others=()):
+    """Restrict the `site` fixture of a test to these kinds, and `other_site` to `others`."""
 
     def restrict(test):
-        test.kinds = kinds
+        test.kinds, test.other_kinds = kinds, others
         return test
 
     return restrict

@@ -1,6 +1,7 @@
 """Random operations on dead letters, each compared with a model that is two lists for each queue."""
 
 import json
+from base64 import b64encode
 from collections import defaultdict
 from random import Random
 from uuid import UUID
@@ -73,8 +74,9 @@ class Law:
         to: `Policy.dead_letter`, or None if the broker moves the messages.
         read_from: The `source` of `DeadLetters`.
         id_type: If set, some messages are published with ids of this type, which repeat.
-        columns: In row mode, the columns of the message.
-        pubsub: Pub/Sub is involved, so headers are text, and there is no order without an ordered subscription.
+        columns: In row mode, the names of a text, an integer, a float and a binary column, which hold the message.
+        pubsub: Pub/Sub is involved, so headers are text.
+        ordered: The destination keeps the order of a key.
         counted: The destination has a depth. Without one, a pass is given a limit so that it does not end by timing.
         rounds: How often new messages are published and die. In a single round, no message dies twice.
         steps: The number of operations in a round.
@@ -88,6 +90,7 @@ class Law:
     id_type: str | None = None
     columns: tuple = ()
     pubsub: bool = False
+    ordered: bool = True
     counted: bool = True
     rounds: int = 3
     steps: int = 6
@@ -101,7 +104,7 @@ class Law:
                 await self.consume(queue, kill=True, replayed=False)
             await self.compare()
             for _ in range(self.steps):
-                await self.rng.choice([self.list, self.show, self.dry_run, self.delete, self.replay, self.replay])()
+                await self.rng.choice(self.operations())()
             await self.compare()
             await self.consume(self.ours, kill=self.rng.random() < 0.5 and self.rounds > 1)
             await self.compare()
@@ -116,9 +119,12 @@ class Law:
         for queue in (self.ours, self.theirs):
             assert not (await depth(queue.source)).ready
 
+    def operations(self):
+        return [self.list, self.show, self.dry_run, self.delete, self.replay, self.replay]
+
     # --- messages
 
-    def invent(self):
+    def invent(self, queue):
         choice = self.rng.choice
         self.published += 1
         texts = [each.encode() for each in TEXTS]
@@ -127,14 +133,21 @@ class Law:
         headers |= {"n": b"%d" % self.published, "colour": choice([b"red", b"blue"])}
         body = choice([*texts, *BINARY, self.rng.randbytes(3000)])
         if self.columns:
-            row = choice([*TEXTS, None]), choice([0, -1, 2**62 + 1, None]), choice([0.1, -1e100, 1 / 3, None])
+            numbers = choice([0, -1, 2**62 + 1, None]), choice([0.1, -1e100, 1 / 3, None])
+            row = choice([*TEXTS, None]), *numbers, choice([as_json(body), as_json(choice(BINARY)), None])
             body = json.dumps(dict(zip(self.columns, row, strict=True))).encode()
-        return Message(body, headers, choice(KEYS))
+        return Message(body, headers, choice(self.keys(queue)))
+
+    def keys(self, _queue):
+        return KEYS
 
     def seen(self, message, added=ADDED):
         body = message.body
         if self.columns:
-            body = json.dumps({name: json.loads(body)[name] for name in self.columns}).encode()
+            row, binary = {name: json.loads(body)[name] for name in self.columns}, self.columns[-1]
+            if isinstance(row[binary], str):  # bytes that are UTF-8 are delivered as text
+                row[binary] = as_json(row[binary].encode())
+            body = json.dumps(row).encode()
         headers = {name: value for name, value in message.headers.items() if not name.startswith(added)}
         return Message(body, headers, message.key)
 
@@ -146,7 +159,7 @@ class Law:
         wanted = {each.number: each for each in expected}
         for each in found:
             assert each == wanted[each.number], (each, wanted[each.number])
-        if ordered and not self.pubsub:
+        if ordered and self.ordered:
             assert by_key(found) == by_key(expected), f"returned as {by_key(found)}, not {by_key(expected)}"
 
     # --- the queues
@@ -155,7 +168,7 @@ class Law:
         """Add messages to an empty queue. An id is free again once its row has moved to another table."""
         ids = self.rng.sample(IDS[self.id_type], 5) if self.id_type else []
         for _ in range(self.rng.randint(5, 9)):
-            message = self.invent()
+            message = self.invent(queue)
             if ids and self.rng.random() < 0.6:
                 if not await queue.publisher.publish_once(ids.pop(), message.body, message.headers, key=message.key):
                     assert self.ours.source.table.name == self.theirs.source.table.name
@@ -277,8 +290,50 @@ class Law:
         self.assert_same(left, queue.dead, ordered=False)
         if action == "replay":
             queue.waiting += gone
-            for key, numbers in () if self.pubsub else by_key(gone).items():
+            for key, numbers in by_key(gone).items() if self.ordered else ():
                 assert numbers == by_key(matching)[key][: len(numbers)], f"took {numbers} of {by_key(matching)[key]}"
+
+
+class OrderedPubSubLaw(Law):
+    """The dead letters are in an ordered subscription, which shows only the first remaining one of each key.
+
+    A filter cannot reach past a message that it skips, so there are none, and the two queues share no key.
+    """
+
+    def keys(self, queue):
+        return [key and f"{key} of {queue.source.name}" for key in KEYS]
+
+    def operations(self):
+        return [self.compare, self.delete, self.replay, self.replay]
+
+    async def compare(self):
+        for queue in (self.ours, self.theirs):
+            firsts = {numbers[0] for numbers in by_key(queue.dead).values()}
+            visible = [each for each in queue.dead if each.key is None or each.number in firsts]
+            found = await self.run(queue, "list", Filter(), len(visible))
+            self.assert_same([*map(self.seen_dead, found)], visible, ordered=False)
+
+    async def choose(self):
+        count = min(len(self.ours.dead), self.rng.choice([1, 2, 4, 100]))
+        return Filter(), count or None, [*self.ours.dead], count
+
+    async def remove(self, queue, action, choice):
+        """What is hidden cannot be listed, so a filter that accepts all notes what the pass selects."""
+        _, limit, _, count = choice
+        offered = []
+        report = await self.run(queue, action, Filter(where=lambda each: not offered.append(each)), count, limit)
+        assert (report.matched, report.done, report.failed) == (count, count, 0), report
+        gone = [each for each in map(self.seen_dead, offered) if each in queue.dead]
+        assert len({each.number for each in gone}) == count
+        for key, numbers in by_key(gone).items():
+            assert numbers == by_key(queue.dead)[key][: len(numbers)], f"took {numbers} of {by_key(queue.dead)[key]}"
+        queue.dead = [each for each in queue.dead if each not in gone]
+        if action == "replay":
+            queue.waiting += gone
+
+
+def as_json(value):
+    return {"base64": b64encode(value).decode()}
 
 
 async def unused(delivery):
