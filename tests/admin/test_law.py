@@ -100,12 +100,12 @@ async def test_within_a_database(backend, layout, id_type, ids, seed):
         await broker.create(letters := Table.standard("letters"))
         to = broker.publisher(letters)
     law = Law(seed=seed, ours=ours, theirs=theirs, to=to, columns=() if table.payload else COLUMNS)
-    if ids == "chosen":
-        law.id_type = id_type
-    elif id_type == "integer" and layout not in ("publisher", "table", "rows published"):
-        # A row that keeps its generated number is replayed in the order of publishing. That is the order of the deaths,
-        # which the law expects, only in the first round.
-        law.rounds = 1
+    law.id_type = id_type if ids == "chosen" else None
+    law.keeps_numbers = id_type == "integer" and layout != "publisher"
+    if layout == "rows published":
+        law.id_conflict = "has a row with this id"
+    elif id_type != "integer":
+        law.id_conflict = "already has a row with the id"
     async with connected(broker):
         await law.check()
 
@@ -154,7 +154,7 @@ async def test_moved_by_us(site, kind, seed):
 
 
 @pytest.mark.parametrize("seed", sample(2, 3, 4))
-@on(*PUBSUBS)
+@on("pubsub")  # unlike Pub/Sub, Google's emulator redelivers a released message after the later ones with its key
 async def test_moved_by_us_to_an_ordered_subscription(site, kind, seed):
     dead = await create_subscription(site.broker, f"ordered_{site.dead.name}", enable_message_ordering=True)
     await check_law(await two_queues(site, kind), kind, kind, seed=seed, law=OrderedPubSubLaw, to=dead)
@@ -168,8 +168,9 @@ async def test_moved_by_the_broker(site, kind, seed):
     names = [f"{site.queue.name}_{suffix}" for suffix in "ab"]
     if pubsub:
         policy = {"dead_letter_topic": full_name("topic", dead), "max_delivery_attempts": 5}
+        ordered = kind != "emulator"  # which loses the dead letters of an ordered subscription
         for name in names:
-            await create_subscription(broker, name, dead_letter_policy=policy, enable_message_ordering=True)
+            await create_subscription(broker, name, dead_letter_policy=policy, enable_message_ordering=ordered)
     elif kind == "artemis":
         async with artemis_management(broker.connection) as client:
             await client.call("broker", "createQueue", json.dumps({"name": dead, "routing-type": "ANYCAST"}), True)
@@ -218,7 +219,6 @@ def table_cases():
 @on("memory", "mariadb", "4.3-classic", "artemis", *PUBSUBS)
 async def test_from_a_table_to_another_transport(site, kind, backend, layout):
     queues, to = two_tables(backend, layout, "integer"), site.broker.publisher(site.dead.name)
+    options = {"columns": COLUMNS, "keeps_numbers": True} if layout == "rows" else {}
     async with connected(queues[0].source.broker):
-        await check_law(
-            queues, backend.name.split()[0], kind, seed=4, to=to, columns=COLUMNS if layout == "rows" else ()
-        )
+        await check_law(queues, backend.name.split()[0], kind, seed=4, to=to, **options)

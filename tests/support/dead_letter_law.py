@@ -74,11 +74,14 @@ class Law:
         to: `Policy.dead_letter`, or None if the broker moves the messages.
         read_from: The `source` of `DeadLetters`.
         id_type: If set, some messages are published with ids of this type, which repeat.
+        id_conflict: If a replay cannot replace such an id when it is taken, the text with which it fails the message.
+        keeps_numbers: Rows keep the numbers that the database gave them. Two of them that a filter has swapped may
+            therefore return to the order in which they were published.
         columns: In row mode, the names of a text, an integer, a float and a binary column, which hold the message.
         pubsub: Pub/Sub is involved, so headers are text.
         ordered: The destination keeps the order of a key.
         counted: The destination has a depth. Without one, a pass is given a limit so that it does not end by timing.
-        rounds: How often new messages are published and die. In a single round, no message dies twice.
+        rounds: How often new messages are published and die.
         steps: The number of operations in a round.
     """
 
@@ -88,6 +91,8 @@ class Law:
     to: object
     read_from: object = None
     id_type: str | None = None
+    id_conflict: str | None = None
+    keeps_numbers: bool = False
     columns: tuple = ()
     pubsub: bool = False
     ordered: bool = True
@@ -96,6 +101,7 @@ class Law:
     steps: int = 6
     rng: Random = attrs.Factory(lambda self: Random(self.seed), takes_self=True)  # noqa: S311 -- not a secret
     published: int = 0
+    with_chosen_id: set = attrs.Factory(set)
 
     async def check(self):
         for _ in range(self.rounds):
@@ -159,8 +165,21 @@ class Law:
         wanted = {each.number: each for each in expected}
         for each in found:
             assert each == wanted[each.number], (each, wanted[each.number])
-        if ordered and self.ordered:
-            assert by_key(found) == by_key(expected), f"returned as {by_key(found)}, not {by_key(expected)}"
+        if ordered:
+            self.assert_in_order(found, expected)
+
+    def assert_in_order(self, taken, expected):
+        """Check that each message was taken before all that `expected` has after it with the same key."""
+        for key, numbers in by_key(taken).items() if self.ordered else ():
+            remaining = by_key(expected)[key]
+            for number in numbers:
+                overtaken = remaining[: remaining.index(number)]
+                remaining.remove(number)
+                allowed = all(self.may_overtake(number, each) for each in overtaken)
+                assert allowed, f"took {numbers} of {by_key(expected)[key]}"
+
+    def may_overtake(self, number, other):
+        return self.keeps_numbers and number < other and not {number, other} & self.with_chosen_id
 
     # --- the queues
 
@@ -173,6 +192,7 @@ class Law:
                 if not await queue.publisher.publish_once(ids.pop(), message.body, message.headers, key=message.key):
                     assert self.ours.source.table.name == self.theirs.source.table.name
                     continue
+                self.with_chosen_id.add(message.number)
             else:
                 await queue.publisher.publish(message.body, message.headers, key=message.key)
             queue.waiting.append(message)
@@ -199,6 +219,8 @@ class Law:
         subscription = self.subscription(queue, handle)
         async with open_runtime(subscription) as runtime:
             await runtime.wait_for(subscription.name, within=PATIENCE, **{counter: count})
+            if nack:  # Google's emulator moves a message only when it could deliver it once more
+                await self.run(queue, "list", Filter(), len(queue.dead) + count)
         self.assert_same(found, queue.waiting, ordered=replayed)
         queue.waiting = []
         if kill:
@@ -281,8 +303,9 @@ class Law:
         report = await self.run(queue, action, select, count, limit)
         assert (report.matched, report.done + report.failed, report.incomplete) == (count, count, None), report
         if report.failed:
-            assert (action, self.id_type) in (("replay", "text"), ("replay", "uuid")), report
-            assert all("already has a row with the id" in each or "stays behind" in each for each in report.errors)
+            assert action == "replay", report
+            assert None not in (self.id_type, self.id_conflict), report
+            assert all(self.id_conflict in each or "stays behind" in each for each in report.errors), report
         left = [*map(self.seen_dead, await self.run(queue, "list", Filter(), len(queue.dead) - report.done))]
         gone = [each for each in matching if each not in left]
         assert len(gone) == report.done
@@ -290,8 +313,7 @@ class Law:
         self.assert_same(left, queue.dead, ordered=False)
         if action == "replay":
             queue.waiting += gone
-            for key, numbers in by_key(gone).items() if self.ordered else ():
-                assert numbers == by_key(matching)[key][: len(numbers)], f"took {numbers} of {by_key(matching)[key]}"
+            self.assert_in_order(gone, matching)
 
 
 class OrderedPubSubLaw(Law):
@@ -325,8 +347,7 @@ class OrderedPubSubLaw(Law):
         assert (report.matched, report.done, report.failed) == (count, count, 0), report
         gone = [each for each in map(self.seen_dead, offered) if each in queue.dead]
         assert len({each.number for each in gone}) == count
-        for key, numbers in by_key(gone).items():
-            assert numbers == by_key(queue.dead)[key][: len(numbers)], f"took {numbers} of {by_key(queue.dead)[key]}"
+        self.assert_in_order(gone, queue.dead)
         queue.dead = [each for each in queue.dead if each not in gone]
         if action == "replay":
             queue.waiting += gone
