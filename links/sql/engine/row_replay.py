@@ -43,7 +43,9 @@ async def restore_row(writer: TableWriter, queue: Statements[Any], message: Outg
         row = {name: value for name, value in load_object(message.body).items() if name not in {*state, table.group}}
         async with session.atomic():
             if not await _reopen(session, queue, row):
-                new = NewMessage(attrs.evolve(message, body=publishable_row(schema, row)), None)
+                # The column's default can be the same for several rows, whose ids would then decide their order.
+                due = 0.0 if table.retry_after and table.retry_after not in table.generated else None
+                new = NewMessage(attrs.evolve(message, body=publishable_row(schema, row)), due)
                 await _insert(session, queue, row, partial(Insert, writer, queue.spec.group, [new]))
     except (StatementFailed, ValueError, RecursionError) as error:
         if isinstance(error, StatementFailed) and Failure.BAD_ROW not in error.failure:
@@ -89,9 +91,12 @@ async def _reopen(session: Session, queue: Statements[Any], row: Mapping[str, An
     if changed := _changed(queue.schema, row, stored) + ([] if finished else _other_times(row, stored)):
         if queue.table.id in queue.table.generated and not finished:
             return False  # the database has reused the id
+        remedy = "to handle that row again, reset it with SQL, and then delete the dead letter"
+        if not finished:
+            remedy = "it may be another message, so replay this one again once that row has left the table"
         raise PublishNotAccepted(
-            f"table {queue.table.name!r} has a row with this id, but with other values in {', '.join(changed)}; to "
-            "handle that row again, reset it with SQL, and then delete the dead letter"
+            f"table {queue.table.name!r} has a row with this id, but with other values in {', '.join(changed)}; "
+            f"{remedy}"
         )
     if finished:  # otherwise it is already waiting, after an interrupted move or replay
         values, parameters = queue.resets()
