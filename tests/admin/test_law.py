@@ -18,14 +18,15 @@ from tests.support.sql_variants import Backend
 
 RABBITS = ("4.3-quorum", "4.3-classic", "4.0-quorum")
 PUBSUBS = ("pubsub", "emulator")
-LAYOUTS = ("table", "group", "in place", "publisher", "rows", "rows in place", "rows published")
+LAYOUTS = ("table", "group", "in place", "publisher", "published", "rows", "rows in place", "rows published")
+"""A "publisher" writes to a table of the queue's shape, and a "published" dead letter goes to a table of another."""
 SAMPLE = {
     ("sqlite lease", "table", "text", "chosen"),
     ("sqlite lease", "in place", "text", "generated"),
-    ("sqlite lease", "rows published", "integer", "generated"),
+    ("sqlite lease", "rows", "integer", "generated"),
     ("sqlite advisory", "group", "uuid", "chosen"),
     ("postgres lease", "table", "integer", "generated"),
-    ("postgres lease", "rows", "uuid", "chosen"),
+    ("postgres lease", "rows published", "integer", "chosen"),
     ("postgres row lock", "table", "text", "chosen"),
     ("postgres advisory", "publisher", "integer", "chosen"),
     ("mariadb row lock", "rows in place", "text", "generated"),
@@ -80,13 +81,13 @@ def two_tables(backend, layout, id_type):
 
 
 def database_cases():
-    """Yield each database and claim strategy with each layout and kind of id. Leases get three seeds."""
+    """Yield each database and claim strategy with each layout and kind of id. Each long case has its own seed."""
     shapes = product(LAYOUTS, ("integer", "text", "uuid"), ("generated", "chosen"))
-    for variant, shape in product(variants(*STRATEGIES), shapes):
-        (name,) = variant.values
-        for seed in (1, 2, 3) if name.endswith("lease") else (1,):
-            long = [] if seed == 1 and (name, *shape) in SAMPLE else [pytest.mark.long]
-            yield pytest.param(name, *shape, seed, marks=[*variant.marks, *long])
+    for seed, (variant, shape) in enumerate(product(variants(*STRATEGIES), shapes), 2):
+        case = (*variant.values, *shape)
+        if case in SAMPLE:
+            yield pytest.param(*case, 1, marks=variant.marks)
+        yield pytest.param(*case, seed, marks=[*variant.marks, pytest.mark.long])
 
 
 @pytest.mark.parametrize(("backend", "layout", "id_type", "ids", "seed"), [*database_cases()], indirect=["backend"])
@@ -96,12 +97,12 @@ async def test_within_a_database(backend, layout, id_type, ids, seed):
     to = table.dead_at or "dead_ours"
     if layout == "publisher":
         to = broker.publisher(table.renamed(to))
-    elif layout == "rows published":
+    elif layout.endswith("published"):
         await broker.create(letters := Table.standard("letters"))
         to = broker.publisher(letters)
     law = Law(seed=seed, ours=ours, theirs=theirs, to=to, columns=() if table.payload else COLUMNS)
     law.id_type = id_type if ids == "chosen" else None
-    law.keeps_numbers = id_type == "integer" and layout != "publisher"
+    law.keeps_numbers = id_type == "integer" and layout not in ("publisher", "published")
     if layout == "rows published":
         law.id_conflict = "has a row with this id"
     elif id_type != "integer":
