@@ -1,6 +1,7 @@
 """Random operations on dead letters, each compared with a model that is two lists for each queue."""
 
 import json
+from base64 import b64encode
 from collections import defaultdict
 from random import Random
 from uuid import UUID
@@ -73,10 +74,14 @@ class Law:
         to: `Policy.dead_letter`, or None if the broker moves the messages.
         read_from: The `source` of `DeadLetters`.
         id_type: If set, some messages are published with ids of this type, which repeat.
-        columns: In row mode, the columns of the message.
-        pubsub: Pub/Sub is involved, so headers are text, and there is no order without an ordered subscription.
+        id_conflict: If a replay cannot replace such an id when it is taken, the text with which it fails the message.
+        keeps_numbers: Rows keep the numbers that the database gave them. Two of them that a filter has swapped may
+            therefore return to the order in which they were published.
+        columns: In row mode, the names of a text, an integer, a float and a binary column, which hold the message.
+        pubsub: Pub/Sub is involved, so headers are text.
+        ordered: The destination keeps the order of a key.
         counted: The destination has a depth. Without one, a pass is given a limit so that it does not end by timing.
-        rounds: How often new messages are published and die. In a single round, no message dies twice.
+        rounds: How often new messages are published and die.
         steps: The number of operations in a round.
     """
 
@@ -86,13 +91,17 @@ class Law:
     to: object
     read_from: object = None
     id_type: str | None = None
+    id_conflict: str | None = None
+    keeps_numbers: bool = False
     columns: tuple = ()
     pubsub: bool = False
+    ordered: bool = True
     counted: bool = True
     rounds: int = 3
     steps: int = 6
     rng: Random = attrs.Factory(lambda self: Random(self.seed), takes_self=True)  # noqa: S311 -- not a secret
     published: int = 0
+    with_chosen_id: set = attrs.Factory(set)
 
     async def check(self):
         for _ in range(self.rounds):
@@ -101,7 +110,7 @@ class Law:
                 await self.consume(queue, kill=True, replayed=False)
             await self.compare()
             for _ in range(self.steps):
-                await self.rng.choice([self.list, self.show, self.dry_run, self.delete, self.replay, self.replay])()
+                await self.rng.choice(self.operations())()
             await self.compare()
             await self.consume(self.ours, kill=self.rng.random() < 0.5 and self.rounds > 1)
             await self.compare()
@@ -116,9 +125,12 @@ class Law:
         for queue in (self.ours, self.theirs):
             assert not (await depth(queue.source)).ready
 
+    def operations(self):
+        return [self.list, self.show, self.dry_run, self.delete, self.replay, self.replay]
+
     # --- messages
 
-    def invent(self):
+    def invent(self, queue):
         choice = self.rng.choice
         self.published += 1
         texts = [each.encode() for each in TEXTS]
@@ -127,14 +139,21 @@ class Law:
         headers |= {"n": b"%d" % self.published, "colour": choice([b"red", b"blue"])}
         body = choice([*texts, *BINARY, self.rng.randbytes(3000)])
         if self.columns:
-            row = choice([*TEXTS, None]), choice([0, -1, 2**62 + 1, None]), choice([0.1, -1e100, 1 / 3, None])
+            numbers = choice([0, -1, 2**62 + 1, None]), choice([0.1, -1e100, 1 / 3, None])
+            row = choice([*TEXTS, None]), *numbers, choice([as_json(body), as_json(choice(BINARY)), None])
             body = json.dumps(dict(zip(self.columns, row, strict=True))).encode()
-        return Message(body, headers, choice(KEYS))
+        return Message(body, headers, choice(self.keys(queue)))
+
+    def keys(self, _queue):
+        return KEYS
 
     def seen(self, message, added=ADDED):
         body = message.body
         if self.columns:
-            body = json.dumps({name: json.loads(body)[name] for name in self.columns}).encode()
+            row, binary = {name: json.loads(body)[name] for name in self.columns}, self.columns[-1]
+            if isinstance(row[binary], str):  # bytes that are UTF-8 are delivered as text
+                row[binary] = as_json(row[binary].encode())
+            body = json.dumps(row).encode()
         headers = {name: value for name, value in message.headers.items() if not name.startswith(added)}
         return Message(body, headers, message.key)
 
@@ -146,8 +165,21 @@ class Law:
         wanted = {each.number: each for each in expected}
         for each in found:
             assert each == wanted[each.number], (each, wanted[each.number])
-        if ordered and not self.pubsub:
-            assert by_key(found) == by_key(expected), f"returned as {by_key(found)}, not {by_key(expected)}"
+        if ordered:
+            self.assert_in_order(found, expected)
+
+    def assert_in_order(self, taken, expected):
+        """Check that each message was taken before all that `expected` has after it with the same key."""
+        for key, numbers in by_key(taken).items() if self.ordered else ():
+            remaining = by_key(expected)[key]
+            for number in numbers:
+                overtaken = remaining[: remaining.index(number)]
+                remaining.remove(number)
+                allowed = all(self.may_overtake(number, each) for each in overtaken)
+                assert allowed, f"took {numbers} of {by_key(expected)[key]}"
+
+    def may_overtake(self, number, other):
+        return self.keeps_numbers and number < other and not {number, other} & self.with_chosen_id
 
     # --- the queues
 
@@ -155,11 +187,12 @@ class Law:
         """Add messages to an empty queue. An id is free again once its row has moved to another table."""
         ids = self.rng.sample(IDS[self.id_type], 5) if self.id_type else []
         for _ in range(self.rng.randint(5, 9)):
-            message = self.invent()
+            message = self.invent(queue)
             if ids and self.rng.random() < 0.6:
                 if not await queue.publisher.publish_once(ids.pop(), message.body, message.headers, key=message.key):
                     assert self.ours.source.table.name == self.theirs.source.table.name
                     continue
+                self.with_chosen_id.add(message.number)
             else:
                 await queue.publisher.publish(message.body, message.headers, key=message.key)
             queue.waiting.append(message)
@@ -186,6 +219,8 @@ class Law:
         subscription = self.subscription(queue, handle)
         async with open_runtime(subscription) as runtime:
             await runtime.wait_for(subscription.name, within=PATIENCE, **{counter: count})
+            if nack:  # Google's emulator moves a message only when it could deliver it once more
+                await self.run(queue, "list", Filter(), len(queue.dead) + count)
         self.assert_same(found, queue.waiting, ordered=replayed)
         queue.waiting = []
         if kill:
@@ -268,8 +303,9 @@ class Law:
         report = await self.run(queue, action, select, count, limit)
         assert (report.matched, report.done + report.failed, report.incomplete) == (count, count, None), report
         if report.failed:
-            assert (action, self.id_type) in (("replay", "text"), ("replay", "uuid")), report
-            assert all("already has a row with the id" in each or "stays behind" in each for each in report.errors)
+            assert action == "replay", report
+            assert None not in (self.id_type, self.id_conflict), report
+            assert all(self.id_conflict in each or "stays behind" in each for each in report.errors), report
         left = [*map(self.seen_dead, await self.run(queue, "list", Filter(), len(queue.dead) - report.done))]
         gone = [each for each in matching if each not in left]
         assert len(gone) == report.done
@@ -277,8 +313,48 @@ class Law:
         self.assert_same(left, queue.dead, ordered=False)
         if action == "replay":
             queue.waiting += gone
-            for key, numbers in () if self.pubsub else by_key(gone).items():
-                assert numbers == by_key(matching)[key][: len(numbers)], f"took {numbers} of {by_key(matching)[key]}"
+            self.assert_in_order(gone, matching)
+
+
+class OrderedPubSubLaw(Law):
+    """The dead letters are in an ordered subscription, which shows only the first remaining one of each key.
+
+    A filter cannot reach past a message that it skips, so there are none, and the two queues share no key.
+    """
+
+    def keys(self, queue):
+        return [key and f"{key} of {queue.source.name}" for key in KEYS]
+
+    def operations(self):
+        return [self.compare, self.delete, self.replay, self.replay]
+
+    async def compare(self):
+        for queue in (self.ours, self.theirs):
+            firsts = {numbers[0] for numbers in by_key(queue.dead).values()}
+            visible = [each for each in queue.dead if each.key is None or each.number in firsts]
+            found = await self.run(queue, "list", Filter(), len(visible))
+            self.assert_same([*map(self.seen_dead, found)], visible, ordered=False)
+
+    async def choose(self):
+        count = min(len(self.ours.dead), self.rng.choice([1, 2, 4, 100]))
+        return Filter(), count or None, [*self.ours.dead], count
+
+    async def remove(self, queue, action, choice):
+        """What is hidden cannot be listed, so a filter that accepts all notes what the pass selects."""
+        _, limit, _, count = choice
+        offered = []
+        report = await self.run(queue, action, Filter(where=lambda each: not offered.append(each)), count, limit)
+        assert (report.matched, report.done, report.failed) == (count, count, 0), report
+        gone = [each for each in map(self.seen_dead, offered) if each in queue.dead]
+        assert len({each.number for each in gone}) == count
+        self.assert_in_order(gone, queue.dead)
+        queue.dead = [each for each in queue.dead if each not in gone]
+        if action == "replay":
+            queue.waiting += gone
+
+
+def as_json(value):
+    return {"base64": b64encode(value).decode()}
 
 
 async def unused(delivery):
