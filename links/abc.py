@@ -22,7 +22,7 @@ from contextlib import (
 from contextvars import ContextVar
 from datetime import datetime
 from enum import Enum
-from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar
 
 import attrs
 import trio
@@ -681,6 +681,13 @@ class QueueAdmin:
         """Say why a pass through a link, which is still attached and has come to the end, may have missed messages."""
         return None
 
+    async def begin_replay(self, dead: QueueAdmin, prefetch: int) -> str | None:  # noqa: ARG002 -- for overrides
+        """Prepare `room`, once `dead` is being read. Return why nothing can be sent safely, if that is so.
+
+        `prefetch` is the number of messages that one consumer of this queue may hold, and later return to it.
+        """
+        return None
+
     async def room(self, batch: Sequence[Received[Any]]) -> int:
         """Return how many of these dead letters, from the first, this queue can take now without discarding any."""
         return len(batch)
@@ -935,6 +942,9 @@ async def using(
     finally:
         await shared.leave(user, close_timeout)  # noqa: ASYNC102 -- it has its own shield
 
+
+READING_POLICY: Final = Policy()
+"""Internal. The policy of a link that only reads dead letters, to which advice about retries does not apply."""
 
 OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
 """Internal. In a handler, makes its runtime keep one more broker connected until it stops."""

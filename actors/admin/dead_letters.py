@@ -14,7 +14,7 @@ from actors.admin.link_browser import CLEANUP_TIMEOUT, browsing
 from actors.admin.passes import Pass, Report
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, BatchSubscription
 from links.abc import QueueAdmin, Source, in_background, log, log_fields
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
@@ -197,6 +197,11 @@ class DeadLetters:
         """
         return await self._run("read" if dry_run else "delete", select, limit, rate, progress)
 
+    def _prefetch(self) -> int:
+        subscription = self._subscription
+        size = subscription.size if isinstance(subscription, BatchSubscription) else 1
+        return subscription.source.limit(subscription.concurrency, size)
+
     def _warn(self, text: str) -> None:
         log.warning("%s: %s", self._subscription.name, text, extra=log_fields(self._subscription.name))
 
@@ -229,5 +234,7 @@ class DeadLetters:
                 elif browser.moves_to(target):
                     await current.run(current.move, rate)
                 else:
+                    with responding(target.queue.broker):
+                        current.stopped = await target.begin_replay(dead, self._prefetch())
                     await current.run(partial(current.republish, await target.publisher(), idle), rate)
         return current.report

@@ -10,10 +10,21 @@ import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
 from actors.session.attach import attach
-from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
+from links.abc import (
+    READING_POLICY,
+    Browser,
+    Depth,
+    Link,
+    QueueAdmin,
+    Received,
+    Settlement,
+    SettlementMode,
+    Source,
+    in_background,
+    log,
+)
 from links.errors import LinkBroken, LinkError, OperationFailed
 from settlement.outcomes import Ack
-from settlement.policy import Policy
 
 BATCH: Final = 100
 """The most messages that are changed together, and so the most that a crash can duplicate."""
@@ -25,7 +36,6 @@ _OVERDUE: Final = 15.0
 """Seconds to wait for a message that the broker has counted."""
 _IN_TRANSIT: Final = 0.05
 """Seconds to wait for a message that the link may have fetched ahead, but that the broker had not counted."""
-_POLICY: Final = Policy()
 
 
 @asynccontextmanager
@@ -44,7 +54,7 @@ async def browsing(admin: QueueAdmin, max_held: int, idle: float) -> AsyncGenera
     with suppress(ValueError):
         source.limit(1, BATCH)  # lets the source size its prefetch
     browser = _LinkBrowser(admin, source, await admin.depth(), max_held, idle)
-    async with attach(source, admin.name, browser.lost, CLOSE_TIMEOUT, _POLICY, limit=max_held) as browser.link:
+    async with attach(source, admin.name, browser.lost, CLOSE_TIMEOUT, READING_POLICY, limit=max_held) as browser.link:
         try:
             async with in_background(browser.renew):
                 yield browser
@@ -109,7 +119,7 @@ class _LinkBrowser(Browser):
 
     async def read(self, wanted: int) -> Sequence[Received[Any]]:
         for kept in self.held.keys() & self._latest:
-            self.link.undo(kept)  # as for a held delay, so that it leaves the prefetch window
+            self.link.settlement_deferred(kept)  # as for a held delay, so that it leaves the prefetch window
         left = wanted if self.total is None else self.total - self._count
         if self.incomplete:
             return ()
@@ -161,7 +171,7 @@ class _LinkBrowser(Browser):
                 return
 
     async def remove(self, batch: Sequence[Received[Any]]) -> None:
-        acks = [Settlement(each, self._source.decide(Ack(), each.delivery, _POLICY)) for each in batch]
+        acks = [Settlement(each, self._source.decide(Ack(), each.delivery, READING_POLICY)) for each in batch]
         for each in batch:
             self._untrack(each)
         self._ahead += len(batch)

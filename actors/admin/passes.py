@@ -279,9 +279,10 @@ class Pass:
             if not (discarded := await self.target.discarded(len(confirmed))):
                 return True
         self.stopped = (
-            f"stopped because {self.target.name!r} lost {discarded} messages during the replay, probably to a limit "
-            f"that cannot be read, such as a policy's; the last {len(confirmed)} that were sent are still dead letters "
-            "and may also be in the queue; raise that limit, or replay only as many as fit"
+            f"stopped because {self.target.name!r} lost {discarded} messages during the replay, probably to a filter "
+            f"or a limit that cannot be read, such as a policy's; the last {len(confirmed)} that were sent are still "
+            "dead letters and may also be in the queue; check that the queue is enabled and keeps such messages, or "
+            "replay only as many as fit"
         )
         for received in confirmed:
             self._fail(received, "the broker may have discarded its copy")

@@ -44,6 +44,8 @@ class AmqpAdmin(QueueAdmin):
         super().__init__(source)
         self._broker, self._source = broker, source
         self._artemis_name = source.address.name.rpartition("::")[2]
+        self._qualified_name: str | None = None
+        """The `address::queue` of an Artemis queue that the source names without its different address."""
         self._unmanaged: LinkBroken | LinkRefused | None = None
         """Why Artemis's management cannot be used. It is not tried again."""
         self._capacity: RabbitCapacity | ArtemisCapacity | None = None
@@ -53,6 +55,8 @@ class AmqpAdmin(QueueAdmin):
         admin = AmqpAdmin(self._broker, self._source)
         if queue := await admin._artemis_queue():
             admin._artemis_name = queue.name
+            if self._lacks_address(queue):
+                admin._qualified_name = f"{queue.address}::{queue.name}"
         return admin
 
     async def _artemis_queue(self) -> ArtemisQueue | None:
@@ -65,6 +69,10 @@ class AmqpAdmin(QueueAdmin):
             except (LinkBroken, LinkRefused) as error:
                 self._unmanaged = error
         return None
+
+    def _lacks_address(self, queue: ArtemisQueue) -> bool:
+        """Return whether the source names only the queue, so that a publish to that name would not reach it."""
+        return self._source.address.name == queue.name and queue.name != queue.address
 
     async def _info(self) -> QueueInfo | None:
         await self._broker.until_up()
@@ -90,6 +98,11 @@ class AmqpAdmin(QueueAdmin):
         self._source.review(info, subscription, policy)
         if broker.durable is None:
             await broker.durability_check.check(broker.connection, self._source.address)
+        if (queue := await self._artemis_queue()) and self._lacks_address(queue):
+            log.warning(
+                "%s: queue %r belongs to address %r, so Artemis discards its retry copies; name it %r",
+                *(subscription, queue.name, queue.address, f"{queue.address}::{queue.name}"),
+            )
         problems = [await self._dead_letter_problem(policy), await self._copy_problem(info, subscription, policy)]
         if refusals := [LinkRefused(each) for each in problems if each]:
             raise ExceptionGroup(f"subscription {subscription!r} cannot publish", refusals)
@@ -134,6 +147,8 @@ class AmqpAdmin(QueueAdmin):
 
     async def publisher(self) -> Publisher:
         """Publish to the source's own address, so that other queues on its exchange get no copy."""
+        if self._qualified_name is not None:
+            return AmqpPublisher(self._broker, Queue(self._qualified_name))
         return AmqpPublisher(self._broker, self._source.address)
 
     async def read_warning(self) -> str | None:
@@ -191,6 +206,22 @@ class AmqpAdmin(QueueAdmin):
             raise self._unmanaged
         elif connection.peer.is_artemis:
             self._capacity = await ArtemisCapacity.of(connection, self._source.address.name)
+
+    async def begin_replay(self, dead: QueueAdmin, prefetch: int) -> str | None:
+        """Refuse a bounded queue if another replay may be filling it. Of two, the later one always sees the earlier."""
+        if self._capacity is None or not self._capacity.bounded:
+            return None
+        if isinstance(self._capacity, RabbitCapacity):
+            self._capacity.prefetch = prefetch
+        if not isinstance(dead, AmqpAdmin):
+            return None
+        state = await dead._artemis_queue() or await dead._info()  # noqa: SLF001 -- the same class
+        if state is None or state.consumers <= 1:
+            return None
+        return (
+            f"nothing was replayed, because {dead.name!r} has another consumer, such as a second replay, and together "
+            f"they could overflow {self.name!r}; run it again when that one has ended"
+        )
 
     async def room(self, batch: Sequence[Received[Any]]) -> int:
         """Apply the limits that `replay_warning` found."""

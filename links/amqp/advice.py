@@ -20,6 +20,7 @@ __all__ = [
     "broker_j_warnings",
     "copy_need",
     "is_broker_j",
+    "overflow_warning",
     "retries",
     "startup_warnings",
 ]
@@ -99,6 +100,23 @@ def broker_j_warnings(policy: Policy, delays: Delays | None) -> Iterator[str]:
         yield f"{_REQUEUES} an undecodable message {_ENDLESSLY}; set dead_letter or on_undecodable=FailFast()"
     if any(isinstance(each, Drop) for each in _actions(policy)):
         yield DROP_REQUEUES
+
+
+def overflow_warning(info: QueueInfo, prefetch: int) -> str | None:
+    """Warn if returning a link's messages would overflow a RabbitMQ queue that then discards some."""
+    limit = info.arguments.get("x-max-length")
+    if (
+        not isinstance(limit, int)
+        or limit >= prefetch
+        or info.dead_letter
+        or info.arguments.get("x-overflow", "drop-head") != "drop-head"
+    ):
+        return None
+    return (
+        f"this link holds up to {prefetch} messages, but the queue has x-max-length {limit}, so RabbitMQ discards some "
+        "when a pause or a shutdown returns them; lower credit or Hold(…), or declare the queue with "
+        "x-overflow reject-publish"
+    )
 
 
 def startup_warnings(

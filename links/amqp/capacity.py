@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, islice
 from typing import Any, Final
+
+import trio
 
 from links.amqp.artemis import ArtemisQueue, artemis_management
 from links.amqp.connection import AmqpConnection
@@ -16,6 +19,9 @@ __all__ = ["ArtemisCapacity", "RabbitCapacity"]
 
 _OVERHEAD: Final = 64
 """The bytes that RabbitMQ may count beyond the encoded message and its routing key."""
+_REMEMBERED: Final = 100_000
+_LOOKS: Final = 6
+"""How often Artemis's counter is read, at doubling intervals, because it can lag behind a confirmation."""
 
 
 def _usable(limit: object, consumers: int) -> float:
@@ -25,12 +31,14 @@ def _usable(limit: object, consumers: int) -> float:
     return math.ceil(limit / 2) if consumers else limit
 
 
-def _fitting(sizes: Sequence[int], info: QueueInfo, used: float) -> int:
+def _fitting(sizes: Sequence[int], info: QueueInfo, used: float, held: int) -> int:
     """Return how many messages fit under `x-max-length-bytes`. One alone may use more than half of an empty queue."""
     limit = info.arguments["x-max-length-bytes"]
-    if sizes and not info.ready and _usable(limit, info.consumers) < sizes[0] <= _usable(limit, consumers=0):
+    most = _usable(limit, consumers=0) - held
+    usable = min(_usable(limit, info.consumers), most)
+    if sizes and not info.ready and usable < sizes[0] <= most:
         return 1
-    return bisect_right(list(accumulate(sizes)), _usable(limit, info.consumers) - used)
+    return bisect_right(list(accumulate(sizes)), usable - used)
 
 
 class RabbitCapacity:
@@ -42,16 +50,30 @@ class RabbitCapacity:
         """The sizes of the messages for which `room` last found room."""
         self._own_count = self._own_bytes = 0
         """What the replay has sent since it last saw the queue empty."""
+        self.prefetch = 0
+        """How many messages one consumer may hold. RabbitMQ leaves those out of the length until they are returned."""
+        self._sent = deque[int](maxlen=_REMEMBERED)
+        """The sizes of the latest messages that were sent, which are 0 unless bytes are limited."""
+
+    @property
+    def bounded(self) -> bool:
+        """Whether the queue discards messages at a limit that can be read."""
+        limits = (self._info.arguments.get(name) for name in ("x-max-length", "x-max-length-bytes"))
+        return self._info.arguments.get("x-overflow") != "reject-publish" and any(
+            _usable(each, 0) < math.inf for each in limits
+        )
 
     async def room(self, count: int, sizes: Iterable[int], max_size: int | None) -> int:
         """Apply `x-max-length` and `x-max-length-bytes`. `sizes` is read only for the latter."""
         info = self._info = await self._connection.queue(self._info.name)
         max_length = _usable(info.arguments.get("x-max-length"), info.consumers)
         max_bytes = _usable(info.arguments.get("x-max-length-bytes"), info.consumers)
-        if info.arguments.get("x-overflow") == "reject-publish" or max_length == max_bytes == math.inf:
+        if not self.bounded:
             return count
         if info.ready is None:
             return 0
+        held = [*islice(reversed(self._sent), info.consumers * self.prefetch)]  # by consumers, for all that we know
+        max_length = min(max_length, _usable(info.arguments.get("x-max-length"), consumers=0) - len(held))
         count = int(max(0, min(count, max_length - info.ready)))
         if max_bytes == math.inf:
             return count
@@ -61,12 +83,13 @@ class RabbitCapacity:
         only_ours = not info.ready or (info.ready == self._own_count and not info.consumers)
         used = self._own_bytes if only_ours else info.ready * (max_size or math.inf)
         stored = [each + len(info.name.encode()) + _OVERHEAD for each in islice(sizes, count)]
-        self._sizes = stored[: _fitting(stored, info, used)]
+        self._sizes = stored[: _fitting(stored, info, used, sum(held))]
         return len(self._sizes)
 
     async def discarded(self, sent: int) -> int:
         """Notice a limit that a policy sets: without consumers or expiry, the queue must grow by what was sent."""
         before, after = self._info, await self._connection.queue(self._info.name)
+        self._sent += self._sizes or [0] * sent
         self._own_count += sent
         self._own_bytes += sum(self._sizes)
         if before.consumers or after.consumers or "x-message-ttl" in after.arguments:
@@ -80,6 +103,15 @@ class ArtemisCapacity:
     def __init__(self, connection: AmqpConnection, queue: ArtemisQueue, settings: Mapping[str, Any]) -> None:
         self._connection, self._queue, self._settings = connection, queue, settings
         self._drops = "DROP" in (settings.get("addressFullMessagePolicy"), settings.get("pageFullMessagePolicy"))
+        self._stops = settings.get("addressFullMessagePolicy") in ("DROP", "FAIL", "BLOCK")
+        """Whether a full address takes no more messages, instead of paging them."""
+        self._counted = self._drops
+        """Whether to check that each batch has arrived. That needs a queue of this name, or a reason for doubt."""
+
+    @property
+    def bounded(self) -> bool:
+        """Whether the queue discards messages at a limit."""
+        return self._queue.ring_size >= 0 or self._drops
 
     @classmethod
     async def of(cls, connection: AmqpConnection, name: str) -> ArtemisCapacity:
@@ -91,25 +123,26 @@ class ArtemisCapacity:
         return cls(connection, queue, settings)
 
     async def room(self, count: int, _sizes: Iterable[int], _max_size: int | None) -> int:
-        """Apply the ring size. Under the DROP policy send singly, because only the broker knows a message's size."""
-        if self._queue.ring_size < 0 and not self._drops:
-            return count
+        """Apply the ring size. Near another limit send singly, because only the broker knows a message's size."""
         async with artemis_management(self._connection) as client:
             if (queue := await client.queue(self._queue.name)) is None:
-                return 1
-            self._queue = queue
-            if self._settings.get("addressFullMessagePolicy") == "DROP":
-                count = 1
+                return 1 if self.bounded or self._stops else count
+            self._queue, self._counted = queue, True
+            if self._stops:
+                count = 1 if self._drops else count
                 for limit, operation in (("maxSizeBytes", "getAddressSize"), ("maxSizeMessages", "getMessageCount")):
-                    most = _usable(self._settings.get(limit), queue.consumers)
-                    if most < math.inf and await client.call(f"address.{queue.address}", operation) >= most:
-                        count = 0
+                    if (most := _usable(self._settings.get(limit), queue.consumers)) < math.inf:
+                        full = await client.call(f"address.{queue.address}", operation) >= most
+                        count = min(count, 0 if full else 1)
         return int(max(0, min(count, _usable(queue.ring_size, queue.consumers) - queue.messages)))
 
     async def discarded(self, sent: int) -> int:
-        """Notice what the DROP policy discarded for a limit that `room` does not see, such as `global-max-size`."""
-        if not self._drops:
-            return 0
-        async with artemis_management(self._connection) as client:
-            after = await client.queue(self._queue.name)
-        return sent if after is None else max(0, self._queue.added + sent - after.added)
+        """Notice what never arrived, as with a filter, a disabled queue, or a limit such as `global-max-size`."""
+        missing = 0
+        for look in range(_LOOKS if self._counted else 0):
+            await trio.sleep(0.02 * (2**look - 1))
+            async with artemis_management(self._connection) as client:
+                after = await client.queue(self._queue.name)
+            if not (missing := sent if after is None else max(0, self._queue.added + sent - after.added)):
+                break
+        return missing

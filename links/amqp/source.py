@@ -11,7 +11,7 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links.abc import Broker, Link, Lost, Source, log, log_fields
+from links.abc import READING_POLICY, Broker, Link, Lost, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
 from links.amqp.advice import (
     COPIES_IN_MEMORY,
@@ -20,6 +20,7 @@ from links.amqp.advice import (
     broker_j_warnings,
     copy_need,
     is_broker_j,
+    overflow_warning,
     retries,
     startup_warnings,
 )
@@ -215,7 +216,7 @@ class AmqpSource(Source[bytes]):
         close_timeout: Duration,
         policy: Policy = Policy(),
         *,
-        limit: int = 1,  # noqa: ARG002 -- `receive` is given the free capacity
+        limit: int = 1,
         size: int = 1,  # noqa: ARG002
     ) -> AsyncGenerator[Link[bytes], None]:
         """Attach a receiver on a new session, after looking up the queue's type if the broker is RabbitMQ.
@@ -227,7 +228,7 @@ class AmqpSource(Source[bytes]):
             lost: Called when the broker settles or reclaims a delivery that is in flight.
             close_timeout: The time allowed for detaching, in seconds or as a `timedelta`.
             policy: The subscription's policy, used to warn about risky settings.
-            limit: Not used by this transport.
+            limit: The most messages that the link will hold, used to warn about a smaller queue.
             size: Not used by this transport.
 
         Yields:
@@ -273,6 +274,8 @@ class AmqpSource(Source[bytes]):
         except LinkRefused as error:
             raise add_context(error) from error
         is_queue = isinstance(self._address, Queue) and probe is None
+        if info is not None and policy is not READING_POLICY and (warning := overflow_warning(info, limit)):
+            self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
         link.max_attempts = policy.max_attempts or math.inf
         link.detaches_on_pause = is_queue if info is None else not info.auto_delete
         link.counts_crashes = self._counts_crashes(connection, info)
@@ -368,6 +371,8 @@ class AmqpSource(Source[bytes]):
                     f"published to topic {self.name!r}, so every subscriber receives them, even one that "
                     "acknowledged the original; consume from a queue to avoid these duplicates",
                 )
+        if policy is READING_POLICY:
+            return
         if info is not None:
             has_dead_letter = policy.dead_letter is not None
             warning = delivery_limit_warning(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)

@@ -4,17 +4,19 @@ import json
 import sqlite3
 from contextlib import closing, nullcontext
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 import trio
 
 from actors import Subscription, connected, open_runtime
-from actors.admin import DeadLetters, Filter, depth
+from actors.admin import DeadLetters, Filter, check, depth
 from links.amqp import AmqpBroker, Metadata, Topic
 from links.amqp.artemis import artemis_management
 from links.memory import MemoryBroker
 from settlement import DeadLetter, Drop, FailureRecord, Hold, Policy
 from tests.servers import activemq, java
+from tests.support.amqp_fixtures import Hanging
 from tests.support.availability import skip_if_unavailable
 from tests.support.dead_letter_app import on, queues, subscribe
 from tests.support.pubsub_fixtures import create_subscription
@@ -183,6 +185,75 @@ async def test_a_replay_stops_at_a_full_queue_and_goes_on_as_it_drains(site, kin
         nursery.start_soon(site.take, 30)
         rest = await site.letters(idle=30).replay()
         assert (rest.done, rest.incomplete) == (30 - first.done, None)
+
+
+async def bound(site, kind, length):
+    if kind == "artemis":
+        await manage(site, "broker", "addAddressSettings", site.queue.name, json.dumps({"defaultRingSize": length}))
+    else:
+        await declare(site, site.queue.name, {"x-max-length": length})
+
+
+@on("4.3-quorum", "4.3-classic", "artemis")
+async def test_a_second_replay_to_a_bounded_queue_sends_nothing(site, kind):
+    await bound(site, kind, 50)
+    await site.fill(40)
+    running = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(site.letters().replay, rate=0.01, progress=lambda _: running.set()))
+        await running.wait()
+        second = await site.letters().replay()
+        nursery.cancel_scope.cancel()
+    assert (second.done, "another consumer" in second.incomplete) == (0, True)
+
+
+@pytest.mark.parametrize("limit", [{"x-max-length": 20}, {"x-max-length-bytes": 24_000}], ids=["length", "bytes"])
+@on("4.3-quorum", "4.3-classic")
+async def test_a_replay_leaves_room_for_what_a_consumer_may_return(site, limit, caplog):
+    await declare(site, site.queue.name, limit)
+    await site.fill(60, b" " * 1000)
+    await until_ready(site.dead, 60)
+    source = site.broker.queue(site.queue.name, delays=Hold(100))
+    subscription = Subscription(source, Hanging(), policy=Policy(max_attempts=3, dead_letter=site.dead.name))
+    async with open_runtime(subscription, grace=0):
+        report = await DeadLetters(subscription, idle=0.2).replay()
+    assert 10 <= report.done <= 22
+    await until_ready(site.queue, report.done)
+    assert ("discards some when a pause" in caplog.text) == ("x-max-length" in limit)
+    assert "max_attempts is not set" not in caplog.text
+
+
+@pytest.mark.parametrize("setting", [{"purge-on-no-consumers": True}, {"enabled": False}, {"filter-string": "a = 1"}])
+@on("artemis")
+async def test_the_originals_stay_if_artemis_routes_their_copies_nowhere(site, setting):
+    await manage(
+        site, "broker", "createQueue", json.dumps({"name": site.queue.name, "routing-type": "ANYCAST", **setting})
+    )
+    await site.fill(3)
+    report = await site.letters().replay()
+    assert (report.done, report.failed, "lost 3" in report.incomplete) == (0, 3, True)
+    await until_ready(site.dead, 3)
+
+
+@on("artemis")
+async def test_a_queue_that_is_named_without_its_address_is_reached_and_reported(site):
+    queue = {"name": site.queue.name, "address": f"{site.queue.name}-address", "routing-type": "ANYCAST"}
+    await manage(site, "broker", "createQueue", json.dumps(queue))
+    await site.fill(3)
+    assert (await site.letters().replay()).done == 3
+    await until_ready(site.queue, 3)
+    findings = await check(Subscription(site.queue, Hanging()))
+    assert [each for each in findings if f"-address::{site.queue.name}" in each.text]
+
+
+@pytest.mark.parametrize("policy", ["FAIL", "BLOCK"])
+@on("artemis")
+async def test_a_replay_stops_at_an_address_that_would_refuse_or_block(site, policy):
+    settings = {"maxSizeMessages": 5, "addressFullMessagePolicy": policy}
+    await manage(site, "broker", "addAddressSettings", site.queue.name, json.dumps(settings))
+    await site.fill(30)
+    report = await site.letters(idle=0.1).replay()
+    assert (report.done, report.failed, "no room" in report.incomplete) == (5, 0, True)
 
 
 @on("4.3-quorum")
