@@ -23,7 +23,7 @@ from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
 from links.sql.engine.codec import ClaimedRow, Token, body_of
 from links.sql.engine.custom import custom_claim, run_for_row, settle_custom
-from links.sql.engine.moves import DeadLettering, InPlace, move_key
+from links.sql.engine.moves import DeadLettering, InPlace, destination_of, move_key
 from links.sql.engine.session import Busy, Failure, NoRowsAffected, Operation, Query, Result, Session, StatementFailed
 from links.sql.engine.statements import Statements
 from links.sql.engine.tables import SUPPRESSED, ClaimFilter, PreparedQueue, halves, retrying
@@ -58,6 +58,17 @@ class Postponed(StatementFailed):
         super().__init__("the settlement was interrupted before it reached this row", Failure.TRANSIENT)
 
 
+class DestinationLocked(StatementFailed):
+    """A move has timed out on a lock, or has not been tried because an earlier one did."""
+
+    def __init__(self, table: str) -> None:
+        super().__init__(
+            f"moving rows to the dead-letter table {table!r} timed out on another transaction's lock, so the row stays "
+            "in the queue for now; end that transaction",
+            Failure.TRANSIENT,
+        )
+
+
 class LeaseStore(ABC, Generic[N, Q]):
     """A dialect's lease primitives for one queue.
 
@@ -68,6 +79,8 @@ class LeaseStore(ABC, Generic[N, Q]):
     """A driver that buffers whole results lowers this while payloads are large."""
     rows_per_move = 64
     """How many dead letters share a transaction. It follows how long they take, which triggers and payloads decide."""
+    moves_resume_at = -math.inf
+    """Until this `time.monotonic`, moves to a table fail at once, since each would keep other settlements waiting."""
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue, self.duration = queue, lease_of(queue.spec.strategy)
@@ -92,10 +105,26 @@ class LeaseStore(ABC, Generic[N, Q]):
     async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
         """Apply single-statement actions that are equal or all delays. Returns the rows that were changed."""
 
+    def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
+        """Return whether `settle_and_claim` can also take these actions, which otherwise need a transaction."""
+        return False
+
+    def resize_moves(self, rows: int, duration: float) -> None:
+        """Adapt `rows_per_move` to the seconds that a transaction for so many dead letters took."""
+        if duration > 2 * TIMING.settlement_turn:
+            self.rows_per_move = max(min(self.rows_per_move, rows) // 2, 1)
+        elif duration < TIMING.settlement_turn / 4 and rows >= self.rows_per_move:
+            self.rows_per_move = min(4 * self.rows_per_move, _MAX_MOVED)
+
     async def settle_and_claim(
-        self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token], skip: ClaimFilter, limit: int
+        self,
+        session: N,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        skip: ClaimFilter | None,
+        limit: int,
     ) -> tuple[Collection[int], list[ClaimedRow] | None] | None:
-        """Apply any single-statement actions, and claim up to `limit` rows in the same round trips.
+        """Apply any single-statement actions and, given `skip`, claim up to `limit` rows in the same round trips.
 
         Returns the rows that were changed, and those that were claimed or None if no claim was made. A dialect to
         which this saves nothing returns None, without writing.
@@ -140,8 +169,10 @@ class LeaseStore(ABC, Generic[N, Q]):
 class _LeasedDeadLettering(DeadLettering):
     """Leaves out the rows whose lease is lost, or that another transaction has locked."""
 
-    def __init__(self, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction]) -> None:
-        super().__init__(store.queue, actions)
+    def __init__(
+        self, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction], setup: Sequence[Query] = ()
+    ) -> None:
+        super().__init__(store.queue, actions, setup)
         self._store, self._tokens = store, [*actions]
 
     def _lock(self) -> Sequence[Query]:
@@ -175,15 +206,34 @@ async def _apply(
             if locked := store.locked(result, tokens):
                 await settle_custom(session, store.queue, tokens[0], action)
         return locked
-    started = time.monotonic()
+    started, by_token = time.monotonic(), dict(zip(tokens, actions, strict=True))
     try:
-        done = {*await _LeasedDeadLettering(store, dict(zip(tokens, actions, strict=True))).run(session)}
+        if (table := destination_of(action)) is None or session.in_transaction:
+            done = {*await _LeasedDeadLettering(store, by_token).run(session)}
+        else:
+            done = {*await _move_unless_locked(session, store, by_token, table)}
     finally:
-        if (duration := time.monotonic() - started) > 2 * TIMING.settlement_turn:
-            store.rows_per_move = max(min(store.rows_per_move, len(tokens)) // 2, 1)
-        elif duration < TIMING.settlement_turn / 4 and len(tokens) >= store.rows_per_move:
-            store.rows_per_move = min(4 * store.rows_per_move, _MAX_MOVED)
+        if started >= store.moves_resume_at:  # otherwise the time says nothing about the rows
+            store.resize_moves(len(tokens), time.monotonic() - started)
     return [index for index, token in enumerate(tokens) if token in done]
+
+
+async def _move_unless_locked(
+    session: Session, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction], table: str
+) -> Sequence[Token]:
+    """Move rows to a table, or raise `DestinationLocked`. All other work of the queue waits for this."""
+    if time.monotonic() < store.moves_resume_at:
+        raise DestinationLocked(table)
+    try:
+        return await _LeasedDeadLettering(store, actions, session.short_lock_waits).run(session)
+    except StatementFailed as error:
+        if Failure.LOCK_TIMEOUT not in error.failure:
+            raise
+        store.moves_resume_at = time.monotonic() + TIMING.locked_destination
+        raise DestinationLocked(table) from error.__cause__
+    finally:
+        if session.usual_lock_waits and not session.closed:
+            await session.pipeline(*session.usual_lock_waits)  # noqa: ASYNC102 -- only a blocking session has any
 
 
 async def settle_in_transaction(
@@ -380,7 +430,8 @@ class _RowOperation(Operation):
 class Settle(_RowOperation):
     """Apply settlement actions, then optionally claim one row for each delivery that has ended.
 
-    After `TIMING.settlement_turn`, the deliveries that have not been reached are `Postponed`.
+    Actions that need a transaction come last, because they may be slow. After `TIMING.settlement_turn`, the deliveries
+    that have not been reached are `Postponed`.
     """
 
     def __init__(
@@ -420,16 +471,19 @@ class Settle(_RowOperation):
 
     async def run(self, session: Session) -> None:
         self._turn_end = time.monotonic() + min(TIMING.settlement_turn, self._store.duration / 6)
-        claim = self.claim
-        if claim is not None and not (self.claimed or self.results or self._uncertain):
-            batch = self.deliveries
-            if slow := [each for each, action in self.actions.items() if isinstance(action, _IN_TRANSACTION)]:
-                await self._complete_all(session, slow)
-                batch = [each for each in batch if each not in self.results]
-            if batch and not self.postponed and "claim" not in self._store.queue.spec.custom:
-                await self._settle_and_claim(session, batch, claim)
+        claim, fresh = self.claim, not (self.claimed or self.results or self._uncertain)
+        slow = {each: action for each, action in self.actions.items() if isinstance(action, _IN_TRANSACTION)}
+        quick = [each for each in self.deliveries if each not in slow] if slow else self.deliveries
+        if claim is not None and fresh and "claim" not in self._store.queue.spec.custom:
+            with contextlib.suppress(StatementFailed, LinkError):  # the steps below report it
+                await self._store.queue.refresh(session)
+                if not slow or self._moves_in_one_statement(slow):
+                    await self._settle_together(session, self.deliveries, claim)
+                elif quick:
+                    await self._settle_together(session, quick, None)
+            self._writing = []
         if len(self.results) < len(self.deliveries):
-            await super().run(session)
+            await self._complete_all(session, [*quick, *slow])
         if claim is None:
             return
         claim.limit = 0 if self.postponed else self._ended()  # no slot is free until the whole settlement returns
@@ -442,22 +496,25 @@ class Settle(_RowOperation):
         failures = filter(None, self.results.values())
         return len(self.results) - sum(isinstance(failure, StatementFailed) for failure in failures)
 
-    async def _settle_and_claim(self, session: Session, batch: Deliveries, claim: Claim) -> None:
-        """Try the fast path for single-statement actions. If it fails, nothing was written."""
+    def _moves_in_one_statement(self, moves: Mapping[Received[Any], SettlementAction]) -> bool:
+        store = self._store
+        return (
+            len(moves) <= store.rows_per_move
+            and time.monotonic() >= store.moves_resume_at
+            and not any(each.unreadable for each in moves)
+            and store.moves_in_one_statement([*moves.values()], [each.token for each in moves])
+        )
+
+    async def _settle_together(self, session: Session, batch: Deliveries, claim: Claim | None) -> None:
+        """Try to apply different actions, and to claim, in the round trips of one action."""
         actions, tokens = [self.actions[each] for each in batch], [each.token for each in batch]
-        limit = len(batch) + self._ended()
-        try:
-            await self._store.queue.refresh(session)
-            self._writing = batch
-            if result := await self._store.settle_and_claim(session, actions, tokens, claim.skip, limit):
-                changed, found = result
-                if found is not None:
-                    claim.add(found)
-                    self.claimed, claim.skip.complete = True, len(found) < limit
-                await self._record(session, batch, changed)
-        except (StatementFailed, LinkError):
-            pass
-        self._writing = []
+        self._writing, skip = batch, None if claim is None else claim.skip
+        if result := await self._store.settle_and_claim(session, actions, tokens, skip, len(batch)):
+            changed, found = result
+            if claim is not None and found is not None:
+                claim.add(found)
+                self.claimed, claim.skip.complete = True, len(found) < len(batch)
+            await self._record(session, batch, changed)
 
 
 class Extend(_RowOperation):

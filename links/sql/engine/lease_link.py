@@ -30,7 +30,16 @@ from links.sql.engine.handler_tx import (
     not_in_flight,
     run_callbacks,
 )
-from links.sql.engine.lease import Claim, Extend, LeaseStore, Release, RowLocked, Settle, settle_in_transaction
+from links.sql.engine.lease import (
+    Claim,
+    DestinationLocked,
+    Extend,
+    LeaseStore,
+    Release,
+    RowLocked,
+    Settle,
+    settle_in_transaction,
+)
 from links.sql.engine.moves import is_refused_dead_letter
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import Operation, StatementFailed, caused_by, is_read_only
@@ -434,7 +443,8 @@ class LeaseLink(Link[R]):
         if isinstance(failure, LeaseLost | SettlementUnknown):
             return type(failure)(message)
         verdict = caused_by(NotApplied(message), failure)
-        if is_refused_dead_letter(action, failure) and not isinstance(failure, RowLocked):
+        refused = is_refused_dead_letter(action, failure) and not isinstance(failure, RowLocked)
+        if refused or isinstance(failure, DestinationLocked):
             verdict.frees_slot = True
             self._refused.add(received)
         return verdict

@@ -36,6 +36,12 @@ def move_key(action: SettlementAction) -> Hashable:
     return action if isinstance(action, MoveToTable) else None
 
 
+def destination_of(action: SettlementAction) -> str | None:
+    """Return the table that an action moves its row to, if any."""
+    move = action.move if isinstance(action, RecordFailure) else action
+    return move.table if isinstance(move, MoveToTable) else None
+
+
 def is_refused_dead_letter(action: SettlementAction, error: BaseException | None) -> bool:
     """Return whether a dead letter stays in the queue for a reason of its own, so that other rows should go on."""
     moves = isinstance(action, MoveToTable | MoveToGroup | MarkDead | RecordFailure)
@@ -53,10 +59,13 @@ class _Row(NamedTuple):
 
 
 class DeadLettering:
-    """Applies actions that have the same `move_key`, to rows that a lock strategy holds."""
+    """Applies actions that have the same `move_key`, to rows that a lock strategy holds.
 
-    def __init__(self, queue: PreparedQueue[Any], actions: Mapping[Token, Any]) -> None:
-        self._queue, self._actions = queue, actions
+    The statements in `setup` run once the rows are locked, before anything touches the dead-letter table.
+    """
+
+    def __init__(self, queue: PreparedQueue[Any], actions: Mapping[Token, Any], setup: Sequence[Query] = ()) -> None:
+        self._queue, self._actions, self._setup = queue, actions, setup
         first: MoveToTable | RecordFailure = next(iter(actions.values()))
         self._move = first.move if isinstance(first, RecordFailure) else first
         self._writes_record, self._writes_id = isinstance(first, RecordFailure), True
@@ -120,16 +129,16 @@ class DeadLettering:
         dead = await self._destination(session, move.table) if isinstance(move, MoveToTable) else None
         self._warnings, self._renumbered = [], False
         lock, ids = self._lock(), {"ids": [token.id for token in self._actions]}
-        reads = [(statements.read_for_move + ("" if lock else statements.schema.for_update), ids)]
-        if dead is not None and statements.renumbers(dead) and queue.reads_dead_letters:
-            reads.append((statements.ids_in(dead), ids))
-        async with session.atomic_after(*lock, *reads) as results:
-            stored, *taken = results[len(lock) :]
+        read = statements.read_for_move + ("" if lock else statements.schema.for_update), ids
+        renumbers = dead is not None and statements.renumbers(dead) and queue.reads_dead_letters
+        look_up = [(statements.ids_in(dead), ids)] if dead and renumbers else []
+        async with session.atomic_after(*lock, read, *self._setup, *look_up) as results:
+            stored, taken = results[len(lock)], results[-1].rows if look_up else ()
             found = {row_id: (headers, bool(has_key)) for row_id, headers, has_key in stored.rows}
             rows = [_Row(token, *found[token.id]) for token in self._held(results[: len(lock)], found)]
             if not rows:
                 return ()
-            new_ids = await self._new_ids(session, dead, rows, taken[0]) if dead and taken else {}
+            new_ids = await self._new_ids(session, dead, rows, taken) if dead and renumbers else {}
             moved = [self._prepare(statements, dead, row, new_ids.get(row.token.id)) for row in rows]
             tokens = [row.token for row in rows]
             if dead is not None:
@@ -150,18 +159,18 @@ class DeadLettering:
         return dead
 
     async def _new_ids(
-        self, session: Session, dead: TableSchema[Column], rows: Sequence[_Row], taken: Result
+        self, session: Session, dead: TableSchema[Column], rows: Sequence[_Row], taken: Sequence[tuple[Any, ...]]
     ) -> dict[Any, Any]:
         """Choose free ids for the rows that need them."""
-        queue, used = self._queue, {name_of(row_id) for (row_id,) in taken.rows}
+        queue, used = self._queue, {name_of(row_id) for (row_id,) in taken}
         # A collation can match an id that is spelled differently. A batch then fails, and is split.
         clashing = {row.token.id for row in rows if name_of(row.token.id) in used or (used and len(rows) == 1)}
         if not all(type(row.token.id) in (int, Decimal) for row in rows):
             return {row_id: _random_like(row_id) for row_id in clashing}
         # Numbered dead letters are replayed in id order, so none may overtake an earlier one that may have its key.
-        ahead, chosen = queue.last_new_id, list[Any]()
+        chosen = list[Any]()
         for row in sorted(rows, key=lambda row: row.token.id):
-            if row.token.id in clashing or (row.has_key and (chosen or (ahead is not None and row.token.id < ahead))):
+            if row.token.id in clashing or (row.has_key and (chosen or queue.would_overtake(row.token.id))):
                 chosen.append(row.token.id)
         if not chosen:
             return {}

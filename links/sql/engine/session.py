@@ -36,6 +36,7 @@ class Failure(enum.Flag):
         BAD_ROW: One row may be the cause, through its values, a constraint or a trigger.
         DUPLICATE: A unique key is already in use.
         TRANSIENT: A lock, timeout or resource limit was the cause.
+        LOCK_TIMEOUT: It waited too long for another transaction's lock.
         DENIED: The user lacks a privilege.
         READ_ONLY: The server accepts no writes.
     """
@@ -46,6 +47,7 @@ class Failure(enum.Flag):
     BAD_ROW = enum.auto()
     DUPLICATE = enum.auto()
     TRANSIENT = enum.auto()
+    LOCK_TIMEOUT = enum.auto()
     DENIED = enum.auto()
     READ_ONLY = enum.auto()
 
@@ -151,6 +153,10 @@ class Session(ABC):
     """What `HandlerConnection` raises if the connection is closed."""
     begin: ClassVar[str]
     """The statement that begins a transaction in which each statement sees what others have committed."""
+    short_lock_waits: ClassVar[Sequence[Query]] = ()
+    """Statements after which the open transaction waits at most a second for any lock."""
+    usual_lock_waits: ClassVar[Sequence[Query]] = ()
+    """Statements that undo `short_lock_waits`, unless the end of the transaction does."""
 
     completed = 0
     """How many statements of the latest `batch` are known to have succeeded."""

@@ -122,8 +122,8 @@ class PreparedQueue(Generic[Q]):
         self.dead: TableSchema[Column] | None = None
         self.reads_dead_letters = True
         """False if this user may be unable to look up ids in the dead-letter table."""
-        self.last_new_id: Any = None
-        """The latest number that replaced an id in the dead-letter table."""
+        self.last_new_id: int | None = None
+        """The latest number that replaced an id in the dead-letter table. See `would_overtake`."""
         self.fingerprint: object = None
         self.checked_at = -math.inf
         """When the schema was last checked, by `time.monotonic`."""
@@ -136,6 +136,13 @@ class PreparedQueue(Generic[Q]):
     def fresh(self) -> bool:
         """Whether the schema was checked recently."""
         return time.monotonic() < self.checked_at + TIMING.schema_cache
+
+    def would_overtake(self, row_id: Any) -> bool:
+        """Return whether a dead letter with this id would sort before one that was given a new number.
+
+        Ids decide the order of dead letters that have no due times, or equal ones as after one INSERT of several rows.
+        """
+        return self.last_new_id is not None and type(row_id) in (int, Decimal) and row_id < self.last_new_id
 
     async def refresh(self, session: Session) -> None:
         """Validate the tables again if they have changed. Unless checking is cheap, a recent check is trusted."""

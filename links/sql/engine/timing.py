@@ -18,6 +18,8 @@ class Timing:
     """How long a claim on a dedicated connection may take."""
     settlement_turn = 1.0
     """How long the settlement of many leased rows runs before it lets lease renewals and other queues go first."""
+    locked_destination = 5.0
+    """How long leased rows are not moved to a dead-letter table after a move has timed out on a lock."""
     cancellation = 5.0
     """How long to wait, shielded, for an interrupted statement or the end of a transaction."""
     reconnect = 5.0

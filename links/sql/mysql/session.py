@@ -112,6 +112,7 @@ _CODES: Final = {
     Failure.SCHEMA_CHANGED: {1051, 1054, 1072, 1091, 1109, 1146, 1176, 1265, 1356, 1364, 1412, 1615, 3105},
     Failure.DUPLICATE: {1022, 1062, 1586},
     Failure.TRANSIENT: _LIMITS | _CONFLICT | _READ_ONLY | _LOST,
+    Failure.LOCK_TIMEOUT: {1205},
     Failure.DENIED: {1044, 1045, 1142, 1143, 1227, 1370, 1410},
     Failure.READ_ONLY: _READ_ONLY,
 }
@@ -253,6 +254,8 @@ def _warn_of_lost_commits(name: str, flush: int) -> None:
 class MysqlSession(Session):
     """One connection."""
 
+    short_lock_waits = (("SET SESSION lock_wait_timeout = 1", NO_PARAMETERS),)
+    usual_lock_waits = ((f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),)
     begin = "START TRANSACTION"
     driver_error = pymysql.InterfaceError
     database: str

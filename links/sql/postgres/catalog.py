@@ -54,8 +54,9 @@ SELECT c.oid, c.reltype::regtype::text,
 FROM pg_catalog.pg_class c WHERE c.oid = to_regclass(%(name)s) AND c.relkind IN ('r', 'p')"""
 _KIND = "SELECT relkind::text FROM pg_catalog.pg_class WHERE oid = to_regclass(%(name)s)"
 _KINDS = {"v": "a view", "m": "a materialized view", "f": "a foreign table", "S": "a sequence", "c": "a type"}
-_FINGERPRINT = """
-SELECT c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
+FINGERPRINT = """
+SELECT hashtextextended(string_agg(part::text, ';' ORDER BY position), 0) FROM (
+SELECT n.position, c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
     SELECT string_agg(concat_ws('|', a.attnum, a.attname, a.atttypid, a.atttypmod, a.attnotnull, a.attidentity,
         a.attgenerated, d.adbin), ',' ORDER BY a.attnum)
     FROM pg_catalog.pg_attribute a
@@ -66,7 +67,8 @@ SELECT c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
 ), (SELECT count(*) FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal
 ), (SELECT count(*) FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid)
 FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, position)
-LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name) ORDER BY n.position"""
+LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name)) part"""
+"""Selects one number, so that another statement can compare it."""
 # A key may refer to a single partition. A key on a partitioned table is repeated for each partition: list it once.
 _FOREIGN_KEYS = """
 WITH keys AS (
@@ -202,7 +204,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
 
     async def fingerprint(self, session: PostgresSession, tables: Sequence[str]) -> object:
         try:
-            return (await session.execute(_FINGERPRINT, {"names": [*map(regclass, tables)]})).rows
+            return (await session.execute(FINGERPRINT, {"names": [*map(regclass, tables)]})).value
         except StatementFailed as error:
             if Failure.DENIED in error.failure:
                 error.args = (f"{error}; grant this user USAGE on the schema of {' and '.join(map(repr, tables))}",)
@@ -231,9 +233,9 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         if snapshot:
             return await super().write_and_inspect(session, writes, schema, tables, snapshot=True)
         *results, fingerprint, keys = await session.pipeline(
-            *writes, (_FINGERPRINT, {"names": [*map(regclass, tables)]}), (_FOREIGN_KEYS, {"oid": schema.oid})
+            *writes, (FINGERPRINT, {"names": [*map(regclass, tables)]}), (_FOREIGN_KEYS, {"oid": schema.oid})
         )
-        return results, fingerprint.rows, _foreign_keys(keys)
+        return results, fingerprint.value, _foreign_keys(keys)
 
     async def next_id(self, session: PostgresSession, schema: PostgresSchema, column: str) -> int | None:
         value: int | None = (await session.execute(_NEXT_ID, {"table": regclass(schema.name), "column": column})).value

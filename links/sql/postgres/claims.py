@@ -12,6 +12,7 @@ from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_lock
 from links.sql.engine.lease import LeaseStore, batch_key
 from links.sql.engine.locks import ATTEMPT_SUPPRESSED, AdvisoryStore, RowLockStore
+from links.sql.engine.moves import destination_of
 from links.sql.engine.session import (
     Disconnected,
     Failure,
@@ -25,6 +26,7 @@ from links.sql.engine.session import (
     caused_by,
 )
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.postgres import moves
 from links.sql.postgres.plans import PlanWatch
 from links.sql.postgres.session import PostgresSession, array, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
@@ -100,6 +102,9 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return await self._claimed(session, results)
 
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
+        if destination_of(actions[0]) is not None:
+            sql, parameters = moves.move(self.queue, actions)
+            return sql, _token_arrays(tokens) | parameters
         settlement = self.queue.statements.settlement
         sql, parameters = settlement(actions[0])
         if "delay" in parameters:
@@ -112,17 +117,19 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         await self._check_plans(session)
         return _changed(await session.execute(*self._settlement(actions, tokens)))
 
+    def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
+        return moves.fits(self.queue, actions, tokens)
+
     async def settle_and_claim(
         self,
         session: PostgresSession,
         actions: Sequence[SettlementAction],
         tokens: Sequence[Token],
-        skip: ClaimFilter,
+        skip: ClaimFilter | None,
         limit: int,
     ) -> tuple[Collection[int], list[ClaimedRow] | None] | None:
         if limit > self.rows_per_statement:
             return None
-        await self._check_plans(session)
         batches: dict[Hashable, list[int]] = {}
         if actions.count(actions[0]) == len(actions):
             batches[None] = [*range(len(actions))]
@@ -130,10 +137,13 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             for index, action in enumerate(actions):
                 batches.setdefault(batch_key(action), []).append(index)
         writes = [self._settlement([actions[i] for i in each], [tokens[i] for i in each]) for each in batches.values()]
-        results = await session.pipeline(*writes, *self._claim(limit, skip), binary=self.queue.statements.binary)
+        setup = [moves.DO_NOT_WAIT] if any(destination_of(actions[each[0]]) for each in batches.values()) else []
+        await self._check_plans(session)  # not earlier: the schema that `moves.fits` has accepted could be replaced
+        claim = [] if skip is None else self._claim(limit, skip)
+        results = (await session.pipeline(*setup, *writes, *claim, binary=self.queue.statements.binary))[len(setup) :]
         changed = [each[i] for each, result in zip(batches.values(), results, strict=False) for i in _changed(result)]
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
-            return changed, await self._claimed(session, results[len(writes) :])
+            return changed, await self._claimed(session, results[len(writes) :]) if claim else None
         return changed, None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:

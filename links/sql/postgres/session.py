@@ -92,6 +92,7 @@ _SQLSTATES: Final = {
     Failure.SCHEMA_CHANGED: ("0A000", "26000", "3F000", "42703", "42704", "42804", "42846", "42883", "42P01", "42P10"),
     Failure.DUPLICATE: ("23505",),
     Failure.TRANSIENT: _TRANSIENT,
+    Failure.LOCK_TIMEOUT: ("55P03",),
     Failure.DENIED: ("42501",),
     Failure.READ_ONLY: ("25006",),
 }
@@ -187,6 +188,7 @@ class PostgresSession(Session):
     blocking = False
     errors_abort_transaction = savepoints_release_locks = True
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
+    short_lock_waits = (("SELECT set_config('lock_timeout', '1s', true)", NO_PARAMETERS),)
     connection: TrioConnection
     pooled = False
     """Whether there is a pooler. One in session mode cannot be told from the others."""

@@ -21,6 +21,7 @@ from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters, Query
 from links.sql.engine.statements import MovedRow, MoveStatements, QueueSpec, Statements, all_of
 from links.sql.times import TimeFormat, to_micros, wall_clock
+from settlement.failures import PLACE_HEADER
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -30,7 +31,7 @@ TRANSACTION_START: Final = ("now()", "CURRENT_TIMESTAMP", "transaction_timestamp
 _ROUND_TRIP_TYPES: Final = frozenset({"bpchar", "bytea", "int2", "int4", "int8", "text", "uuid", "varchar"})
 """Ids of other types are read as text, because Python's types cannot hold all of their values."""
 CTE_NAMES: Final = frozenset(
-    {"due", "expired", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"}
+    {"copied", "due", "expired", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"}
 )
 """The statements' WITH queries would hide a table of the same name, so such a table is named with its schema."""
 _GUARD_SETTING: Final = "trio_settlement.guard"
@@ -349,6 +350,25 @@ class LeaseStatements(PostgresStatements):
     def delete(self) -> str:
         delete = f"DELETE FROM {self.schema.sql} j USING held WHERE {self.id.ref} = held.id"
         return f"{self._held('UPDATE')} {delete} RETURNING held.n, true"
+
+    def checked_move(self, dead: TableSchema[Any], check: str, *, recorded: bool) -> str:
+        """Move claimed rows with their ids, or none unless `check` holds.
+
+        If they are `recorded`, add to each row's jsonb headers its element of the JSON array `records`. A row is then
+        left out if its headers are neither NULL nor an object.
+        """
+        values = {column.name: "NULL" if column is self.lease else column.ref for column in self.schema.writable}
+        if recorded and self.headers:
+            stored = f"COALESCE({self.headers.ref}::jsonb, '{{}}')"
+            values[self.headers.name] = f"({stored} - '{PLACE_HEADER}') || (%(records)s::jsonb -> (held.n::int - 1))"
+            check += f" AND jsonb_typeof({stored}) = 'object'"
+        returned = ", ".join(f"{value} AS c{index}" for index, value in enumerate(values.values()))
+        selected = ", ".join("NULL" if value == "NULL" else f"c{index}" for index, value in enumerate(values.values()))
+        delete = f"DELETE FROM {self.schema.sql} j USING held WHERE {self.id.ref} = held.id"
+        return (
+            f"{self._held('UPDATE', check)}, moved AS ({delete} RETURNING held.n, {returned}), "
+            f"copied AS ({dead.insert(values, f'SELECT {selected} FROM moved')}) SELECT n, true FROM moved"
+        )
 
 
 _HELD = """held AS MATERIALIZED (

@@ -22,11 +22,12 @@ from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import MysqlSession
 from links.sql.postgres.session import PostgresSession
-from settlement import Delivery
+from settlement import Ack, DeadLetter, Delivery, Outcome, Policy
+from settlement.sql import Finish, MoveToTable
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import sessions, uncommitted, url_of
-from tests.support.sql_variants import Backend, backends, linked, receive, settle
-from tests.support.sqlite_fixtures import attached, until
+from tests.support.sql_variants import Backend, backends, linked, receive, serving, settle, shorten_retry_delays
+from tests.support.sqlite_fixtures import attached, settlement_for, until
 
 each_server = backends("postgres lease", "mariadb lease", "mysql lease")
 grouped = pytest.mark.parametrize("table_options", [{"grouped": True}], ids=["grouped"])
@@ -384,3 +385,43 @@ async def test_each_group_of_an_unsuitable_table_is_refused(backend: Backend) ->
         ):
             pass
     assert all(caught.group_contains(LinkRefused, match=f"subscription '{each}'") for each in "abc")
+
+
+# --- dead-letter tables
+
+
+@each_server
+@pytest.mark.parametrize("record", [False, True])
+async def test_a_locked_dead_letter_table_stops_only_the_dead_letters(
+    backend: Backend, record: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The dead letters outnumber the slots, and every batch has some."""
+    shorten_retry_delays(monkeypatch)
+    monkeypatch.setattr(TIMING, "locked_destination", 0.5)
+    calls: list[str] = []
+
+    async def handle(delivery: Delivery[bytes]) -> Outcome:
+        calls.append(delivery.id)
+        return DeadLetter("no") if delivery.body == b"bad" else Ack()
+
+    policy = Policy(max_attempts=1, dead_letter="dead", record_failure=record)
+    async with serving(backend, handle, policy, concurrency=4) as (runtime, ledger):
+        with holding(backend, "dead"):
+            backend.add(*[b"bad", b"good"] * 10)
+            await until(lambda: ledger().acked == 10, 60)
+            await until(lambda: "dead-letter table 'dead' timed out" in str(runtime.statistics()["billing"].degraded))
+            assert backend.payloads() == [b"bad"] * 10
+        await until(lambda: ledger().dead_lettered == 10 and not runtime.health().degraded, 60)
+    assert (backend.rows(), backend.payloads("dead"), len(calls)) == ([], [b"bad"] * 10, 20)
+
+
+@each_server
+async def test_acks_are_committed_before_the_moves_of_their_batch(backend: Backend) -> None:
+    """A trigger in the move counts the rows that are left."""
+    backend.run("CREATE TABLE seen (remaining integer)")
+    backend.create_trigger("AFTER INSERT", "INSERT INTO seen SELECT count(*) FROM jobs WHERE payload = 'good'", "dead")
+    backend.add(b"bad", b"good")
+    async with linked(backend.queue(), Policy(max_attempts=1, dead_letter="dead"), limit=2) as link:
+        bad, good = await receive(link, 2)
+        assert not any(await link.settle([settlement_for(bad, MoveToTable("dead")), settlement_for(good, Finish())]))
+    assert backend.run("SELECT remaining FROM seen") == [(0,)]

@@ -229,7 +229,7 @@ def test_custom_sql_parameters_are_not_bound_inside_quotes_or_comments() -> None
     ("number", "expected"),
     [
         (1213, Failure.TRANSIENT | Failure.CONFLICT | Failure.TX_ABORTED),
-        (1205, Failure.TRANSIENT | Failure.CONFLICT),
+        (1205, Failure.TRANSIENT | Failure.CONFLICT | Failure.LOCK_TIMEOUT),
         (1020, Failure.TRANSIENT | Failure.CONFLICT),
         (2013, Failure.TRANSIENT),
         (4031, Failure.TRANSIENT),

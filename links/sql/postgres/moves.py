@@ -1,0 +1,51 @@
+"""Move leased rows to their dead-letter table in the round trip of the other settlements.
+
+The statement makes the checks of `DeadLettering` itself, and moves nothing if one fails. PostgreSQL locks both tables
+before it takes the statement's snapshot, so the catalog that it reads is current. Whatever it leaves, or fails on, goes
+to `DeadLettering`, which can renumber rows and explain failures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, cast
+
+from links.sql.engine.codec import Token, dump_headers
+from links.sql.engine.moves import destination_of
+from links.sql.engine.session import NO_PARAMETERS, Query
+from links.sql.engine.tables import PreparedQueue
+from links.sql.postgres.catalog import FINGERPRINT, regclass
+from links.sql.postgres.statements import LeaseStatements, PostgresSchema
+from settlement.sql import RecordFailure, SettlementAction
+
+DO_NOT_WAIT: Final[Query] = "SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS
+"""Precedes a move, because the settlements in its transaction must not wait for a locked dead-letter table."""
+_NOT_REFERRED_TO: Final = "NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = {oid} AND tgtype & 8 = 8)"
+"""A foreign key puts a trigger for DELETE, which is 8 in tgtype, on the table that it refers to."""
+
+
+def fits(queue: PreparedQueue[LeaseStatements], actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
+    """Return whether `move` can apply these actions, because the tables cannot change or suppress what it writes."""
+    statements, dead = queue.statements, cast("PostgresSchema | None", queue.dead)
+    if dead is None or queue.foreign_keys or {*map(destination_of, actions)} != {queue.spec.dead_letter}:
+        return False
+    if any(table.suppresses_writes or table.partitioned for table in (statements.schema, dead)):
+        return False
+    if any(dead[column.name].storage != column.storage for column in statements.schema.writable):
+        return False
+    if queue.table.partition_key and any(queue.would_overtake(token.id) for token in tokens):
+        return False
+    mergeable = statements.headers is not None and statements.headers.type == "jsonb"
+    return mergeable or not any(isinstance(action, RecordFailure) for action in actions)
+
+
+def move(queue: PreparedQueue[LeaseStatements], actions: Sequence[SettlementAction]) -> tuple[str, dict[str, Any]]:
+    """Return the statement for actions that `fits` accepts and that have one `batch_key`. The caller binds the rows."""
+    statements, dead = queue.statements, cast("PostgresSchema", queue.dead)
+    checks = [f"({FINGERPRINT}) = %(fingerprint)s::bigint", _NOT_REFERRED_TO.format(oid=statements.schema.oid)]
+    if statements.renumbers(dead):
+        checks.append(f"NOT EXISTS ({statements.ids_in(dead)})")
+    records = [dump_headers(action.failure.headers) for action in actions if isinstance(action, RecordFailure)]
+    sql = statements.checked_move(dead, " AND ".join(checks), recorded=bool(records))
+    names = [*map(regclass, queue.tables)]
+    return sql, {"names": names, "fingerprint": queue.fingerprint, "records": f"[{', '.join(records)}]"}
