@@ -105,7 +105,7 @@ async def test_a_change_after_the_claim_is_noticed(database, run, name):
         assert run(query) == expected
 
 
-@pytest.mark.parametrize("earlier", [0, WARM_UP + CYCLES], ids=["unprepared", "prepared"])
+@pytest.mark.parametrize("earlier", [1, WARM_UP + CYCLES], ids=["unprepared", "prepared"])
 async def test_a_change_that_the_move_waits_for_is_noticed(database, run, earlier, monkeypatch):
     monkeypatch.setattr("links.sql.postgres.moves.DO_NOT_WAIT", ("SELECT 1", {}))
     run("INSERT INTO jobs (body) SELECT 'a' FROM generate_series(0, %s)", earlier)
