@@ -138,6 +138,21 @@ async def test_a_pause_or_a_drain_releases_a_refused_dead_letter_without_countin
     assert (runtime.ledger("jobs").unsettled, backend.row()["attempt"], backend.row()["locked_until"]) == (2, 1, None)
 
 
+@backends("row lock", "advisory")
+async def test_a_refused_dead_letter_is_reported_again_after_a_pause(backend):
+    """A paused subscription tries no move, so it cannot tell whether the table still refuses the row."""
+    backend.run("CREATE UNIQUE INDEX once ON dead (lane)")
+    backend.run("INSERT INTO dead (id, lane) VALUES (99, 'taken')")
+    backend.run("INSERT INTO jobs (payload, lane) VALUES (?, 'taken')", b"bad")
+    async with serving(backend, reject_bad, POLICY) as (runtime, _):
+        await until(lambda: runtime.health().degraded)
+        runtime.pause()
+        await until(lambda: not runtime.health().degraded)
+        runtime.resume()
+        await until(lambda: runtime.health().degraded)
+    assert backend.payloads() == [b"bad"]
+
+
 @backends("postgres", "mariadb", "mysql")
 async def test_the_round_trips_of_a_move_do_not_depend_on_its_size(backend, monkeypatch):
     monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
