@@ -24,14 +24,14 @@ async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable) -> No
     ddl, name = dialect.catalog.ddl, table.name if isinstance(table, Table) else table.table
     script = ddl.queue(table) if isinstance(table, Table) else ddl.outbox(split_name(name), table.roles)
     dead = ddl.dead_letter_name(table) if isinstance(table, Table) else None
-    steps = [partial(_create, dialect, name, script[:-1] if dead else script)]
+    steps = {name: partial(_create, dialect, name, script[:-1] if dead else script)}
     if dead and isinstance(table, Table):
-        steps.append(partial(_create_dead_letters, dialect, ".".join(dead), table, script[-1:]))
+        dead_name = ".".join(dead)
+        steps.setdefault(dead_name, partial(_create_dead_letters, dialect, dead_name, table, script[-1:]))
     await trio.to_thread.run_sync(dialect.create_database)
     runner = await dialect.connect(durable=True)
     try:
-        for step in steps:
-            name = step.args[1]
+        for name, step in steps.items():  # noqa: B007 -- an error names the table
             with trio.fail_after(TIMING.statement):
                 await while_busy(partial(runner.run, partial(step, runner.session)))
     except (SessionError, trio.TooSlowError) as error:

@@ -64,14 +64,14 @@ class TimeCodec(ABC):
 
     def moment(self, value: Any) -> datetime | None:
         """Convert a result of `exact`. Returns None for NULL or a malformed value."""
+        zone, unit = (self.stored.zone, self.stored.unit) if self.stored else (None, None)
         try:
             if isinstance(value, str) and not value.isdigit():
                 moment = datetime.fromisoformat(value)
-                return moment.replace(tzinfo=moment.tzinfo or (self.stored and self.stored.zone) or UTC).astimezone(UTC)
-            unit = (self.stored and self.stored.unit) or (1_000_000 if isinstance(value, float) else 1)
-            return wall_clock(round(value * unit) if isinstance(value, float) else int(value) * unit).replace(
-                tzinfo=UTC
-            )
+                return moment.replace(tzinfo=moment.tzinfo or zone or UTC).astimezone(UTC)
+            # Unless the column has a unit, a float is in seconds and an integer in microseconds.
+            micros = round(value * (unit or 1_000_000)) if isinstance(value, float) else int(value) * (unit or 1)
+            return wall_clock(micros).replace(tzinfo=UTC)
         except (TypeError, ValueError, OverflowError):
             return None
 

@@ -357,8 +357,9 @@ class Statements(ABC, Generic[S]):
     def read_for_move(self) -> str:
         """Select the id and headers of the rows `ids`, and whether each has a key."""
         key = self.schema.get(self.table.partition_key)
-        columns = (self.id.as_id, self.headers.as_content if self.headers else "NULL", key.ref if key else "NULL")
-        return f"SELECT {', '.join(columns)} IS NOT NULL FROM {self.schema.by_key(self.table.id)} WHERE {self.by_ids}"
+        headers = self.headers.as_content if self.headers else "NULL"
+        columns = ", ".join([self.id.as_id, headers, f"{key.ref} IS NOT NULL" if key else "1 = 0"])
+        return f"SELECT {columns} FROM {self.schema.by_key(self.table.id)} WHERE {self.by_ids}"
 
     def ids_in(self, table: TableSchema[Any]) -> str:
         """Select those of `ids` that a table with the same id column has."""
