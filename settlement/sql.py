@@ -57,6 +57,8 @@ __all__ = [
 ]
 
 
+ID_HEADER = "x-id-change"
+"""Holds both ids of a row that was given a new one in a dead-letter table, as `old -> new`."""
 ISOLATIONS = ("read uncommitted", "read committed", "repeatable read", "serializable")
 
 
@@ -447,3 +449,16 @@ def _dead_letter(
 Claim: TypeAlias = ClaimStrategy
 ClaimForm: TypeAlias = ClaimStrategy
 Verb: TypeAlias = SettlementAction
+
+
+def id_change(old: str, new: str) -> bytes:
+    """Return the value of `ID_HEADER`."""
+    return f"{old} -> {new}".encode()
+
+
+def former_id(headers: Mapping[str, bytes], current: str) -> str | None:
+    """Return the id that a renumbered dead letter had in its queue. A header copied from another row is ignored."""
+    if (change := headers.get(ID_HEADER)) is None:
+        return None
+    text, suffix = change.decode(errors="replace"), f" -> {current}"
+    return text.removesuffix(suffix) if text.endswith(suffix) else None

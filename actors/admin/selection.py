@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
+from typing import Final
 
 import attrs
 
 from settlement.delivery import NO_HEADERS
 from settlement.failures import FailureRecord
+from settlement.sql import former_id
+
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
 @attrs.frozen
@@ -44,7 +49,8 @@ class Filter:
         ValueError: `ids` is not a collection of strings, or a time has no zone.
 
     Attributes:
-        ids: The id is one of these. An empty collection selects nothing.
+        ids: The id is one of these, or was before a dead-letter table gave the row a new one. A UUID may be in upper or
+            lower case. An empty collection selects nothing.
         error_type: The recorded exception class has this name.
         reason: The recorded reason contains this text.
         since: `DeadMessage.failed_at` is not before this.
@@ -90,7 +96,7 @@ class Filter:
     def _may_match(self, message: DeadMessage) -> bool:
         failure, time = message.failure, _time(message)
         return (
-            (self.ids is None or message.id in self.ids)
+            (self.ids is None or any(each in self.ids for each in _ids(message)))
             and (failure is None or self.error_type in (None, failure.error_type))
             and (failure is None or self.reason is None or self.reason in failure.reason)
             and (time is None or self.since is None or time >= self.since)
@@ -105,3 +111,9 @@ def _time(message: DeadMessage) -> datetime | None:
     """Return the time of the failure, unless it has no zone and so cannot be compared."""
     time = message.failed_at or (message.failure.time if message.failure else None)
     return time if time and time.tzinfo else None
+
+
+def _ids(message: DeadMessage) -> list[str]:
+    """Return every spelling of an id that selects a message."""
+    ids = [message.id, *filter(None, [former_id(message.headers, message.id)])]
+    return ids + [spelling for each in ids if _UUID.fullmatch(each) for spelling in (each.lower(), each.upper())]

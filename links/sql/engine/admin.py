@@ -10,7 +10,6 @@ from typing import Any, Final, NoReturn
 
 from links.abc import Browser, Depth, Publisher, QueueAdmin, Received, Source
 from links.sql.engine.browser import DeadRow, Rows, TableBrowser
-from links.sql.engine.codec import ID_HEADER
 from links.sql.engine.row_replay import restore_row
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Parameters, Session
@@ -21,7 +20,7 @@ from links.sql.table import split_name
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
 from settlement.policy import Policy
-from settlement.sql import RowLock
+from settlement.sql import ID_HEADER, RowLock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -123,7 +122,8 @@ class TableAdmin(Rows):
                 return f"{name!r} dead-letters to it too"
         if not self.moved or not isinstance(target, TableAdmin):
             return None
-        if reads.group and target.name not in self.name:
+        named_after_queue = target.name in self.name  # such as mail.dead
+        if reads.group and not named_after_queue:
             query = f"SELECT {reads.group.as_name} {rows} {reads.group.sql} NOT IN (%(group)s, %(own)s) LIMIT 1"
             other = (await session.execute(query, {"group": self.group, "own": target.group})).value
             return None if other is None else f"the table also has the group {other!r}"

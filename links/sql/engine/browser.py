@@ -12,7 +12,7 @@ import attrs
 
 from links.abc import Browser, QueueAdmin, Received
 from links.errors import NotApplied, PublishNotAccepted
-from links.sql.engine.codec import ID_HEADER, ClaimedRow, RowReader, body_of, name_of, original_id, without_members
+from links.sql.engine.codec import ClaimedRow, RowReader, body_of, name_of, original_id, without_members
 from links.sql.engine.database import Database
 from links.sql.engine.explicit_ids import NEAR
 from links.sql.engine.publish import Insert, NewMessage
@@ -25,6 +25,7 @@ from links.sql.engine.validate import listed
 from links.sql.table import Table
 from settlement.delivery import NO_HEADERS
 from settlement.policy import Policy
+from settlement.sql import ID_HEADER
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -256,7 +257,10 @@ class TableBrowser(Browser):
                 raise StatementFailed(f"column {column.name!r} is {dead[column.name].type}, but text in the queue")
         if (headers := queue.headers) and any(map(target.clears, received.delivery.headers)):
             text = without_members(body_of(row.headers).decode(), target.clears)
-            values[headers.name] = text.encode() if headers.binary and not headers.textual else text
+            if text == "{}" and headers.nullable and headers.default is None:  # as when a publisher gives no headers
+                values[headers.name] = None
+            else:
+                values[headers.name] = text.encode() if headers.binary and not headers.textual else text
         return values
 
     async def _choose_ids(self, session: Session, batch: Sequence[Received[Any]]) -> list[Any]:
@@ -265,6 +269,8 @@ class TableBrowser(Browser):
         ids = [original_id(each.delivery.headers, each.token.row.id) for each in batch]
         if queue.id.filled and not self._dead.moved:  # the dead-letter table has numbered them
             return [None] * len(batch)
+        if queue.id.textual:  # MySQL would compare the whole column as numbers
+            ids = [str(row_id) if type(row_id) is int else row_id for row_id in ids]
         found = await session.execute(queue.ids_in(queue.schema), {"ids": ids})
         taken = {name_of(row_id) for (row_id,) in found.rows}
         if not queue.id.filled:
@@ -278,8 +284,8 @@ class TableBrowser(Browser):
         upcoming = await self._catalog.next_id(session, queue.schema, table.id) if queue.id.integer else None
         keys, chosen = {*self._renumbered}, list[Any]()
         for each, row_id in zip(batch, ids, strict=True):
-            ahead = upcoming is not None and type(row_id) is int and upcoming <= row_id < upcoming + NEAR
-            keep = not (ahead or name_of(row_id) in taken or each.delivery.key in keys)
+            generated_soon = upcoming is not None and type(row_id) is int and upcoming <= row_id < upcoming + NEAR
+            keep = not (generated_soon or name_of(row_id) in taken or each.delivery.key in keys)
             chosen.append(row_id if keep else None)
             taken.add(name_of(row_id))
             if not keep and each.delivery.key is not None:

@@ -22,10 +22,9 @@ from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, new_delivery
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER
 from settlement.policy import Policy
+from settlement.sql import former_id
 
 R = TypeVar("R")
-ID_HEADER: Final = "x-id-change"
-"""Holds both ids of a row that was given a new one in a dead-letter table, as `old -> new`."""
 _LARGE: Final = 2**20
 """From this many bytes on, a body takes longer to read than a round trip does, and its copies in memory matter."""
 
@@ -168,19 +167,14 @@ def with_headers(column: Any, added: Mapping[str, bytes]) -> str:
     return f"{text.rstrip()[:-1]}, {dump_headers(added)[1:]}"  # parsing would round long decimals
 
 
-def id_change(old: object, new: object) -> bytes:
-    """Return the value of `ID_HEADER`."""
-    return f"{name_of(old)} -> {name_of(new)}".encode()
-
-
 def original_id(headers: Mapping[str, bytes], current: Any) -> Any:
-    """Return the id that a dead letter had in its queue. A header that was copied from another row is ignored."""
-    old, suffix = headers.get(ID_HEADER, b""), id_change("", current)
-    if old.endswith(suffix):
-        with contextlib.suppress(ValueError, ArithmeticError):
-            text = old.removesuffix(suffix).decode()
-            return bytes.fromhex(text) if isinstance(current, bytes) else type(current)(text)
-    return current
+    """Return the id that a dead letter had in its queue, with the type of `current` if that does not change it."""
+    if (text := former_id(headers, name_of(current))) is None:
+        return current
+    with contextlib.suppress(ValueError, ArithmeticError):
+        if name_of(typed := bytes.fromhex(text) if isinstance(current, bytes) else type(current)(text)) == text:
+            return typed
+    return text
 
 
 def without_members(text: str, unwanted: Callable[[str], bool]) -> str:

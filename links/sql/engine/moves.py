@@ -3,30 +3,44 @@
 That takes three round trips for any number of rows. The first locks and reads, the second writes and checks that the
 tables are as expected, and the third commits.
 
-A row keeps its id unless the dead-letter table already has it. It then gets a free one, and `ID_HEADER` keeps the old.
+A row keeps its id unless the dead-letter table already has it or would change it. It then gets a free one, and
+`ID_HEADER` keeps the old.
 """
 
 from __future__ import annotations
 
+import re
 import secrets
 import uuid
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from links.sql.engine.codec import ID_HEADER, Token, id_change, load_headers, name_of, with_headers
+from links.sql.engine.codec import Token, load_headers, name_of, with_headers
 from links.sql.engine.custom import settle_custom
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Failure, NoRowsAffected, Query, Result, Session, StatementFailed
 from links.sql.engine.statements import MovedRow, Statements
 from links.sql.engine.tables import ROW_DELETED, SUPPRESSED, PreparedQueue
 from links.sql.engine.validate import CREATE_TABLE, blocked_move, destructive_move
-from settlement.sql import Custom, MarkDead, MoveToGroup, MoveToTable, RecordFailure, RowLock, SettlementAction
+from settlement.sql import (
+    ID_HEADER,
+    Custom,
+    MarkDead,
+    MoveToGroup,
+    MoveToTable,
+    RecordFailure,
+    RowLock,
+    SettlementAction,
+    id_change,
+)
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 InPlace: TypeAlias = MarkDead | MoveToGroup
 _TRIES: Final = 6
+_NUMBER: Final = re.compile(r"\s*[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?\s*", re.ASCII | re.IGNORECASE)
+_PLAIN_INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
 
 
 def move_key(action: SettlementAction) -> Hashable:
@@ -48,6 +62,20 @@ def is_refused_dead_letter(action: SettlementAction, error: BaseException | None
     if not moves and not (isinstance(action, Custom) and action.event == "dead_letter"):
         return False
     return isinstance(error, StatementFailed) and Failure.BAD_ROW in error.failure and str(error) != ROW_DELETED
+
+
+def _would_change(row_id: Any, column: Column) -> bool:
+    """Return whether an id is text, such as "007", that an integer column would silently store as another."""
+    if not column.integer or not isinstance(row_id, str):
+        return False
+    return bool(_NUMBER.fullmatch(row_id)) and not _PLAIN_INTEGER.fullmatch(row_id)
+
+
+def _as_integer(value: Any) -> int:
+    """Convert an id for choosing a higher one. Text that is no plain integer counts as 0."""
+    if isinstance(value, str):
+        return int(value) if _PLAIN_INTEGER.fullmatch(value) else 0
+    return int(value) if isinstance(value, int | float | Decimal) else 0
 
 
 class _Row(NamedTuple):
@@ -138,7 +166,7 @@ class DeadLettering:
             rows = [_Row(token, *found[token.id]) for token in self._held(results[: len(lock)], found)]
             if not rows:
                 return ()
-            new_ids = await self._new_ids(session, dead, rows, taken) if dead and renumbers else {}
+            new_ids = await self._new_ids(session, dead, rows, taken) if dead else {}
             moved = [self._prepare(statements, dead, row, new_ids.get(row.token.id)) for row in rows]
             tokens = [row.token for row in rows]
             if dead is not None:
@@ -163,21 +191,28 @@ class DeadLettering:
     ) -> dict[Any, Any]:
         """Choose free ids for the rows that need them."""
         queue, used = self._queue, {name_of(row_id) for (row_id,) in taken}
+        column, ids = dead[queue.table.id], [row.token.id for row in rows]
         # A collation can match an id that is spelled differently. A batch then fails, and is split.
-        clashing = {row.token.id for row in rows if name_of(row.token.id) in used or (used and len(rows) == 1)}
-        if not all(type(row.token.id) in (int, Decimal) for row in rows):
-            return {row_id: _random_like(row_id) for row_id in clashing}
-        # Numbered dead letters are replayed in id order, so none may overtake an earlier one that may have its key.
-        chosen = list[Any]()
-        for row in sorted(rows, key=lambda row: row.token.id):
-            if row.token.id in clashing or (row.has_key and (chosen or queue.would_overtake(row.token.id))):
-                chosen.append(row.token.id)
+        misspelled = bool(used) and len(self._actions) == 1
+        chosen = [each for each in ids if name_of(each) in used or misspelled or _would_change(each, column)]
+        if all(type(each) in (int, Decimal) for each in ids):
+            chosen = self._with_later_rows(rows, {*chosen})
+        elif not column.integer:
+            return {row_id: _random_like(row_id) for row_id in chosen}
         if not chosen:
             return {}
-        highest = (await session.execute(f"SELECT MAX({dead[queue.table.id].sql}) FROM {dead.sql}")).value
-        first = max(int(highest or 0), *(row.token.id for row in rows)) + 1
+        highest = (await session.execute(f"SELECT MAX({column.sql}) FROM {dead.sql}")).value
+        first = max(map(_as_integer, (highest, *ids))) + 1
         queue.last_new_id = first + len(chosen) - 1
         return {row_id: first + offset for offset, row_id in enumerate(chosen)}
+
+    def _with_later_rows(self, rows: Sequence[_Row], clashing: Collection[Any]) -> list[Any]:
+        """Return the ids to replace, in order. A row with a key must stay behind earlier rows that may share it."""
+        chosen: list[Any] = []
+        for row in sorted(rows, key=lambda row: row.token.id):
+            if row.token.id in clashing or (row.has_key and (chosen or self._queue.would_overtake(row.token.id))):
+                chosen.append(row.token.id)
+        return chosen
 
     def _prepare(
         self, statements: Statements[Any], dead: TableSchema[Column] | None, row: _Row, new_id: Any
@@ -186,7 +221,7 @@ class DeadLettering:
         row_id, headers = row.token.id, None
         added = dict(self._actions[row.token].failure.headers) if self._writes_record else {}
         if new_id is not None and self._writes_id and statements.headers:
-            added[ID_HEADER] = id_change(row_id, new_id)
+            added[ID_HEADER] = id_change(name_of(row_id), name_of(new_id))
         try:
             headers = with_headers(row.headers, added) if added else None
         except (ValueError, RecursionError) as error:
@@ -194,12 +229,21 @@ class DeadLettering:
                 self._warnings.append(self._no_record(row_id, error))
         if dead is None or new_id is None:
             return MovedRow(row_id, None, headers)
-        if not (headers and ID_HEADER in added) and not statements.has_arbitrary_ids(dead):
+        keeps_old_id = headers is not None and ID_HEADER in added
+        why = "its id was already in use there or came before that of an earlier dead letter"
+        if _would_change(row_id, dead[statements.table.id]):
+            why = "its id column is an integer"
+            if not keeps_old_id:
+                raise StatementFailed(
+                    f"the integer id column of the dead-letter table {dead.name!r} would change the id {row_id!r}, and "
+                    "no header can keep it, so the row stays in the queue; give that column the type of the queue's"
+                )
+        elif not keeps_old_id and not statements.has_arbitrary_ids(dead):
             return MovedRow(row_id, None, headers)  # the id would be lost
         self._renumbered = True
         self._warnings.append(
             f"row {name_of(row_id)} was given the new id {name_of(new_id)} in the dead-letter table {dead.name!r}, "
-            "because its id was already in use there or came before that of an earlier dead letter"
+            f"because {why}"
         )
         return MovedRow(row_id, new_id, headers)
 

@@ -312,8 +312,7 @@ class Validator:
         self._refuse(problems)
         warnings = [self._catalog.durability_problem(dead)] + [
             f"column {column.name!r} has a different type than in {source.name!r} ({dead[column.name].type}, "
-            f"{column.type}), so a dead letter may be altered or rejected when it is moved; use the same type in both "
-            "tables"
+            f"{column.type}), so {_conversion(statements, column, dead[column.name])}; use the same type in both tables"
             for column in source.writable
             if column is not lease and dead[column.name].storage != column.storage
         ]
@@ -345,6 +344,14 @@ class Validator:
                 f"itself, but the server allows this user {limit} ({settings}); lower the concurrency, raise that "
                 "limit, or use Lease(seconds), which shares one connection"
             )
+
+
+def _conversion(statements: Statements[Any], source: Column, target: Column) -> str:
+    """Say what happens to a dead letter whose column has another type in the dead-letter table."""
+    if source is not statements.id or not (source.textual and target.integer):
+        return "a dead letter may be altered or rejected when it is moved"
+    fate = "gets a new id, and its own back at a replay" if statements.headers else "stays in the queue"
+    return f"it cannot hold an id such as '007'; such a row {fate}, and one whose id is no number may be rejected"
 
 
 # --- Unique keys that can keep a dead letter in the queue.

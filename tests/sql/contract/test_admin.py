@@ -350,3 +350,62 @@ async def test_check_asks_only_for_the_privilege_to_insert_into_a_dead_letter_pu
             assert "permission denied" in (await errors(SqlBroker(url)))[0]
             run_script(backend, f"REVOKE SELECT ON dead FROM {role}; GRANT INSERT ON dead TO {role}")  # noqa: S608 -- a generated name
             assert await errors(SqlBroker(url)) == []
+
+
+def with_integer_dead_ids(backend, jobs):
+    """Create a queue with text ids, and a dead-letter table with integer ones."""
+    run_script(backend, attrs.evolve(jobs, name="dead_jobs", id_type="integer").ddl(dialect_of(backend)))
+    run_script(backend, jobs.ddl(dialect_of(backend)))
+    return subscribe(backend.queue(jobs), "dead_jobs", refuse, record=False, concurrency=4)
+
+
+@backends("sqlite lease", "mariadb lease", "mysql lease")
+async def test_a_text_id_returns_from_an_integer_column(variant, request):
+    backend, ids = Backend.of(variant, 1, request), ["007", "1.50", "1e1", "7", "8"]
+    subscription = with_integer_dead_ids(backend, Table.standard("jobs", id_type="text"))
+    for each in ids:
+        backend.run("INSERT INTO jobs (id, body) VALUES (?, ?)", each, each.encode())
+    assert any("cannot hold an id such as '007'" in each.text for each in await check(subscription))
+    await dead_letter_all(subscription, len(ids))
+    assert (await DeadLetters(subscription).replay()).done == len(ids)
+    assert sorted(backend.run("SELECT id, body, headers FROM jobs")) == [(each, each.encode(), None) for each in ids]
+
+
+@backends("sqlite lease", "mariadb lease", "mysql lease")
+async def test_a_text_id_that_no_header_can_keep_stays_in_the_queue(variant, request):
+    backend = Backend.of(variant, 1, request)
+    subscription = with_integer_dead_ids(backend, attrs.evolve(Table.standard("jobs", id_type="text"), headers=None))
+    backend.run("INSERT INTO jobs (id, body) VALUES ('007', 'a'), ('8', 'b')")
+    assert any("such a row stays in the queue" in each.text for each in await check(subscription))
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("jobs", dead_lettered=1, within=60)
+        await until(lambda: "would change the id '007'" in str(runtime.statistics()["jobs"].degraded))
+    assert (backend.run("SELECT id FROM jobs"), backend.run("SELECT id FROM dead_jobs")) == ([("007",)], [(8,)])
+
+
+@backends("lease")
+async def test_a_filter_finds_a_renumbered_row_by_its_first_id_in_either_case(variant, request):
+    backend, jobs, first = Backend.of(variant, 1, request), Table.standard("jobs", id_type="uuid"), uuid.UUID(int=0xAB)
+    subscription = subscribe(backend.queue(jobs), "dead_jobs", refuse)
+    await subscription.source.broker.create(jobs)
+    for row_id, body in ((first, b"a"), (first, b"b"), (uuid.UUID(int=1), b"c")):
+        backend.run("INSERT INTO jobs (id, body) VALUES (?, ?)", str(row_id), body)
+        await dead_letter_all(subscription, 1)
+    letters = DeadLetters(subscription)
+    for spelling in (str(first), str(first).upper()):
+        kept, renumbered = sorted(await letters.list(Filter(ids=[spelling])), key=lambda each: each.body)
+        assert (kept.body, renumbered.body) == (b"a", b"b")
+    assert await letters.list(Filter(ids=[renumbered.id.upper()])) == [renumbered]
+
+
+@backends("lease")
+@pytest.mark.parametrize("in_place", [False, True])
+async def test_null_headers_are_null_after_a_replay(variant, in_place, request):
+    backend = Backend.of(variant, 1, request)
+    jobs = attrs.evolve(Table.standard("jobs"), dead_at="died" if in_place else None)
+    subscription = subscribe(backend.queue(jobs), "died" if in_place else "dead_jobs", refuse)
+    await subscription.source.broker.create(jobs)
+    backend.run("INSERT INTO jobs (body) VALUES (?)", b"a")
+    await dead_letter_all(subscription, 1)
+    assert (await DeadLetters(subscription).replay()).done == 1
+    assert backend.run("SELECT headers FROM jobs") == [(None,)]
