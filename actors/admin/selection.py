@@ -11,7 +11,6 @@ import attrs
 
 from settlement.delivery import NO_HEADERS
 from settlement.failures import FailureRecord
-from settlement.sql import former_id
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
@@ -49,8 +48,7 @@ class Filter:
         ValueError: `ids` is not a collection of strings, or a time has no zone.
 
     Attributes:
-        ids: The id is one of these, or was before a dead-letter table gave the row a new one. A UUID may be in upper or
-            lower case. An empty collection selects nothing.
+        ids: The id is one of these. A UUID may be in upper or lower case. An empty collection selects nothing.
         error_type: The recorded exception class has this name.
         reason: The recorded reason contains this text.
         since: `DeadMessage.failed_at` is not before this.
@@ -115,5 +113,5 @@ def _time(message: DeadMessage) -> datetime | None:
 
 def _ids(message: DeadMessage) -> list[str]:
     """Return every spelling of an id that selects a message."""
-    ids = [message.id, *filter(None, [former_id(message.headers, message.id)])]
+    ids = [message.id]
     return ids + [spelling for each in ids if _UUID.fullmatch(each) for spelling in (each.lower(), each.upper())]

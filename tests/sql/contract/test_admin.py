@@ -384,18 +384,14 @@ async def test_a_text_id_that_no_header_can_keep_stays_in_the_queue(variant, req
 
 
 @backends("lease")
-async def test_a_filter_finds_a_renumbered_row_by_its_first_id_in_either_case(variant, request):
-    backend, jobs, first = Backend.of(variant, 1, request), Table.standard("jobs", id_type="uuid"), uuid.UUID(int=0xAB)
+async def test_a_filter_finds_a_uuid_in_either_case(variant, request):
+    backend, jobs, wanted = Backend.of(variant, 1, request), Table.standard("jobs", id_type="uuid"), uuid.UUID(int=0xAB)
     subscription = subscribe(backend.queue(jobs), "dead_jobs", refuse)
     await subscription.source.broker.create(jobs)
-    for row_id, body in ((first, b"a"), (first, b"b"), (uuid.UUID(int=1), b"c")):
-        backend.run("INSERT INTO jobs (id, body) VALUES (?, ?)", str(row_id), body)
-        await dead_letter_all(subscription, 1)
-    letters = DeadLetters(subscription)
-    for spelling in (str(first), str(first).upper()):
-        kept, renumbered = sorted(await letters.list(Filter(ids=[spelling])), key=lambda each: each.body)
-        assert (kept.body, renumbered.body) == (b"a", b"b")
-    assert await letters.list(Filter(ids=[renumbered.id.upper()])) == [renumbered]
+    backend.run("INSERT INTO jobs (id, body) VALUES (?, 'a'), (?, 'b')", str(wanted), str(uuid.UUID(int=1)))
+    await dead_letter_all(subscription, 2)
+    for spelling in (str(wanted), str(wanted).upper()):
+        assert [each.body for each in await DeadLetters(subscription).list(Filter(ids=[spelling]))] == [b"a"]
 
 
 @backends("lease")
