@@ -1,43 +1,52 @@
-"""A worker process of the last release and a current one share a table, as they do during a rolling upgrade."""
+"""A worker process of a release and a current one share a table, as they do during a rolling upgrade.
+
+The latest release runs on every database. Unless `--long` is given, earlier ones run only on SQLite.
+"""
 
 import itertools
 import json
 import os
 import select
-import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from links.sql import Table
 from tests.compat.worker import TIMEOUT
-from tests.support.availability import OPTIONAL
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.programs import ROOT
-from tests.support.sql_databases import (
-    SERVERS,
-    add_keyed,
-    backends,
-    set_to_past,
-    uncommitted,
-    url_of,
-    variants,
-)
+from tests.support.releases import unpack
+from tests.support.sql_databases import SERVERS, add_keyed, set_to_past, uncommitted, url_of, variants
 from tests.support.sql_variants import Backend
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.servers
 
-RELEASE = "3d93e6e"
+RELEASES = ("3d93e6e", "e3fbd54")
 SEVERAL_POLLS = 0.2
-each_shared_backend = pytest.mark.parametrize(
-    "backend", [*variants("lease", "row lock"), *variants("advisory", on=SERVERS)], indirect=True
-)
+
+
+def pairs(databases: list[Any], releases: tuple[str, ...] = RELEASES) -> pytest.MarkDecorator:
+    """Parametrize the fixtures `backend` and `release`."""
+    cases = []
+    for release, each in itertools.product(releases, databases):
+        long = release != RELEASES[-1] and not each.values[0].startswith("sqlite")
+        cases.append(pytest.param(*each.values, release, marks=[*each.marks, *[pytest.mark.long] * long]))
+    return pytest.mark.parametrize(("backend", "release"), cases, indirect=["backend"])
+
+
+def backends(*strategies: str, **where: tuple[str, ...]) -> pytest.MarkDecorator:
+    return pairs(variants(*strategies, **where))
+
+
+each_shared_backend = pairs([*variants("lease", "row lock"), *variants("advisory", on=SERVERS)])
+format_2 = pairs(variants("lease", long=SERVERS), RELEASES[1:])
 each_order = pytest.mark.parametrize("workers", ["release first", "current first"], indirect=True)
 
 
@@ -80,15 +89,16 @@ class WorkerProcess:
 
 
 @pytest.fixture(scope="module")
-def processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[WorkerProcess]]:
-    """The release's process and the current one. Tests share them, because they are slow to start."""
-    run = partial(subprocess.run, cwd=ROOT, stdout=subprocess.PIPE, timeout=60, check=True)
-    if not shutil.which("git") or run(["git", "cat-file", "-e", f"{RELEASE}^{{commit}}"], check=False).returncode:
-        pytest.skip(f"{OPTIONAL}the released worker needs commit {RELEASE}, which is not in this checkout's history")
-    folder = tmp_path_factory.mktemp(RELEASE)
-    run(["tar", "-x", "-C", folder], input=run(["git", "archive", RELEASE, "actors", "links", "settlement"]).stdout)
-    with closing(WorkerProcess(folder)) as released, closing(WorkerProcess(ROOT)) as current:
-        yield [released, current]
+def process_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str | None], WorkerProcess]]:
+    """Gives the process of a release, or for None the current one. Tests share them, because they are slow to start."""
+    with ExitStack() as stack:
+
+        @cache
+        def process(release: str | None) -> WorkerProcess:
+            root = ROOT if release is None else unpack(release, tmp_path_factory.mktemp(release))
+            return stack.enter_context(closing(WorkerProcess(root)))
+
+        yield process
 
 
 @pytest.fixture
@@ -98,9 +108,10 @@ def backend(request: pytest.FixtureRequest) -> Backend:
 
 @pytest.fixture
 def workers(
-    processes: list[WorkerProcess], backend: Backend, request: pytest.FixtureRequest
+    process_of: Callable[[str | None], WorkerProcess], release: str, backend: Backend, request: pytest.FixtureRequest
 ) -> Iterator[list[WorkerProcess]]:
     """Both workers, which are stopped before the database is removed."""
+    processes = [process_of(release), process_of(None)]
     yield processes[::-1] if getattr(request, "param", None) == "current first" else processes
     try:
         processes[0].stop()
@@ -232,3 +243,59 @@ def test_only_one_version_republishes_at_a_time(backend: Backend, workers: list[
     first.resume()
     assert [first.next(), first.next()] == ["1", 2]
     assert second.next() == 0
+
+
+@each_order
+@format_2
+@pytest.mark.parametrize("dead_letter", ["dead_tasks", "dead_at"])
+def test_the_other_version_replays_a_dead_letter_of_a_standard_table(
+    dead_letter: str, backend: Backend, workers: list[WorkerProcess]
+) -> None:
+    first, second = workers
+    tasks = {"url": url_of(backend), "dead_letter": dead_letter}
+    first.consume_standard(**tasks, publish=["a"], reason="out of stock")
+    assert first.next() == ["a", 1]
+    second.consume_standard(**tasks)
+    first.resume()
+    first.stop()
+    assert second.next(within=SEVERAL_POLLS) is None
+    assert second.replay(**tasks) == [["a", "k", "out of stock", 1, "tasks"]]
+    assert second.next() == ["a", 1]
+    assert first.replay(**tasks) == []
+
+
+@each_order
+@format_2
+@pytest.mark.parametrize("consumer", [None, "billing"])
+def test_a_receipt_stops_a_duplicate_in_the_other_version(
+    consumer: str | None, backend: Backend, workers: list[WorkerProcess]
+) -> None:
+    first, second = workers
+    outbox = {"url": RecordTables(url_of(backend)).create().url, "table": RECORDS.roles}
+    headers = first.track(**outbox, consumer=consumer)
+    assert headers is not None
+    assert second.track(**outbox, consumer=consumer, headers=headers) is None
+    assert second.track(**outbox, consumer="audit", headers=headers) == headers
+
+
+@each_order
+@format_2
+@pytest.mark.amqp
+def test_the_other_version_sends_a_stored_delay_only_to_its_broker(
+    backend: Backend, workers: list[WorkerProcess]
+) -> None:
+    pytest.importorskip("proton")
+    first, second = workers
+    url, due = url_of(backend), Table.standard("jobs").retry_after
+    backend.run("DROP TABLE jobs")  # the workers create a standard table of this name
+    first.consume_amqp(url=url, identity="shop", publish=["a"])
+    assert first.next() == ["a", 1]
+    first.resume(retries=1, delay=3600.0)
+    first.stop()
+    set_to_past(backend, due)
+    second.consume_amqp(url=url, identity="warehouse")
+    assert second.next(within=SEVERAL_POLLS) is None
+    second.stop()
+    set_to_past(backend, due)
+    second.consume_amqp(url=url, identity="shop")
+    assert second.next() == ["a", 2]

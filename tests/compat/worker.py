@@ -1,6 +1,7 @@
 """A SQL worker that runs on any release since 3d93e6e, selected by PYTHONPATH.
 
-It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON.
+It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON. The methods for format 2
+need e3fbd54 or later.
 """
 
 import json
@@ -9,6 +10,7 @@ import sys
 import time
 from contextlib import AsyncExitStack
 
+import attrs
 import trio
 
 import links.sql
@@ -17,7 +19,7 @@ from links.abc import Publisher
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
 from links.sql import AdvisoryLock, Lease, Outbox, OutboxTable, RowLock, SqlBroker, Table
-from settlement import Ack, Retry, RetryAfter
+from settlement import Ack, DeadLetter, Policy, Retry, RetryAfter, Stored
 
 TIMEOUT = 60.0
 
@@ -79,6 +81,70 @@ class Worker:
             self._report.send_nowait(await outbox.republish())
 
         nursery.start_soon(run)
+
+    # --- format 2
+
+    def _standard(self, url, dead_letter, reason=None):
+        async def handle(delivery):
+            outcome = await self._handle(delivery)
+            return outcome if reason is None else DeadLetter(reason)
+
+        table = Table.standard("tasks")
+        if dead_letter == "dead_at":
+            table = attrs.evolve(table, dead_at="dead_at")
+        policy = Policy(max_attempts=3, dead_letter=dead_letter, record_failure=True)
+        return table, Subscription(SqlBroker(url, poll_interval=0.03).queue(table), handle, policy=policy)
+
+    async def consume_standard(self, url, dead_letter, publish=(), reason=None):
+        """Create a standard table if it is missing, and consume it. With a `reason`, dead-letter every message."""
+        table, subscription = self._standard(url, dead_letter, reason)
+        broker = subscription.source.broker
+        await broker.create(table)
+        await self._stack.enter_async_context(open_runtime(subscription, close_timeout=30.0))
+        for body in publish:
+            await broker.publisher(table).publish(body.encode(), key="k")
+
+    async def replay(self, url, dead_letter):
+        """Replay the standard table's dead letters, and return the body, key and failure record of each."""
+        from actors.admin import DeadLetters  # noqa: PLC0415 -- 3d93e6e lacks it
+
+        dead = DeadLetters(self._standard(url, dead_letter)[1])
+        found = [(each.body.decode(), each.key, each.failure) for each in await dead.list()]
+        await dead.replay()
+        return [[body, key, failure.reason, failure.attempts, failure.source] for body, key, failure in found]
+
+    async def track(self, url, table, consumer, headers=None):
+        """Consume a new outbox message, or a copy with these headers. Return its headers, or None if it is skipped."""
+        seen = []
+
+        async def ship(delivery):
+            seen.append({name: value.hex() for name, value in delivery.headers.items()})
+
+        memory, outbox = MemoryBroker(), Outbox(OutboxTable("outbox", **table), SqlBroker(url))
+        publisher = outbox.register("orders", memory.publisher("orders"))
+        subscription = Subscription(memory.queue("orders"), outbox.tracked(ship, consumer=consumer))
+        async with connected(outbox.broker), open_runtime(subscription, close_timeout=30.0):
+            if headers is None:
+                await publisher.publish(b"a")
+            else:
+                await memory.publisher("orders").publish(b"a", {k: bytes.fromhex(v) for k, v in headers.items()})
+            await memory.until_empty("orders")
+        return seen[0] if seen else None
+
+    async def consume_amqp(self, url, identity, publish=()):
+        """Consume from an embedded AMQP broker, and store its delays in the standard table "jobs"."""
+        from links.amqp import AmqpBroker, EmbeddedBroker  # noqa: PLC0415 -- the other methods run without this extra
+
+        server, database, table = EmbeddedBroker(), SqlBroker(url, poll_interval=0.03), Table.standard("jobs")
+        await database.create(table)
+        broker = AmqpBroker("amqp://localhost", connect=server.connect, identity=identity)
+        subscription = Subscription(broker.queue("orders", delays=Stored(database.queue(table))), self._handle)
+        await self._stack.enter_async_context(server.running())
+        await self._stack.enter_async_context(open_runtime(subscription, close_timeout=30.0))
+        for body in publish:
+            await broker.publisher("orders").publish(body.encode())
+
+    # --- reports
 
     async def next(self, within=TIMEOUT):
         """Return the next report, which is `[body, attempt]` for a delivery, or None if there is none in time."""

@@ -1,0 +1,20 @@
+"""Earlier releases of the library, from the git history."""
+
+import shutil
+import subprocess
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.support.availability import OPTIONAL
+from tests.support.programs import ROOT
+
+
+def unpack(release: str, folder: Path) -> Path:
+    """Put the packages of a commit into `folder` and return it, or skip the test if the history lacks that commit."""
+    run = partial(subprocess.run, cwd=ROOT, stdout=subprocess.PIPE, timeout=60, check=True)
+    if not shutil.which("git") or run(["git", "cat-file", "-e", f"{release}^{{commit}}"], check=False).returncode:
+        pytest.skip(f"{OPTIONAL}this test needs commit {release}, which is not in this checkout's history")
+    run(["tar", "-x", "-C", folder], input=run(["git", "archive", release, "actors", "links", "settlement"]).stdout)
+    return folder
