@@ -1,7 +1,7 @@
 """A SQL worker that runs on any release since 3d93e6e, selected by PYTHONPATH.
 
-It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON. The methods for format 2
-need e3fbd54 or later.
+It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON.
+The methods for format 2 need e3fbd54 or later.
 """
 
 import json
